@@ -43,8 +43,8 @@ chaos: $(DEV)
 
 bench: $(DEV)
 	$(RUN) -m bench
-	$(RUN) -m bench.scale
-	$(RUN) -m bench.beside
+	$(RUN) -m bench.catalog_scale
+	$(RUN) -m bench.watch_mode
 
 fuzz: $(TEST)
 	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_mutations.py tests/broker/test_fuzz.py \

@@ -8,35 +8,35 @@ from pathlib import Path
 
 import click
 
-from bench import bucket_rows, cleaning_rows, crowd_rows, opening_rows, rows, servers, table
+from bench import compaction, connections, produce_fetch, remote_storage, report, servers, startup
 from bench.measure import MIB, BackgroundLoad
-from bench.rows import RunOptions, ThroughputResult
+from bench.produce_fetch import RunOptions, ThroughputResult
 from bench.servers import Server
 
 LocalBenchmark = Callable[[list[Server], RunOptions], ThroughputResult]
-StandaloneBenchmark = Callable[[RunOptions], table.Result | Sequence[table.Result]]
+StandaloneBenchmark = Callable[[RunOptions], report.Result | Sequence[report.Result]]
 
 LOCAL: dict[str, LocalBenchmark] = {
-    "produce-64k": lambda targets, run: rows.produce(targets, run, 64 * 1024),
-    "produce-1m": lambda targets, run: rows.produce(targets, run, MIB),
-    "librdkafka-64k": lambda targets, run: rows.produce_librdkafka(targets, run, 64 * 1024),
-    "librdkafka-1m": lambda targets, run: rows.produce_librdkafka(targets, run, MIB),
-    "fetch-1m": lambda targets, run: rows.local_fetch(targets, run, MIB),
-    "fetch-8m": lambda targets, run: rows.local_fetch(targets, run, 8 * MIB),
-    "fetch-50m": lambda targets, run: rows.local_fetch(targets, run, 50 * MIB),
+    "produce-64k": lambda targets, run: produce_fetch.produce(targets, run, 64 * 1024),
+    "produce-1m": lambda targets, run: produce_fetch.produce(targets, run, MIB),
+    "librdkafka-64k": lambda targets, run: produce_fetch.produce_librdkafka(targets, run, 64 * 1024),
+    "librdkafka-1m": lambda targets, run: produce_fetch.produce_librdkafka(targets, run, MIB),
+    "fetch-1m": lambda targets, run: produce_fetch.local_fetch(targets, run, MIB),
+    "fetch-8m": lambda targets, run: produce_fetch.local_fetch(targets, run, 8 * MIB),
+    "fetch-50m": lambda targets, run: produce_fetch.local_fetch(targets, run, 50 * MIB),
 }
 STANDALONE: dict[str, StandaloneBenchmark] = {
-    "recovery": opening_rows.recovery,
-    "start": opening_rows.many_segments,
-    "compaction-100": lambda run: cleaning_rows.compaction(run, 100),
-    "compaction-1k": lambda run: cleaning_rows.compaction(run, 1024),
-    "upload": bucket_rows.upload,
-    "cold": bucket_rows.cold_sequential,
-    "first": bucket_rows.cold_first_record,
-    "crowd-produce": lambda run: crowd_rows.measure_connections(run, "produce"),
-    "crowd-fetch": lambda run: crowd_rows.measure_connections(run, "fetch"),
-    "crowd-produce-tls": lambda run: crowd_rows.measure_connections(run, "produce", tls=True),
-    "crowd-fetch-tls": lambda run: crowd_rows.measure_connections(run, "fetch", tls=True),
+    "recovery": startup.recovery,
+    "start": startup.many_segments,
+    "compaction-100": lambda run: compaction.compaction(run, 100),
+    "compaction-1k": lambda run: compaction.compaction(run, 1024),
+    "upload": remote_storage.upload,
+    "cold": remote_storage.cold_sequential,
+    "first": remote_storage.cold_first_record,
+    "crowd-produce": lambda run: connections.measure_connections(run, "produce"),
+    "crowd-fetch": lambda run: connections.measure_connections(run, "fetch"),
+    "crowd-produce-tls": lambda run: connections.measure_connections(run, "produce", tls=True),
+    "crowd-fetch-tls": lambda run: connections.measure_connections(run, "fetch", tls=True),
 }
 """Benchmarks that start their own servers."""
 NAMES = [*LOCAL, *STANDALONE]
@@ -69,7 +69,7 @@ def main(
     folder = Path(tempfile.mkdtemp(prefix="tierd-bench-", dir=place))
     run = RunOptions(folder, mib * MIB, rounds, lambda text: click.echo(text, err=True), kafka, cold, segments)
     try:
-        measured: list[table.Result] = [*_run_local(selected, run)]
+        measured: list[report.Result] = [*_run_local(selected, run)]
         for name in selected:
             if name in STANDALONE:
                 result = STANDALONE[name](run)
@@ -80,9 +80,9 @@ def main(
         f"{servers.machine()}. {rounds} rounds of {mib} MiB; other processes used {background.percent():.0f} % of the "
         "CPU."
     )
-    click.echo(f"{machine}\n\n{table.markdown(measured)}")
+    click.echo(f"{machine}\n\n{report.markdown(measured)}")
     if json_file is not None:
-        json_file.write_text(table.as_json(measured, machine) + "\n")
+        json_file.write_text(report.as_json(measured, machine) + "\n")
 
 
 def _run_local(selected: Sequence[str], run: RunOptions) -> list[ThroughputResult]:
@@ -95,7 +95,7 @@ def _run_local(selected: Sequence[str], run: RunOptions) -> list[ThroughputResul
         kafka = stack.enter_context(servers.kafka(run.directory / "kafka")) if run.with_kafka else None
         if kafka is not None:
             run.report("warming up Kafka with 1 GiB")
-            rows.warm_up(kafka)
+            produce_fetch.warm_up(kafka)
             targets.append(kafka)
         elif run.with_kafka:
             run.report("skipping Kafka: Java 17 or Maven is missing")

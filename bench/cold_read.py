@@ -17,12 +17,12 @@ from pathlib import Path
 
 import click
 
-from bench.cold_data import RelayConfig, upload_segments
+from bench.cold_read_data import RelayConfig, upload_segments
+from bench.cold_read_relay import Relay, relay
 from bench.measure import GIB, MIB, Sample, interleaved, private_mib, spread
-from bench.relay import Relay, relay
 from kit import weed
-from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.records import Record
+from tierd.storage.format.batch import encode_batch, parse_header
+from tierd.storage.format.records import Record
 from tierd.tiering.reader import ReaderOptions
 
 SEGMENT_BYTES = 64 * MIB

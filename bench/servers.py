@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from bench.measure import GIB, private_mib
-from bench.rawclient import wait_served
+from bench.raw_client import wait_served
 from kit import kafka as kafka_kit
 from kit import weed
 from kit.daemon import Daemon

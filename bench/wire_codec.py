@@ -11,7 +11,7 @@ from kio.index import load_request_schema
 from kio.serial import entity_reader, entity_writer
 
 from tierd.wire.fetch import PartitionFetched, decode_fetch, encode_fetch_response
-from tierd.wire.frame import FrameBuffer
+from tierd.wire.frame_buffer import FrameBuffer
 from tierd.wire.header import parse_request_header
 from tierd.wire.produce import PartitionProduced, decode_produce, encode_produce_response
 

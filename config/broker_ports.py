@@ -7,9 +7,9 @@ import ipaddress
 from collections.abc import Sequence
 from pathlib import Path
 
-from tierd.config.draft import SettingsDraft
 from tierd.config.listeners import Endpoint
-from tierd.config.places import LOOPBACK, Address, Addresses, HostPort
+from tierd.config.location_types import LOOPBACK, Address, Addresses, HostPort
+from tierd.config.problems import SettingsDraft
 
 FALLBACK_ADDRESS = HostPort(LOOPBACK, 9192, is_fallback=True)
 _HOSTS_FILE = Path("/etc/hosts")

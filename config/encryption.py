@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Annotated
 
-from tierd.config.kinds import Text
-from tierd.config.places import FilePaths
+from tierd.config.location_types import FilePaths
 from tierd.config.section import Section, Setting
+from tierd.config.value_types import Text
 
 
 class Encryption(Section):

@@ -5,10 +5,10 @@ from typing import Annotated
 
 from pydantic import SecretStr
 
-from tierd.config.kinds import BYTES, INT_MAX, MILLIS, Boolean, Choice, ChoiceSet, Number, Text
-from tierd.config.places import Address, FilePath, HostPort, Secret
+from tierd.config.location_types import Address, FilePath, HostPort, Secret
 from tierd.config.section import Section, Setting
-from tierd.config.topic import GIB, KIB, MIB
+from tierd.config.topic_settings import GIB, KIB, MIB
+from tierd.config.value_types import BYTES, INT_MAX, MILLIS, Boolean, Choice, ChoiceSet, Number, Text
 
 _LISTEN = HostPort("127.0.0.1", 9092)
 PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")

@@ -16,15 +16,14 @@ from typing import Any
 from pydantic import ValidationError
 
 from tierd.base.errors import UsageError
-from tierd.config.contradictions import find_conflicts
-from tierd.config.draft import SettingsDraft
 from tierd.config.listeners import Endpoint
+from tierd.config.location_types import FilePath, FilePaths, Secret, absolute, absolute_bucket
+from tierd.config.mode_defaults import apply_mode_defaults
 from tierd.config.model import SettingField, Settings, daemon_settings
-from tierd.config.places import FilePath, FilePaths, Secret, absolute, absolute_bucket
-from tierd.config.placing import apply_mode_defaults
-from tierd.config.problem import SettingProblem, without_credentials
+from tierd.config.problems import SettingProblem, SettingsDraft, without_credentials
+from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_names import find_name_error as name_problem
-from tierd.config.topic_rules import BY_NAME
+from tierd.config.validation import find_conflicts
 from tierd.config.watch import CLIENT, Properties, is_secret
 
 

@@ -2,6 +2,8 @@
 
 Each field is annotated with its path in tierd.toml, its value type and its description. `load.load` builds a
 `Settings`, and docs/settings.md is generated from these annotations.
+
+Reads and formats the value of a setting.
 """
 
 from collections.abc import Iterator, Mapping
@@ -11,19 +13,19 @@ from typing import Annotated
 
 from pydantic.fields import FieldInfo
 
-from tierd.config.access import AccessSettings
-from tierd.config.checking import VerifySchedule
-from tierd.config.coordination import GroupSettings, TransactionSettings
+from tierd.config.authorization import AccessSettings
+from tierd.config.coordinators import GroupSettings, TransactionSettings
 from tierd.config.encryption import Encryption
-from tierd.config.kinds import BYTES, MILLIS, Boolean, Choice, Number
 from tierd.config.listeners import Endpoint, Listener
-from tierd.config.places import Address, BucketUrl, FilePath, FilePaths, HostPort
+from tierd.config.location_types import Address, BucketUrl, FilePath, FilePaths, HostPort, Secret
 from tierd.config.prices import Prices
-from tierd.config.resolve import TopicDefaults
 from tierd.config.s3 import S3 as S3
 from tierd.config.section import Section, Setting
 from tierd.config.state_files import CONTROL_SOCKET
-from tierd.config.topic import DAY_MS, GIB, HOUR_MS, KIB, MAX_PARTITIONS, MIB
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.config.topic_settings import DAY_MS, GIB, HOUR_MS, KIB, MAX_PARTITIONS, MIB
+from tierd.config.value_types import BYTES, MILLIS, Boolean, Choice, Number
+from tierd.config.verify_schedule import VerifySchedule
 from tierd.config.watch import Watch
 
 OWN, ARCHIVE, WATCH = "own", "archive", "watch"
@@ -360,3 +362,21 @@ def daemon_settings(model: type[Section] = Settings, above: tuple[str, ...] = ()
 def _section_type(info: FieldInfo) -> type[Section] | None:
     kind = info.annotation
     return kind if isinstance(kind, type) and issubclass(kind, Section) else None
+
+
+NOT_SET = "not set"
+
+
+def get_value(where: SettingField, section: Section) -> object:
+    """Return the setting's value. *section* is the object at which the attribute chain of *where* starts."""
+    value: object = section
+    for attribute in where.attributes:
+        value = getattr(value, attribute)
+    return value
+
+
+def format_value(where: SettingField, value: object) -> str:
+    """Format *value* for display, hiding secrets."""
+    if value is None:
+        return NOT_SET
+    return "(secret)" if isinstance(where.setting.kind, Secret) else where.setting.kind.show(value)

@@ -5,8 +5,8 @@ The defaults are the S3 list prices in us-east-1 for the lowest volume tier (aws
 
 from typing import Annotated
 
-from tierd.config.kinds import Price, Text
 from tierd.config.section import Section, Setting
+from tierd.config.value_types import Price, Text
 
 
 def _storage(name: str, what: str) -> Setting:

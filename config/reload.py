@@ -7,11 +7,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tierd.config.contradictions import find_conflicts
 from tierd.config.listeners import Endpoint
 from tierd.config.load import SettingsError
-from tierd.config.model import Settings, daemon_settings
-from tierd.config.values import NOT_SET, format_value, get_value
+from tierd.config.model import NOT_SET, Settings, daemon_settings, format_value, get_value
+from tierd.config.validation import find_conflicts
 
 LIVE: Final = (
     "tierd.disk.evict.bytes",

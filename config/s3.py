@@ -5,9 +5,9 @@ from typing import Annotated
 
 from pydantic import SecretStr
 
-from tierd.config.kinds import Boolean, Choice, Text
-from tierd.config.places import FilePath, Secret
+from tierd.config.location_types import FilePath, Secret
 from tierd.config.section import Section, Setting
+from tierd.config.value_types import Boolean, Choice, Text
 
 NONE, CUSTOMER = "none", "customer"
 KMS = ("aws:kms", "aws:kms:dsse")

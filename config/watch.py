@@ -6,11 +6,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Final
 
-from tierd.config.kinds import BYTES, MILLIS, Boolean, Choice, Number
-from tierd.config.places import Addresses, FilePath, FilePaths, HostPort
-from tierd.config.resolve import LOCAL_ONLY_TOPICS
+from tierd.config.location_types import Addresses, FilePath, FilePaths, HostPort
 from tierd.config.section import Section, Setting
-from tierd.config.topic import HOUR_MS
+from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
+from tierd.config.topic_settings import HOUR_MS
+from tierd.config.value_types import BYTES, MILLIS, Boolean, Choice, Number
 
 LINKS: Final = "links"
 DESCRIPTORS: Final = "descriptors"

@@ -13,7 +13,7 @@ import click
 from tierd.cli.main import COMMANDS, EXIT_CODES, group
 from tierd.config.model import daemon_settings
 from tierd.config.reload import is_live
-from tierd.config.topic_rules import RULES
+from tierd.config.topic_definitions import RULES
 from tierd.web.metrics import METRICS, MetricType
 
 HERE = Path(__file__).resolve().parent

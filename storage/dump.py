@@ -10,18 +10,17 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
-from tierd.storage import names
-from tierd.storage.batch import BatchHeader, ControlType, parse_control
-from tierd.storage.checkpoints import parse_checkpoint
-from tierd.storage.compression import Codec
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.index import OffsetIndex, parse_index
-from tierd.storage.metadata import parse_clean_shutdown, parse_meta_properties, parse_partition_metadata
-from tierd.storage.records import Record, iter_records
-from tierd.storage.scan import read_header, scan_segment
-from tierd.storage.snapshot import parse_snapshot
-from tierd.storage.timeindex import TimeIndex, parse_time_index
-from tierd.storage.txnindex import parse_txn_index
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
+from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.metadata_files import parse_clean_shutdown, parse_meta_properties, parse_partition_metadata
+from tierd.storage.format.offset_index import OffsetIndex, parse_index
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.format.segment_scan import read_header, scan_segment
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.format.time_index import TimeIndex, parse_time_index
+from tierd.storage.format.txn_index import parse_txn_index
 
 DumpValue = str | int | bool | None | dict[str, str] | list[list["Fact"]]
 
@@ -40,10 +39,10 @@ class DumpLine:
 
 PROBLEM = "problem"
 _CHECKPOINTS = (
-    names.RECOVERY_POINT_CHECKPOINT,
-    names.REPLICATION_CHECKPOINT,
-    names.LOG_START_CHECKPOINT,
-    names.CLEANER_CHECKPOINT,
+    file_names.RECOVERY_POINT_CHECKPOINT,
+    file_names.REPLICATION_CHECKPOINT,
+    file_names.LOG_START_CHECKPOINT,
+    file_names.CLEANER_CHECKPOINT,
 )
 
 
@@ -51,7 +50,7 @@ def dump_file(path: Path, *, records: bool = False) -> Iterator[DumpLine]:
     """Yield the entries of a file, or one `unknown` line if it is not a Kafka file. With *records*, also decode the
     records of a `.log`. Raises OSError."""
     suffix, base = _classify(path.name)
-    if suffix is names.Suffix.LOG:
+    if suffix is file_names.Suffix.LOG:
         yield from _report_corruption(_log(path, base, records))
         return
     read = _WITH_BASE.get(suffix) if suffix else None
@@ -95,13 +94,13 @@ def _format_value(value: DumpValue) -> str:
     return json.dumps(value)
 
 
-def _classify(name: str) -> tuple[names.Suffix | None, int | None]:
+def _classify(name: str) -> tuple[file_names.Suffix | None, int | None]:
     """Return the suffix and base offset. A renamed copy is recognized by its suffix, but has no base offset."""
-    parsed = names.parse_segment_file(name)
+    parsed = file_names.parse_segment_file(name)
     if parsed is not None:
         return parsed.suffix, parsed.offset
     suffix = Path(name).suffix
-    return (names.Suffix(suffix), None) if suffix in set(names.Suffix) else (None, None)
+    return (file_names.Suffix(suffix), None) if suffix in set(file_names.Suffix) else (None, None)
 
 
 def _report_corruption(lines: Iterable[DumpLine]) -> Iterator[DumpLine]:
@@ -243,18 +242,18 @@ def _clean_shutdown(raw: bytes, where: str) -> Iterator[DumpLine]:
     yield DumpLine("clean_shutdown", {"broker_epoch": parse_clean_shutdown(raw, where)})
 
 
-_WITH_BASE: dict[names.Suffix, Callable[[bytes, int, str], Iterator[DumpLine]]] = {
-    names.Suffix.INDEX: _index,
-    names.Suffix.TIME_INDEX: _time_index,
+_WITH_BASE: dict[file_names.Suffix, Callable[[bytes, int, str], Iterator[DumpLine]]] = {
+    file_names.Suffix.INDEX: _index,
+    file_names.Suffix.TIME_INDEX: _time_index,
 }
-_BY_SUFFIX: dict[names.Suffix, Callable[[bytes, str], Iterator[DumpLine]]] = {
-    names.Suffix.SNAPSHOT: _snapshot,
-    names.Suffix.TXN_INDEX: _txn_index,
+_BY_SUFFIX: dict[file_names.Suffix, Callable[[bytes, str], Iterator[DumpLine]]] = {
+    file_names.Suffix.SNAPSHOT: _snapshot,
+    file_names.Suffix.TXN_INDEX: _txn_index,
 }
 _BY_NAME: dict[str, Callable[[bytes, str], Iterator[DumpLine]]] = {
-    names.LEADER_EPOCH_CHECKPOINT: _epochs,
-    names.PARTITION_METADATA: _partition_metadata,
-    names.META_PROPERTIES: _meta_properties,
-    names.CLEAN_SHUTDOWN: _clean_shutdown,
+    file_names.LEADER_EPOCH_CHECKPOINT: _epochs,
+    file_names.PARTITION_METADATA: _partition_metadata,
+    file_names.META_PROPERTIES: _meta_properties,
+    file_names.CLEAN_SHUTDOWN: _clean_shutdown,
     **dict.fromkeys(_CHECKPOINTS, _checkpoint),
 }

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from tierd.base.spans import merge_spans
+from tierd.base.offset_ranges import merge_spans
 from tierd.storage.view import PartitionView, SegmentView
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.config.topic import TopicSettings
+from tierd.config.topic_settings import TopicSettings
 
 
 def age_anchor_ms(largest_timestamp_ms: int | None, append_ms: int) -> int:

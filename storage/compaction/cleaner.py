@@ -10,19 +10,19 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
-from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.compaction.batches import BatchCleaner, CleaningRules
-from tierd.storage.compaction.cleaned_segment import CleanedSegmentWriter, remove_cleaned_files, remove_marked_files
-from tierd.storage.compaction.grouping import SizedSegment, group_segments
+from tierd.storage.compaction.batch_cleaner import BatchCleaner, CleaningRules
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport, SourceSegment
-from tierd.storage.compaction.keys import extract_keys
+from tierd.storage.compaction.key_extraction import extract_keys
 from tierd.storage.compaction.offset_map import OffsetMap
-from tierd.storage.compaction.raw import decompress_payload, parse_raw_records
-from tierd.storage.compaction.transactions import TransactionTracker
-from tierd.storage.header import BatchHeader
-from tierd.storage.names import Mark, Suffix, segment_file
-from tierd.storage.records import iter_records
-from tierd.storage.scan import scan_segment
+from tierd.storage.compaction.raw_records import decompress_payload, parse_raw_records
+from tierd.storage.compaction.segment_grouping import SizedSegment, group_segments
+from tierd.storage.compaction.segment_writer import CleanedSegmentWriter, remove_cleaned_files, remove_marked_files
+from tierd.storage.compaction.transaction_tracker import TransactionTracker
+from tierd.storage.format.batch import encode_batch, parse_header
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.file_names import Mark, Suffix, segment_file
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.segment_scan import scan_segment
 
 OnGroup = Callable[[CleanedGroup], None]
 

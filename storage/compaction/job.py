@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.storage.compaction.batches import LastBatch
-from tierd.storage.txnindex import AbortedEntry
+from tierd.storage.compaction.batch_cleaner import LastBatch
+from tierd.storage.format.txn_index import AbortedEntry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

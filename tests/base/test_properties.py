@@ -1,6 +1,6 @@
 """Parsing of Java properties files."""
 
-from tierd.base.properties import parse_properties
+from tierd.base.java_properties import parse_properties
 
 PROPERTIES = r"""
 # log.dirs=/not/this

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.ipc.calls import CallFailed
-from tierd.remote.view import Claim, ClaimState, RemotePartition, RemoteStatus
-from tierd.storage.header import parse_header
-from tierd.storage.log import Log
-from tierd.storage.records import Record, iter_records
+from tierd.ipc.rpc import CallFailed
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
+from tierd.storage.format.batch_header import parse_header
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.log.log import Log
 from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
 
 

@@ -11,17 +11,17 @@ from broker.file_tier import FileTier
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
 from tierd.broker.broker import Broker
-from tierd.broker.homes import DataDir
-from tierd.broker.local_tier import TiererCallbacks
-from tierd.broker.partitions import PartitionManager
-from tierd.broker.ports import BatchValidator, RemoteTier
-from tierd.broker.registry import Registry, settings_for, topic_id_for
+from tierd.broker.common.ports import BatchValidator, RemoteTier
+from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
+from tierd.broker.partitions.data_dirs import DataDir
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry, settings_for, topic_id_for
 from tierd.config.listeners import Listener
+from tierd.config.location_types import HostPort
 from tierd.config.model import RemoteSettings, Settings
-from tierd.config.places import HostPort
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk
-from tierd.storage.log import Log
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
 
 _T = TypeVar("_T")
 

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from kit.clock import FakeClock
-from tierd.broker.connection import Connection, HandlerResult
-from tierd.broker.server import Server
+from tierd.broker.network.connection import Connection, HandlerResult
+from tierd.broker.network.server import Server
 from tierd.config.listeners import Listener
 
 READERS = ThreadPoolExecutor(2)

@@ -11,8 +11,8 @@ from broker.running import Running, running
 from kit.tiers import until
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import TopicPartition
-from tierd.broker import delete_records as delete_records_api
-from tierd.wire.api import ApiKey
+from tierd.broker.api import delete_records as delete_records_api
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 TOPIC, BROKER = 2, 4

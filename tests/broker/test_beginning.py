@@ -12,21 +12,21 @@ from kit.clock import FakeClock
 from kit.logs import SMALL, TP, Place, fill
 from tierd.base.backoff import Backoff
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.exits import Exit, exit_code_for
+from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker import local_tier, mending
-from tierd.broker.local_tier import TiererCallbacks
-from tierd.broker.mending import begin_partition, is_behind_remote
-from tierd.broker.partition import Partition
-from tierd.broker.partitions import PartitionManager
-from tierd.broker.registry import Registry
-from tierd.config.resolve import TopicDefaults
-from tierd.config.topic import TopicSettings
-from tierd.remote.view import Claim, ClaimState, RemotePartition
-from tierd.storage.checkpoints import parse_checkpoint
-from tierd.storage.epochs import encode_epochs
-from tierd.storage.names import LOG_START_CHECKPOINT
-from tierd.storage.snapshot import encode_snapshot
+from tierd.broker.maintenance import tierer_callbacks
+from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
+from tierd.broker.partitions import log_startup
+from tierd.broker.partitions.log_startup import begin_partition, is_behind_remote
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.partitions.registry import Registry
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition
+from tierd.storage.format.checkpoint_files import encode_epochs, parse_checkpoint
+from tierd.storage.format.file_names import LOG_START_CHECKPOINT
+from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.view import LogSeed, PartitionView
 
 TOPIC = Uuid(b"t" * 16)
@@ -161,8 +161,8 @@ def _ends(partitions: PartitionManager) -> list[int]:
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local_tier, "BACKOFF", Backoff(10, 10_000))
-    monkeypatch.setattr(mending, "SEED_RETRY_DELAYS_S", (0.01, 0.01))
+    monkeypatch.setattr(tierer_callbacks, "BACKOFF", Backoff(10, 10_000))
+    monkeypatch.setattr(log_startup, "SEED_RETRY_DELAYS_S", (0.01, 0.01))
 
 
 def test_one_failed_look_keeps_neither_the_start_nor_the_other_partitions(two: PartitionManager, soon: None) -> None:

@@ -12,8 +12,8 @@ from broker.client import T0, Client, batch, offsets_of
 from broker.file_tier import FileTier
 from broker.running import Running, running
 from tierd.base.errors import CorruptFile, RemoteUnavailable
-from tierd.broker import list_offsets, remote_reads
-from tierd.remote.view import Claim, ClaimState
+from tierd.broker.fetch import list_offsets, remote_reads
+from tierd.remote.status.views import Claim, ClaimState
 from tierd.wire.errors import ErrorCode
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}

@@ -13,16 +13,16 @@ from kit.keyed import History
 from kit.logs import Place
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.cleaning import CleanerLimits, LogCleaner
-from tierd.broker.counters import Counters
-from tierd.broker.partition import Partition
-from tierd.config.topic import TopicSettings
-from tierd.remote.view import Claim, ClaimState, RemotePartition
+from tierd.broker.common.counters import Counters
+from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
+from tierd.broker.partitions.partition import Partition
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk
-from tierd.storage.names import Suffix
+from tierd.storage.format.file_names import Suffix
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.view import PartitionView
 
 TOPIC = Uuid(bytes(range(16)))

@@ -8,7 +8,7 @@ import pytest
 
 from broker.client import Client
 from broker.running import Running, running
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 CLUSTER, TOPICS = ApiKey.DESCRIBE_CLUSTER, ApiKey.DESCRIBE_TOPIC_PARTITIONS

@@ -12,10 +12,10 @@ import pytest
 
 from broker.serving import READERS, answer_of, client, echo, framed, limited, run, serving
 from kit.clock import FakeClock
-from tierd.broker import server
-from tierd.broker.connection import Connection, HandlerResult
-from tierd.broker.sending import Reply
-from tierd.broker.server import Server
+from tierd.broker.network import server
+from tierd.broker.network.connection import Connection, HandlerResult
+from tierd.broker.network.sender import Reply
+from tierd.broker.network.server import Server
 
 
 def test_answers_come_in_order_however_the_bytes_arrive() -> None:

@@ -9,11 +9,11 @@ from confluent_kafka.admin import AdminClient
 from broker.client import Client
 from broker.running import Running, running
 from kit import traffic
-from tierd.broker.groups.codec import decode_group, decode_key
-from tierd.broker.groups.model import GroupRecord
-from tierd.broker.groups.ports import OFFSETS_TOPIC
-from tierd.storage.records import iter_records
-from tierd.wire.api import ApiKey
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.groups.classic.model import GroupRecord
+from tierd.broker.groups.record_codec import decode_group, decode_key
+from tierd.storage.format.records import iter_records
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 

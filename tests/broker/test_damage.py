@@ -7,15 +7,15 @@ import pytest
 
 from broker.client import Client
 from broker.running import Running, running
-from tierd.broker.groups.codec import CommitKey, encode_commit_key
-from tierd.broker.groups.ports import OFFSETS_TOPIC
-from tierd.broker.problems import ProblemKind, list_problems
-from tierd.broker.transactions.codec import encode_key
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.groups.record_codec import CommitKey, encode_commit_key
+from tierd.broker.monitoring.problems import ProblemKind, list_problems
 from tierd.broker.transactions.ports import STATE_TOPIC
-from tierd.config.coordination import TransactionSettings
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
-from tierd.wire.api import ApiKey
+from tierd.broker.transactions.record_codec import encode_key
+from tierd.config.coordinators import TransactionSettings
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.wire.api_versions import ApiKey
 
 NOT_NOW = 15
 ONE: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}

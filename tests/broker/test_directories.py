@@ -15,12 +15,12 @@ from kit.failing_disk import FailingDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.homes import NoDirectoryLeft, unusable_data_dir
-from tierd.broker.partitions import PartitionManager
-from tierd.broker.registry import Registry, settings_for
-from tierd.config.resolve import TopicDefaults
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk
+from tierd.broker.partitions.data_dirs import NoDirectoryLeft, unusable_data_dir
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry, settings_for
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.wire.errors import ErrorCode
 
 METADATA, DELETE, ALTER_DIRS, DESCRIBE_DIRS = 3, 20, 34, 35

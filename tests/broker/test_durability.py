@@ -16,9 +16,9 @@ from broker.running import Running, settings
 from kit.clock import FakeClock
 from kit.failing_disk import FailingDisk
 from kit.tiers import until
-from tierd.broker import housekeeping
-from tierd.broker.homes import NoDirectoryLeft
-from tierd.storage.disk import PosixDisk
+from tierd.broker.maintenance import housekeeping
+from tierd.broker.partitions.data_dirs import NoDirectoryLeft
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.wire.errors import ErrorCode
 
 DISK = {"tierd_acks_durability": "disk"}

@@ -7,7 +7,7 @@ from kit.archived import serving
 from kit.bucket import in_folder
 from kit.tiers import until
 from tierd.base.ids import Uuid
-from tierd.remote.topics import TopicFile, put_topic
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
 
 pytestmark = pytest.mark.e2e
 

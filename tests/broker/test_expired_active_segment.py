@@ -7,9 +7,9 @@ from broker.file_tier import FileTier
 from broker.running import running
 from kit.clock import FakeClock
 from kit.legacy import with_max_timestamp
-from tierd.broker import housekeeping
-from tierd.config.topic import DAY_MS
-from tierd.remote.view import RemotePartition
+from tierd.broker.maintenance import housekeeping
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.status.views import RemotePartition
 
 MINUTE_MS = 60_000
 

@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import running
-from tierd.broker.fetch_room import LargeFetchLimiter
+from tierd.broker.fetch.limits import LargeFetchLimiter
 
 PARTS = 120
 """More than are looked at in a turn."""
@@ -60,7 +60,7 @@ def test_a_request_larger_than_all_comes_in_alone() -> None:
 
 
 def test_a_client_that_is_gone_gives_its_room_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierd.broker.fetch.LargeFetchLimiter", lambda: LargeFetchLimiter(PARTS + 1))
+    monkeypatch.setattr("tierd.broker.fetch.handler.LargeFetchLimiter", lambda: LargeFetchLimiter(PARTS + 1))
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", PARTS)
         wanted = [("t", number, 0, 1 << 20) for number in range(PARTS)]

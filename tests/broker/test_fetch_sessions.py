@@ -8,8 +8,8 @@ import pytest
 from broker.client import Client, batch
 from broker.running import Running
 from kit.clock import FakeClock
-from tierd.broker import fetch_sessions
-from tierd.broker.fetch_sessions import EVICT_AFTER_MS, FetchSessionCache
+from tierd.broker.fetch import sessions
+from tierd.broker.fetch.sessions import EVICT_AFTER_MS, FetchSessionCache
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchPartition, FetchRequest, PartitionFetched
 
@@ -347,4 +347,4 @@ def test_records_by_topic_id(broker: Running, client: Client) -> None:
 
 
 def test_the_bound_of_partitions_is_no_more_than_is_said() -> None:
-    assert fetch_sessions.MAX_CACHED_PARTITIONS * 500 <= 25_000_000
+    assert sessions.MAX_CACHED_PARTITIONS * 500 <= 25_000_000

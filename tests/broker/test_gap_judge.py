@@ -12,14 +12,14 @@ import pytest
 from kit.logs import SMALL, TP, Place, fill, slice_bytes
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
-from tierd.broker import gap_judge
-from tierd.broker.mending import begin_partition, defer_startup
-from tierd.broker.partition import Partition
-from tierd.broker.problems import ProblemKind, gap_problems, permanent_gaps
-from tierd.remote.view import RemotePartition
+from tierd.broker.monitoring.problems import ProblemKind, gap_problems, permanent_gaps
+from tierd.broker.partitions import gap_resolver
+from tierd.broker.partitions.log_startup import begin_partition, defer_startup
+from tierd.broker.partitions.partition import Partition
+from tierd.remote.status.views import RemotePartition
 from tierd.storage.errors import RepairInProgress
-from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
-from tierd.storage.repairs import RepairTask
+from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.segment.repair_queue import RepairTask
 from tierd.storage.view import PartitionView
 
 TIERED = replace(SMALL, remote_storage_enable=True)
@@ -89,7 +89,7 @@ async def _until_moved(partition: Partition) -> None:
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gap_judge, "RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(gap_resolver, "RETRY_DELAY_S", 0.01)
 
 
 @pytest.mark.parametrize("read_again", [True, False])

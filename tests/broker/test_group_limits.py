@@ -11,9 +11,9 @@ import pytest
 from broker.client import Client
 from broker.running import Running, running
 from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.config.coordination import GroupSettings
-from tierd.config.topic import MIB
-from tierd.wire.api import ApiKey
+from tierd.config.coordinators import GroupSettings
+from tierd.config.topic_settings import MIB
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 JOIN, SYNC, COMMIT, LEAVE = ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.OFFSET_COMMIT, ApiKey.LEAVE_GROUP

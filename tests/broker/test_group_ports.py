@@ -9,9 +9,9 @@ from broker.client import Client
 from broker.file_tier import FileTier
 from broker.running import Running, running
 from tierd.base.ids import PartitionId
-from tierd.broker.internal_topic import PartitionNotHosted
-from tierd.storage.batch import encode_batch, iter_batches
-from tierd.storage.records import Record
+from tierd.broker.topics.internal_topic import PartitionNotHosted
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.records import Record
 
 COMMIT, FETCH, FIND = 8, 9, 10
 

@@ -11,10 +11,10 @@ from broker.running import Running, running
 from kit.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker import housekeeping
-from tierd.broker.retention import log_start_after_retention
-from tierd.config.topic import TopicSettings
-from tierd.remote.view import RemotePartition
+from tierd.broker.maintenance import housekeeping
+from tierd.broker.maintenance.untiered_retention import log_start_after_retention
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import RemotePartition
 from tierd.storage.view import PartitionView, SegmentView
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}

@@ -8,9 +8,9 @@ import pytest
 from broker.client import Client, request_frame
 from broker.running import Running, running
 from tierd.base.session import Session
-from tierd.broker.listings import LARGE_RESPONSE_ROWS, LargeResponseLimiter
-from tierd.wire.api import ApiKey
-from tierd.wire.control import decode_control
+from tierd.broker.api.large_response_limiter import LARGE_RESPONSE_ROWS, LargeResponseLimiter
+from tierd.wire.api_versions import ApiKey
+from tierd.wire.generic_codec import decode_control
 from tierd.wire.header import parse_request_header
 
 CLIENTS = 12

@@ -7,7 +7,7 @@ import pytest
 from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import Running, running
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 
 
 def shown_bytes(client: Client) -> int:

@@ -16,16 +16,16 @@ from kit.tiers import until
 from tierd.base.clock import SystemClock
 from tierd.base.errors import WorkerGone
 from tierd.base.ids import TopicPartition
-from tierd.broker import looking
-from tierd.broker.produce_gate import TransactionCheck
+from tierd.broker.produce import deferred_validation
+from tierd.broker.produce.transaction_check import TransactionCheck
 from tierd.broker.transactions.ports import VerificationQuery
-from tierd.storage.batch import encode_batch
-from tierd.storage.compression import Codec
-from tierd.storage.look import MAX_INLINE_RECORDS, RecordChecks, ValidationResult, validate_batch_bytes
-from tierd.storage.records import Record
-from tierd.wire.api import ApiKey
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record
+from tierd.storage.log.record_validation import MAX_INLINE_RECORDS, RecordChecks, ValidationResult, validate_batch_bytes
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
-from tierd.worker.link import WorkerClient
+from tierd.worker.client import WorkerClient
 
 MANY = 300_000
 FUTURE = 4_000_000_000_000
@@ -128,7 +128,7 @@ def test_others_are_answered_while_very_many_records_are_looked_at(
 def test_others_are_answered_while_a_time_is_looked_up_among_very_many(
     tmp_path: Path, many: dict[int, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tierd.broker.list_offsets.REMOTE_WAIT_S", 120.0)  # however slow the machine is
+    monkeypatch.setattr("tierd.broker.fetch.list_offsets.REMOTE_WAIT_S", 120.0)  # however slow the machine is
     with running(tmp_path) as broker, Client(broker.address) as one, Client(broker.address) as other:
         one.create("t")
         assert one.produce("t", many[T0]).base_offset == 0
@@ -315,7 +315,7 @@ def test_without_a_worker_a_thread_looks(tmp_path: Path) -> None:
 
 def test_what_waits_is_bounded(broker: Running, held: Held, monkeypatch: pytest.MonkeyPatch) -> None:
     raw = batch(MAX_INLINE_RECORDS + 1)
-    monkeypatch.setattr(looking, "MAX_QUEUED_BYTES", len(raw) + 1)
+    monkeypatch.setattr(deferred_validation, "MAX_QUEUED_BYTES", len(raw) + 1)
     with Client(broker.address) as one, Client(broker.address) as two:
         one.create("t", cleanup_policy="compact")
         send_produce(one, "t", raw)

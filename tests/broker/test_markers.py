@@ -11,12 +11,12 @@ from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
 from broker.running import Running, running
 from tierd.base.ids import TopicPartition
-from tierd.broker.markers import MarkerWriter
-from tierd.broker.transactions.model import State
+from tierd.broker.transactions.marker_writer import MarkerWriter
+from tierd.broker.transactions.metadata import State
 from tierd.broker.transactions.ports import Marker
-from tierd.remote.view import Claim, ClaimState
-from tierd.storage.log import Log
-from tierd.wire.api import ApiKey
+from tierd.remote.status.views import Claim, ClaimState
+from tierd.storage.log.log import Log
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 T = TopicPartition("t", 0)

@@ -21,15 +21,15 @@ from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.broker.homes import unusable_data_dir
-from tierd.broker.moves import LogDirMover
-from tierd.broker.partition import Partition
-from tierd.broker.partitions import PartitionManager
-from tierd.broker.registry import MoveRow, Registry, TopicRow
-from tierd.config.resolve import TopicDefaults
-from tierd.storage.batch import iter_batches
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk
+from tierd.broker.maintenance.log_dir_moves import LogDirMover
+from tierd.broker.partitions.data_dirs import unusable_data_dir
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.partitions.registry import MoveRow, Registry, TopicRow
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from broker.test_directories import ALTER_DIRS, Broker, broker, dirs, fail, started
-from tierd.broker.registry import MoveRow
+from tierd.broker.partitions.registry import MoveRow
 from tierd.wire.errors import ErrorCode
 
 __all__ = ["broker"]

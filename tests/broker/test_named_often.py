@@ -10,7 +10,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import Running, running
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 
 OFTEN = 3_000
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tierd.base.errors import TierdError
-from tierd.broker.ongoing import BackgroundTasks
+from tierd.broker.common.tasks import BackgroundTasks
 
 
 class Work:

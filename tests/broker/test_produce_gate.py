@@ -8,9 +8,9 @@ import pytest
 from broker.client import Client, batch
 from broker.running import Running
 from tierd.base.ids import TopicPartition
-from tierd.broker.produce_gate import TransactionCheck
+from tierd.broker.produce.transaction_check import TransactionCheck
 from tierd.broker.transactions.ports import VerificationQuery
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 T = TopicPartition("t", 0)

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 from broker.serving import READERS, answer_of, client, echo, framed, limited, run, until
 from kit.clock import FakeClock
-from tierd.broker import server
-from tierd.broker.server import Server
+from tierd.broker.network import server
+from tierd.broker.network.server import Server
 
 MIB = 1024 * 1024
 LIMITS = limited(max_in_flight_bytes=2 * MIB, max_frame_bytes=MIB, idle_ms=600_000)

@@ -8,9 +8,9 @@ import pytest
 
 from broker.serving import READERS, answer_of, client, echo, framed, limited, run, serving, until
 from kit.clock import FakeClock
-from tierd.broker.connection import Connection, HandlerResult
-from tierd.broker.refusals import ConnectionsPerIp, RejectionLog
-from tierd.broker.server import Server
+from tierd.broker.network.connection import Connection, HandlerResult
+from tierd.broker.network.rejections import ConnectionsPerIp, RejectionLog
+from tierd.broker.network.server import Server
 
 LINES = 600
 """In a minute."""

@@ -7,7 +7,7 @@ import pytest
 
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.broker.registry import SCHEMA_VERSION, Registry, TopicRow
+from tierd.broker.partitions.registry import SCHEMA_VERSION, Registry, TopicRow
 
 ID = Uuid(b"0123456789abcdef")
 ROW = TopicRow(id=ID, name="orders", partitions=3, created_ms=17, config={"retention.ms": "1"})

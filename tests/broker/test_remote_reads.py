@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from kit.clock import FakeClock
-from tierd.base import descriptors
+from tierd.base import fd_limits
 from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.broker.counters import Counters
-from tierd.broker.remote_reads import RemoteReadManager, RemoteReadRequest
+from tierd.broker.common.counters import Counters
+from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest
 from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
@@ -86,7 +86,7 @@ class Giving:
 
 
 def test_results_that_nobody_takes_are_let_go_when_descriptors_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptors, "max_remote_read_files", lambda: 64)
+    monkeypatch.setattr(fd_limits, "max_remote_read_files", lambda: 64)
     partition: Any = Place()
 
     async def run() -> None:
@@ -111,7 +111,7 @@ def test_results_that_nobody_takes_are_let_go_when_descriptors_are_short(monkeyp
 
 
 def test_a_read_that_is_given_up_while_it_waits_lets_the_next_one_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(descriptors, "max_remote_read_files", lambda: 1)
+    monkeypatch.setattr(fd_limits, "max_remote_read_files", lambda: 1)
     partition: Any = Place()
 
     async def run() -> None:

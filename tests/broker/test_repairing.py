@@ -14,9 +14,9 @@ from kit.clock import FakeClock
 from kit.slow_disk import SlowDisk
 from kit.tiers import until
 from tierd.base.clock import SystemClock
-from tierd.broker import housekeeping
-from tierd.tiering.plan import log_start_target
-from tierd.wire.api import ApiKey
+from tierd.broker.maintenance import housekeeping
+from tierd.tiering.core.tiering_policy import log_start_target
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 _MIB = 1024 * 1024

@@ -9,7 +9,7 @@ import pytest
 from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import Running, running
-from tierd.broker.fetch_pass import MAX_REMOTE_READS, PARTITIONS_PER_YIELD
+from tierd.broker.fetch.partition_reader import MAX_REMOTE_READS, PARTITIONS_PER_YIELD
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import MAX_ROWS
 

@@ -12,10 +12,10 @@ import pytest
 
 from broker.serving import READERS, answer_of, client, framed, limited, run, serving, talking
 from kit.clock import FakeClock
-from tierd.broker import sending
-from tierd.broker.connection import Connection, HandlerResult
-from tierd.broker.sending import ColdRead, Reply, resident_until
-from tierd.broker.server import Server
+from tierd.broker.network import sender
+from tierd.broker.network.connection import Connection, HandlerResult
+from tierd.broker.network.sender import ColdRead, Reply, resident_until
+from tierd.broker.network.server import Server
 from tierd.storage.view import FileSpan, LogSlice
 
 
@@ -81,14 +81,14 @@ def test_cold_spans_are_read_by_a_thread_first(file: tuple[int, bytes], monkeypa
             reads.append(read)
             warm_to[0] = read.position + read.length
 
-        monkeypatch.setattr(sending, "resident_until", resident)
+        monkeypatch.setattr(sender, "resident_until", resident)
         monkeypatch.setattr(ColdRead, "run", run_read)
         released: list[int] = []
         size = 3 * 1024 * 1024 + 17
         async with talking(lambda frame, connection: spans_reply(fd, [(1, size)], released)) as (reader, writer):
             writer.write(framed(b"1"))
             assert await answer_of(reader) == b"abc" + content[1 : 1 + size] + b"def"
-        assert [read.position for read in reads] == [1 + n * sending.COLD_BYTES for n in range(4)]
+        assert [read.position for read in reads] == [1 + n * sender.COLD_BYTES for n in range(4)]
         assert released == [size]
 
     run(scenario())
@@ -168,10 +168,10 @@ def test_a_peer_that_takes_all_at_once_leaves_turns_to_others(file: tuple[int, b
         ours.setblocking(False)
         body = LogSlice((FileSpan(fd, 0, len(content)),) * 3, 3 * len(content), ())
         taken = threads.submit(lambda: sum(iter(lambda: len(theirs.recv(1 << 20)), 0)))
-        out = sending.Sender(ours)
+        out = sender.Sender(ours)
         state, before = out.send([b"header", body]), 0
-        while state is not sending.SendResult.DONE:
-            assert out.sent_bytes - before <= sending.TURN_BYTES + len(b"header")
+        while state is not sender.SendResult.DONE:
+            assert out.sent_bytes - before <= sender.TURN_BYTES + len(b"header")
             before = out.sent_bytes
             select.select([], [ours], [])
             state = out.pump()

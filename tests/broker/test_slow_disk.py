@@ -14,7 +14,7 @@ from broker.running import Running, settings
 from kit.slow_disk import SlowDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 

@@ -9,9 +9,9 @@ import pytest
 from broker.client import Client, batch
 from broker.running import running
 from kit.clock import FakeClock
-from tierd.broker.homes import DataDir
-from tierd.broker.slow_disks import MAX_DELAY_MS, MIN_DELAY_MS, DiskThrottle, throttle_delay_ms
-from tierd.wire.api import ApiKey
+from tierd.broker.partitions.data_dirs import DataDir
+from tierd.broker.partitions.disk_throttle import MAX_DELAY_MS, MIN_DELAY_MS, DiskThrottle, throttle_delay_ms
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 

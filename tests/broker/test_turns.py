@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tierd.broker.turns import iter_yielding
+from tierd.broker.common.tasks import iter_yielding
 
 
 async def _gone_through(count: int, a_turn: int) -> list[str]:

@@ -9,9 +9,9 @@ import pytest
 from broker.client import Client
 from broker.running import Running, running
 from kit.logs import batch
-from tierd.broker.problems import ProblemKind, list_problems
-from tierd.config.coordination import TransactionSettings
-from tierd.wire.api import ApiKey
+from tierd.broker.monitoring.problems import ProblemKind, list_problems
+from tierd.config.coordinators import TransactionSettings
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 ONE: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}

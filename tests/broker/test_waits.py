@@ -11,8 +11,8 @@ from broker.client import Client, batch
 from broker.running import Running, settings
 from kit.clock import FakeClock
 from kit.slow_disk import SlowDisk
-from tierd.broker.waits import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
-from tierd.wire.api import ApiKey
+from tierd.broker.network.slow_requests import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 SAID = "requests are slow to complete"

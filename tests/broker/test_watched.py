@@ -9,11 +9,11 @@ import pytest
 from kit.followed import Beside
 from kit.logs import TOPIC_ID, TP, Opened, Place, fill, slice_bytes
 from tierd.base.ids import PartitionId, Uuid
-from tierd.broker.partitions import PartitionManager
-from tierd.broker.registry import Registry
-from tierd.broker.watched import WatchedTopics
-from tierd.config.resolve import TopicDefaults
-from tierd.remote.view import ArchivedPartition, ArchivedTopic, RemotePartition
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.topics.watch_mode import WatchedTopics
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.storage.view import FollowedPartition
 
 OTHER = Uuid(bytes(range(1, 17)))

@@ -15,9 +15,9 @@ from kio.index import load_response_schema
 
 from broker.client import Client, batch
 from broker.running import Running, running
-from tierd.wire.api import ApiKey, has_flexible_header
+from tierd.wire.api_versions import ApiKey, has_flexible_header
 from tierd.wire.errors import ErrorCode as E
-from tierd.wire.schema import DecodeCursor, field_specs, get_reader
+from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
 from wire.frames import Recorded, recorded
 
 ANSWERS = {frame.name.removesuffix(".response"): frame for frame in recorded("response", served=False)}

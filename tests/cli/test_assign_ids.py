@@ -15,11 +15,11 @@ from kit.cli import tierd
 from kit.clock import FakeClock
 from kit.log_dirs import CLUSTER_ID, Importing, expected, v2, write_partition
 from tierd.config.model import RemoteSettings
-from tierd.daemon import assign_ids
-from tierd.daemon.topic_ids import bucket_source, catalog_source
-from tierd.storage.disk import PosixDisk
-from tierd.storage.identity import read_topic_id
-from tierd.wire.api import ApiKey
+from tierd.daemon.offline import assign_ids
+from tierd.daemon.startup.topic_id_lookup import bucket_source, catalog_source
+from tierd.storage.fs.node_and_topic_ids import read_topic_id
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.wire.api_versions import ApiKey
 
 
 @pytest.fixture

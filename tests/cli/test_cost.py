@@ -7,9 +7,9 @@ import pytest
 
 from kit.cli import answering, tierd
 from tierd.config.prices import Prices
-from tierd.remote.meter import RequestUsage
-from tierd.tiering.costs import cost_document
-from tierd.tiering.usage import StoredRow, UsageDatabase, UsageRow
+from tierd.remote.wrappers.metering import RequestUsage
+from tierd.tiering.admin.cost_report import cost_document
+from tierd.tiering.core.bucket_usage import StoredRow, UsageDatabase, UsageRow
 
 ROWS = [UsageRow("2026-12", "t", "PutObject", 1234, 1536, 0), UsageRow("2026-12", "", "ListObjectsV2", 1, 0, 0)]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kit.cli import tierd
-from tierd.cli.daemon_process import DaemonProcess, DaemonStartFailed
-from tierd.cli.demo_traffic import RECORD_BYTES, ReadCounts, TrafficFailed, check_record, value_of
+from tierd.cli.commands.demo.daemon_process import DaemonProcess, DaemonStartFailed
+from tierd.cli.commands.demo.traffic import RECORD_BYTES, ReadCounts, TrafficFailed, check_record, value_of
 
 
 @dataclass

@@ -10,10 +10,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kit.golden import golden
-from tierd.cli.dump import dump
-from tierd.storage.batch import encode_batch
+from tierd.cli.commands.dump import dump
 from tierd.storage.dump import DumpLine, as_text
-from tierd.storage.records import Record
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
 
 KAFKA = golden("kafka")
 

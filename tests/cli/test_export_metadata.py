@@ -13,9 +13,9 @@ from kit.cli import Ended, tierd
 from kit.golden import golden
 from kit.kafka import java
 from tierd.base.ids import Uuid
-from tierd.remote.heads import HEAD, Head
-from tierd.remote.topics import TopicFile, put_topic
-from tierd.storage.metadata import parse_partition_metadata
+from tierd.remote.metadata.heads import HEAD, Head
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.storage.format.metadata_files import parse_partition_metadata
 
 TOPIC = "__remote_log_metadata"
 PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")

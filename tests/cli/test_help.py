@@ -8,7 +8,7 @@ import click
 import pytest
 
 from kit.cli import tierd
-from tierd.base.exits import Exit
+from tierd.base.exit_codes import Exit
 from tierd.cli.main import EXIT_CODES, group
 
 

@@ -17,9 +17,9 @@ from kit.golden import golden
 from kit.tiers import bases, head, until
 from kit.traffic import consume_confluent
 from tierd.base.ids import TopicPartition
-from tierd.storage.batch import encode_batch
-from tierd.storage.checkpoints import encode_checkpoint
-from tierd.storage.records import Record
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.checkpoint_files import encode_checkpoint
+from tierd.storage.format.records import Record
 
 TOPICS = ("codec-none-0", "delrec-0", "txn-0")
 CHECKPOINTS = ("log-start-offset-checkpoint", "recovery-point-offset-checkpoint")

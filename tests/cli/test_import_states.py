@@ -20,12 +20,12 @@ from kit.log_dirs import (
 )
 from kit.tiers import bases, head
 from tierd.remote.errors import AccessRefused
-from tierd.remote.file import FileStore
+from tierd.remote.file.store import FileStore
 from tierd.remote.store import DeleteOutcome
-from tierd.storage.batch import ControlType, encode_control_batch
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.txnindex import parse_txn_index
-from tierd.tiering.catalog import Catalog
+from tierd.storage.format.batch import ControlType, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.txn_index import parse_txn_index
+from tierd.tiering.catalog.catalog import Catalog
 
 ALL = {"t-0": expected(range(30))}
 BOUNDS = [0, 10, 20, 30]

@@ -10,7 +10,7 @@ import pytest
 from kit import legacy
 from kit.cli import tierd
 from kit.log_dirs import Importing, expected, v0, v2, write_partition, write_segment
-from tierd.remote.file import FileStore
+from tierd.remote.file.store import FileStore
 
 BOUNDS = [0, 10, 20, 30]
 

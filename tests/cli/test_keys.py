@@ -8,9 +8,9 @@ import pytest
 
 from kit.cli import answering, tierd
 from tierd.config.encryption import Encryption
-from tierd.remote import oaep
-from tierd.remote.keyring import load_key_ring
-from tierd.remote.manifest import ManifestEncryption as Named
+from tierd.remote.segment import oaep
+from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.segment.manifest import ManifestEncryption as Named
 
 ROWS = [
     {"id": "a", "active": True, "file": "/k/a.pem", "segments": 3, "bytes": 5 << 20},

@@ -19,11 +19,11 @@ from kit.lent_store import lent
 from kit.tierer_bench import SETTINGS, Bench, who
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
-from tierd.broker.registry import Registry
-from tierd.daemon import state
-from tierd.remote.archive_id import read_archive
-from tierd.remote.heads import read_head
-from tierd.tiering.catalog import Catalog
+from tierd.broker.partitions.registry import Registry
+from tierd.daemon import registry_state
+from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.heads import read_head
+from tierd.tiering.catalog.catalog import Catalog
 
 LOCKED = (
     "import fcntl, sys; f = open(sys.argv[1], 'w'); fcntl.lockf(f, fcntl.LOCK_EX); print('ok', flush=True); input()"
@@ -48,8 +48,8 @@ def place(tmp_path: Path, remotely: Remotely) -> Path:
         archive = read_archive(bench.store, bench.keys)
         await bench.close()
         registry = Registry.open(tmp_path / "state" / "registry.sqlite")
-        state.record_url(registry, remotely.url)
-        state.record_archive_id(registry, archive.archive_id if archive else None)
+        registry_state.record_url(registry, remotely.url)
+        registry_state.record_archive_id(registry, archive.archive_id if archive else None)
         registry.close()
 
     asyncio.run(run())

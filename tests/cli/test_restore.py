@@ -10,16 +10,16 @@ from kit.bucket import Remotely, in_folder
 from kit.cli import Ended, tierd
 from kit.golden import golden
 from tierd.base.ids import Uuid
-from tierd.broker.key_hash import partition_of
-from tierd.broker.registry import Registry
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.state_files import RESTORE
-from tierd.remote.archive_id import Archive, create_archive
-from tierd.remote.groups import GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.keys import Keys
-from tierd.remote.open import Bucket
-from tierd.remote.topics import TopicFile, put_topic
-from tierd.storage.disk import PosixDisk
-from tierd.storage.metadata import parse_partition_metadata
+from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.object_keys import Keys
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.metadata_files import parse_partition_metadata
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.restore.journal import EndOffset, RestoreJournal, RestoreRequest, save_journal
 from tiering.restore.test_bootstrap import FORMATTED
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tierd.base.errors import UsageError
-from tierd.cli.restore_bounds import parse_time_ms
+from tierd.cli.commands.restore.end_offsets import parse_time_ms
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from rich.console import Console
 
 from kit.cli import answering, tierd
 from kit.golden import golden
-from tierd.cli.status import terminal_table
+from tierd.cli.commands.status import terminal_table
 
 COLUMNS = {
     "topic",

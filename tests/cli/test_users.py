@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from kit.cli import answering, tierd
-from tierd.broker.registry import Registry
-from tierd.broker.sasl.scram import Mechanism, verify_password
-from tierd.broker.sasl.users import read_credentials
+from tierd.broker.network.sasl.credential_store import read_credentials
+from tierd.broker.network.sasl.scram import Mechanism, verify_password
+from tierd.broker.partitions.registry import Registry
 
 
 def kept(state: Path) -> dict[str, bool]:

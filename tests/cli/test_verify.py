@@ -10,7 +10,7 @@ from kit.cli import answering, tierd
 from kit.golden import golden
 from kit.ports import free_ports
 from tierd.base.ids import Uuid
-from tierd.broker.registry import Registry
+from tierd.broker.partitions.registry import Registry
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from kit.ports import free_ports
 from kit.tiers import http, until
 from kit.watching import Watcher
 from tierd.base.ids import Uuid
-from tierd.daemon.identity import new_identity
+from tierd.daemon.claim_identity import new_identity
 
 RELEASES = Path(__file__).with_name("releases")
 WRITTEN_AT = Path("/tmp/tierd-release")

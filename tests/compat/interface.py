@@ -14,7 +14,7 @@ import click
 
 from tierd.cli.main import group
 from tierd.config.model import daemon_settings
-from tierd.config.topic_rules import RULES
+from tierd.config.topic_definitions import RULES
 from tierd.web.metrics import METRICS
 
 PUBLIC_PACKAGES = ("tierd.base", "tierd.config", "tierd.remote", "tierd.storage", "tierd.wire")

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.explain import explain, explain_adopted, find_warnings
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.summary import explain, explain_adopted, find_warnings
 
 
 def summary(*sets: str, remote: str | None = "file:/archive") -> list[str]:

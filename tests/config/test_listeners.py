@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
-from tierd.config.places import HostPort
 
 FILE = """
 data = "d"

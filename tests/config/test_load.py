@@ -7,9 +7,9 @@ from pydantic import ValidationError
 
 from tierd.config.listeners import Listener
 from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.location_types import HostPort, absolute_bucket
 from tierd.config.model import Settings, daemon_settings
-from tierd.config.places import HostPort, absolute_bucket
-from tierd.config.topic import MIB
+from tierd.config.topic_settings import MIB
 
 FILE = """
 data = "logs"

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.config.resolve import EffectiveSetting, Source, TopicDefaults
-from tierd.config.topic import DAY_MS, TopicSettings
-from tierd.config.topic_rules import TopicConfigError
+from tierd.config.topic_definitions import TopicConfigError
+from tierd.config.topic_precedence import EffectiveSetting, Source, TopicDefaults
+from tierd.config.topic_settings import DAY_MS, TopicSettings
 
 PLAIN = TopicDefaults(tiering=True)
 SMALL, BIGGER, BIG, LARGE, HUGE = ("1048576", "2097152", "3145728", "4194304", "5242880")

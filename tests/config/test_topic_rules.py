@@ -7,9 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tierd.config.kinds import INT_MAX, LONG_MAX
-from tierd.config.topic import TopicSettings
-from tierd.config.topic_rules import BY_NAME, RULES, TopicConfigError, TopicRule, check_overrides, to_fields, to_texts
+from tierd.config.topic_definitions import (
+    BY_NAME,
+    RULES,
+    TopicConfigError,
+    TopicRule,
+    check_overrides,
+    to_fields,
+    to_texts,
+)
+from tierd.config.topic_settings import TopicSettings
+from tierd.config.value_types import INT_MAX, LONG_MAX
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config.explain import explain, find_warnings
-from tierd.config.kafka_config import parse_kafka_config
 from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.config.location_types import HostPort
 from tierd.config.model import WATCH, Settings
-from tierd.config.places import HostPort
+from tierd.config.server_properties import parse_kafka_config
+from tierd.config.summary import explain, find_warnings
 from tierd.config.watch import Watch
 
 SERVER = """

@@ -3,10 +3,10 @@
 import pytest
 
 from tierd.config import broker_ports
-from tierd.config.explain import explain
-from tierd.config.kafka_config import parse_kafka_config
 from tierd.config.load import CommandLineOptions, SettingsError, load
-from tierd.config.places import HostPort
+from tierd.config.location_types import HostPort
+from tierd.config.server_properties import parse_kafka_config
+from tierd.config.summary import explain
 
 
 @pytest.fixture

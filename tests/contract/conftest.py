@@ -10,12 +10,12 @@ from kit import ceph, weed
 from kit.clock import FakeClock
 from kit.minio import S3Server
 from tierd.base.clock import SystemClock
-from tierd.remote.file import FileStore
-from tierd.remote.memory import MemoryStore
-from tierd.remote.probe import probe
-from tierd.remote.s3 import S3Features, S3Store
+from tierd.remote.file.store import FileStore
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.s3.capability_probe import probe
+from tierd.remote.s3.store import S3Features, S3Store
 from tierd.remote.store import ObjectStore
-from tierd.storage.disk import PosixDisk
+from tierd.storage.fs.posix_disk import PosixDisk
 
 _NUMBER = itertools.count(1)
 _FEATURES: dict[str, S3Features] = {}

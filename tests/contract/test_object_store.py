@@ -10,8 +10,8 @@ import pytest
 from tierd.base.ids import Uuid
 from tierd.remote import crc
 from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused, TransferCorrupted
-from tierd.remote.keys import Keys, ObjectKind, SegmentName
-from tierd.remote.s3 import S3Store
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
+from tierd.remote.s3.store import S3Store
 from tierd.remote.store import PIECE_BYTES, ObjectInfo, ObjectStore
 
 PART = 5 * 1024 * 1024

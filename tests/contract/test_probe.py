@@ -10,8 +10,8 @@ from kit import weed
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused, RemoteUnavailable
-from tierd.remote.probe import ProbeReport, probe
-from tierd.remote.s3 import S3Options, S3Store
+from tierd.remote.s3.capability_probe import ProbeReport, probe
+from tierd.remote.s3.store import S3Options, S3Store
 from tierd.remote.store import ObjectStore
 
 MISSING = {

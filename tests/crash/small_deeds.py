@@ -14,12 +14,12 @@ from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.cli.main import run
 from tierd.config.model import RemoteSettings
-from tierd.config.topic import DAY_MS
-from tierd.remote.keyring import load_key_ring
-from tierd.remote.open import Bucket, open_store
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.store_factory import Bucket, open_store
 from tierd.storage.view import PartitionView
-from tierd.tiering.options import TopicState
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import TopicState
 
 Deed = Callable[[Bench, PartitionView], Awaitable[None]]
 
@@ -95,7 +95,7 @@ class Run:
 
 def restore(words: Sequence[str], disk: Disk, count: Callable[[], None]) -> None:
     """The verb, as Work."""
-    from tierd.cli import restore as verb  # the other deeds need not wait for it
+    from tierd.cli.commands.restore import command as verb  # the other deeds need not wait for it
 
     vars(verb)["PosixDisk"] = lambda: disk
     count()

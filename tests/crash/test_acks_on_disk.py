@@ -12,10 +12,10 @@ import pytest
 from kit.logs import SMALL, T0, TOPIC_ID, Place, batch
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.commits import GroupCommitter
-from tierd.broker.counters import Counters
-from tierd.broker.partition import Partition
-from tierd.storage.directory import LogDirectory
+from tierd.broker.common.counters import Counters
+from tierd.broker.partitions.group_commit import GroupCommitter
+from tierd.broker.partitions.partition import Partition
+from tierd.storage.logdir.log_directory import LogDirectory
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from kit.cli import tierd
 from kit.daemon import Daemon, DidNotStart, running
 from kit.faults import Plan
 from kit.weed import Weed
-from tierd.base.exits import Exit
+from tierd.base.exit_codes import Exit
 from tierd.cli.main import run
 
 pytestmark = [pytest.mark.full, pytest.mark.e2e, pytest.mark.s3]

@@ -24,11 +24,11 @@ from kit.cli import tierd
 from kit.golden import golden
 from kit.last_step import dies
 from kit.restoring import files
-from tierd.broker.registry import Registry
+from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import REGISTRY, RESTORE
-from tierd.remote.heads import list_heads, read_head
-from tierd.storage import names
-from tierd.storage.metadata import parse_partition_metadata
+from tierd.remote.metadata.heads import list_heads, read_head
+from tierd.storage.format import file_names
+from tierd.storage.format.metadata_files import parse_partition_metadata
 
 pytestmark = [
     pytest.mark.full,
@@ -83,7 +83,7 @@ def committed(there: Remotely, keys: tuple[Path, ...]) -> tuple[int, ...]:
         raw, log, indexes = map(there.bucket.store.get, (manifest, f"{stem}.log", f"{stem}.indexes"))
         bases.append(int(Path(stem).name[:20]))
         found = aiven_decoder.decode(raw, log, indexes, {key.stem: _private_key(key) for key in keys})
-        assert found.log == (recorded() / names.log_file(bases[-1])).read_bytes()
+        assert found.log == (recorded() / file_names.log_file(bases[-1])).read_bytes()
     return tuple(bases)
 
 
@@ -130,7 +130,7 @@ def test_of_the_tierer(
 
 def but_ids(folder: Path) -> dict[str, bytes]:
     """Each restore draws its own."""
-    return {name: raw for name, raw in files(folder).items() if not name.endswith(names.PARTITION_METADATA)}
+    return {name: raw for name, raw in files(folder).items() if not name.endswith(file_names.PARTITION_METADATA)}
 
 
 def test_of_a_restore(
@@ -153,7 +153,7 @@ def test_of_a_restore(
             assert again.code == 0, (step, again)
         assert but_ids(to) == whole, step
         assert [path.name for path in state.iterdir()] == [REGISTRY], step
-        topic_id = parse_partition_metadata((to / "txn-0" / names.PARTITION_METADATA).read_bytes())
+        topic_id = parse_partition_metadata((to / "txn-0" / file_names.PARTITION_METADATA).read_bytes())
         with closing(Registry.open(state / REGISTRY)) as registry:
             assert [row.id for row in registry.topics()] == [topic_id], step
         if not died:

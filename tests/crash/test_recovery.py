@@ -9,11 +9,11 @@ import pytest
 from crash.world import KEPT, SMALL, Loses, Wire, World
 from kit import bucket, tiers
 from kit.machine import Life, Machine
-from tierd.broker.registry import Registry
+from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import REGISTRY
-from tierd.remote.groups import parse_groups
-from tierd.remote.topics import list_topic_keys
-from tierd.tiering.numbered_files import read_groups_backup
+from tierd.remote.metadata.group_offset_files import parse_groups
+from tierd.remote.metadata.topic_files import list_topic_keys
+from tierd.tiering.metadata.group_and_acl_backups import read_groups_backup
 
 pytestmark = pytest.mark.e2e
 

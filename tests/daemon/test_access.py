@@ -9,12 +9,12 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
-from tierd.broker.registry import Registry
-from tierd.broker.security.export import AccessBackup
-from tierd.config.access import AccessSettings
-from tierd.daemon.access import mark_pending, refusal_reason, restore_pending
-from tierd.remote.access import AccessFile, parse_access
-from tierd.remote.view import Claim, ClaimState
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.security.acl_quota_backup import AccessBackup
+from tierd.config.authorization import AccessSettings
+from tierd.daemon.startup.acl_recovery import mark_pending, refusal_reason, restore_pending
+from tierd.remote.metadata.acl_quota_files import AccessFile, parse_access
+from tierd.remote.status.views import Claim, ClaimState
 
 ALLOW = (2, 3, "t", "User:ada", "*", 3, 3)
 QUOTA = ('{"user": "ada"}', "producer_byte_rate", 1000.0)

@@ -12,11 +12,11 @@ from broker.client import Client, batch
 from kit.archived import Serving, aiven_bucket, fetched, local, read_on, serving, tree
 from kit.golden import golden
 from kit.tiers import until
-from tierd.broker.operations import Operation, operation_bits
+from tierd.broker.common.acl_operations import Operation, operation_bits
 from tierd.config.load import CommandLineOptions, load
 from tierd.daemon.offline.status import offline_status
-from tierd.storage.batch import iter_batches
-from tierd.storage.txnindex import parse_txn_index
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.txn_index import parse_txn_index
 from tierd.wire.errors import ErrorCode
 
 PLAIN_END, TXN_END = 240, 216

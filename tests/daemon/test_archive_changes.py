@@ -20,11 +20,11 @@ from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.broker import Broker
 from tierd.config.load import CommandLineOptions, SettingsError, load
-from tierd.daemon.parts import LocalStorage
+from tierd.daemon.startup.assembly import LocalStorage
 from tierd.remote import crc
-from tierd.remote.archive_id import Archive, create_archive
-from tierd.remote.manifest import parse_manifest
-from tierd.storage.batch import iter_batches
+from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.storage.format.batch import iter_batches
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow

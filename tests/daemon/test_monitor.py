@@ -14,9 +14,9 @@ from kit.clock import FakeClock
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.config.listeners import Endpoint, Tls
-from tierd.config.places import HostPort
-from tierd.daemon.monitor import HealthMonitor
-from tierd.web.health import Health, HealthState
+from tierd.config.location_types import HostPort
+from tierd.daemon.health_monitor import HealthMonitor
+from tierd.web.http_server import Health, HealthState
 
 
 @pytest.fixture

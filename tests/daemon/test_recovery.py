@@ -8,8 +8,8 @@ import pytest
 
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.broker.registry import Registry, TopicRow
-from tierd.daemon import recovery
+from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.daemon.startup import disaster_recovery
 
 
 @dataclass
@@ -28,8 +28,10 @@ def registry(tmp_path: Path) -> Iterator[Registry]:
     made.close()
 
 
-def begin(registry: Registry, *directories: Directory, asked_for: bool = True) -> recovery.DisasterRecovery | None:
-    return recovery.begin_recovery(registry, directories, "file:/bucket", asked_for=asked_for)  # type: ignore[arg-type]
+def begin(
+    registry: Registry, *directories: Directory, asked_for: bool = True
+) -> disaster_recovery.DisasterRecovery | None:
+    return disaster_recovery.begin_recovery(registry, directories, "file:/bucket", asked_for=asked_for)  # type: ignore[arg-type]
 
 
 def test_a_start_that_is_not_told_to_does_not(registry: Registry) -> None:
@@ -53,6 +55,6 @@ def test_one_that_was_cut_off_goes_on_whatever_it_has_made(registry: Registry) -
     assert begin(registry, Directory()) is not None
     registry.add(TopicRow(id=Uuid(b"t" * 16), name="t", partitions=1, created_ms=1))
     with pytest.raises(StartRefused, match="start with --remote"):
-        recovery.begin_recovery(registry, [], None, asked_for=False)
+        disaster_recovery.begin_recovery(registry, [], None, asked_for=False)
     for asked_for in (True, False):
         assert begin(registry, Directory(logs={"t-0": 1}), asked_for=asked_for) is not None

@@ -6,13 +6,13 @@ import pytest
 
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.broker.registry import Registry
+from tierd.broker.partitions.registry import Registry
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.state_files import CATALOG, REGISTRY
-from tierd.daemon import state
+from tierd.daemon import registry_state
 from tierd.daemon.remote_binding import check_remote, record_remote, with_stored_remote
-from tierd.tiering.catalog import ARCHIVE_ID as ARCHIVE
-from tierd.tiering.catalog import HELD_EPOCH, Catalog
+from tierd.tiering.catalog.catalog import ARCHIVE_ID as ARCHIVE
+from tierd.tiering.catalog.catalog import HELD_EPOCH, Catalog
 
 URL, TYPO = "s3://archive/k/", "s3://archve/k/"
 ARCHIVE_ID = Uuid(b"0123456789abcdef")
@@ -40,10 +40,10 @@ def write_catalog(state_dir, facts):
 
 
 def test_url_that_was_never_claimed_can_be_corrected(tmp_path, registry, settings):
-    state.record_url(registry, TYPO)  # all that earlier versions recorded
+    registry_state.record_url(registry, TYPO)  # all that earlier versions recorded
     write_catalog(tmp_path, {ARCHIVE: str(ARCHIVE_ID)})
     check_remote(registry, settings(URL))
-    assert state.stored_remote(registry) is None
+    assert registry_state.stored_remote(registry) is None
     assert not (tmp_path / CATALOG).exists(), "it describes the wrong bucket"
 
 
@@ -53,7 +53,7 @@ def test_url_that_may_have_been_claimed_is_binding(tmp_path, registry, settings,
     if evidence != "missing catalog":
         write_catalog(tmp_path, {HELD_EPOCH: "3"} if evidence == "catalog" else {})
     if evidence == "archive id":
-        state.record_archive_id(registry, ARCHIVE_ID)
+        registry_state.record_archive_id(registry, ARCHIVE_ID)
     with pytest.raises(StartRefused, match="tierd relocate"):
         check_remote(registry, settings(URL))
     with pytest.raises(StartRefused, match="no --remote"):

@@ -9,7 +9,7 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.base.clock import SystemClock
-from tierd.daemon.standstill import EventLoopStallDetector
+from tierd.daemon.stall_detector import EventLoopStallDetector
 
 PATIENCE_S = 60
 STILL, ON, NO_PROCESSOR = (
@@ -34,7 +34,7 @@ class Said(logging.Handler):
 
 @pytest.fixture
 def said() -> Iterator[Said]:
-    handler, logger = Said(), logging.getLogger("tierd.daemon.standstill")
+    handler, logger = Said(), logging.getLogger("tierd.daemon.stall_detector")
     logger.addHandler(handler)
     yield handler
     logger.removeHandler(handler)

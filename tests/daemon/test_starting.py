@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from tierd.daemon import starting
-from tierd.daemon.starting import StartupProgress
-from tierd.web.notify import SystemdNotifier
+from tierd.daemon.startup import progress
+from tierd.daemon.startup.progress import StartupProgress
+from tierd.web.systemd_notify import SystemdNotifier
 
 
 def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("FIRST_POLL_S", "POLL_S"):
-        monkeypatch.setattr(starting, name, 0.001)
+        monkeypatch.setattr(progress, name, 0.001)
     path = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(path))
@@ -42,5 +42,5 @@ def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
         with pytest.raises(BlockingIOError):
             systemd.recv(1000)
         notifier.close()
-    more = f"EXTEND_TIMEOUT_USEC={starting.EXTEND_MS * 1000}"
+    more = f"EXTEND_TIMEOUT_USEC={progress.EXTEND_MS * 1000}"
     assert got == ["STATUS=looking at the bucket", more, "STATUS=partitions begun: 1 of 2", more]

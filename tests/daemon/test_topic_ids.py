@@ -10,13 +10,13 @@ from kit.daemon import running
 from kit.traffic import consume_confluent, digest, produce_confluent, stream
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.daemon.topic_ids import TopicIdLookup, bucket_source, catalog_source, sibling_source
-from tierd.remote.open import open_store
-from tierd.remote.topics import TopicFile, put_topic
-from tierd.storage.disk import PosixDisk
-from tierd.storage.identity import write_topic_id
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.options import TopicState
+from tierd.daemon.startup.topic_id_lookup import TopicIdLookup, bucket_source, catalog_source, sibling_source
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.store_factory import open_store
+from tierd.storage.fs.node_and_topic_ids import write_topic_id
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.model.options import TopicState
 
 TP = TopicPartition("t", 1)
 ONE, TWO = Uuid(bytes(range(16))), Uuid(bytes(range(1, 17)))

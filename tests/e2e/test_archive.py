@@ -16,7 +16,7 @@ from kit.daemon import running
 from kit.golden import golden
 from kit.tiers import until
 from tierd.base.ids import Uuid
-from tierd.remote.heads import read_head
+from tierd.remote.metadata.heads import read_head
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

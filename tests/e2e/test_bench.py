@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from bench import crowd_rows
-from bench.bucket_rows import LatencyResult
+from bench import connections
 from bench.measure import GIB, MIB, Sample, interleaved, timed
-from bench.opening_rows import StartupResult
-from bench.rows import RunOptions, ThroughputResult, batch_of
+from bench.produce_fetch import RunOptions, ThroughputResult, batch_of
+from bench.remote_storage import LatencyResult
+from bench.report import as_json, markdown, summarize_latency, summarize_startup, summarize_throughput
 from bench.servers import KAFKA
-from bench.table import as_json, markdown, summarize_latency, summarize_startup, summarize_throughput
-from tierd.storage.batch import check_crc, parse_header
+from bench.startup import StartupResult
+from tierd.storage.format.batch import check_crc, parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -139,14 +139,14 @@ def test_batches_are_as_large_as_they_say(size: int) -> None:
 @pytest.mark.e2e
 @pytest.mark.parametrize(("kind", "tls"), [("produce", False), ("fetch", True)])
 def test_many_connections_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, tls: bool) -> None:
-    monkeypatch.setattr(crowd_rows, "CONNECTIONS", (1, 20))
-    monkeypatch.setattr(crowd_rows, "WARM_SECONDS", 0.2)
-    monkeypatch.setattr(crowd_rows.Work.ask, "__kwdefaults__", {"kind": None, "seconds": 0.2})
+    monkeypatch.setattr(connections, "CONNECTIONS", (1, 20))
+    monkeypatch.setattr(connections, "WARM_SECONDS", 0.2)
+    monkeypatch.setattr(connections.Work.ask, "__kwdefaults__", {"kind": None, "seconds": 0.2})
     run = RunOptions(tmp_path, MIB, 1, lambda text: None, with_kafka=False)
-    found = crowd_rows.measure_connections(run, kind, tls=tls)
-    shown = [line for row in found for line in crowd_rows.summarize(row)]
+    found = connections.measure_connections(run, kind, tls=tls)
+    shown = [line for row in found for line in connections.summarize(row)]
     assert [(line["connections"], line["server"]) for line in shown] == [
-        (count, server) for count in (1, 20) for server in (crowd_rows.BARE, "tierd")
+        (count, server) for count in (1, 20) for server in (connections.BARE, "tierd")
     ]
     assert all(0 < line["p50_ms"] <= line["p99_ms"] <= line["p99.9_ms"] and line["cpu_us"] > 0 for line in shown)
     assert "CPU us/answer" in markdown(found)

@@ -13,7 +13,7 @@ from kit.daemon import Daemon, running
 from kit.tiers import alter, copy, create, evict, fill, http, read_back, until
 from kit.traffic import Message
 from kit.weed import Weed
-from tierd.cli.client import send_request
+from tierd.cli.common.control_client import send_request
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 

@@ -12,7 +12,7 @@ from kit import tiers, traffic
 from kit.cli import tierd
 from kit.daemon import running
 from kit.golden import golden
-from tierd.base.exits import Exit
+from tierd.base.exit_codes import Exit
 from tierd.cli.main import group
 from tierd.config.state_files import USAGE
 

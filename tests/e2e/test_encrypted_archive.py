@@ -8,7 +8,7 @@ from kit import bucket, traffic
 from kit.bucket import Remotely
 from kit.daemon import Daemon
 from kit.tiers import copy, evict, read_back
-from tierd.cli.client import send_request
+from tierd.cli.common.control_client import send_request
 from tierd.cli.main import run
 
 pytestmark = pytest.mark.e2e

@@ -12,8 +12,8 @@ from broker.client import Client, batch
 from e2e.disks import connect
 from kit.daemon import Daemon, running
 from kit.transactions import SMALL
-from tierd.storage.header import TRANSACTIONAL
-from tierd.wire.api import ApiKey
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e

@@ -8,7 +8,7 @@ import pytest
 from broker.client import Client, batch
 from e2e.disks import connect, directories, read_all, sets, tierd
 from kit import mounts
-from tierd.config.topic import MIB
+from tierd.config.topic_settings import MIB
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e

@@ -10,7 +10,7 @@ from broker.client import Client, batch, offsets_of
 from kit import mounts
 from kit.daemon import Daemon, DidNotStart
 from tierd.config.state_files import BALLAST, CATALOG, REGISTRY
-from tierd.config.topic import MIB
+from tierd.config.topic_settings import MIB
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e

@@ -13,9 +13,9 @@ from kit.archived import aiven_bucket
 from kit.cli import tierd
 from kit.tiers import until
 from kit.traffic import consume_confluent
-from tierd.storage import names
-from tierd.storage.metadata import parse_partition_metadata
-from tierd.tiering.handover.records import TOPIC
+from tierd.storage.format import file_names
+from tierd.storage.format.metadata_files import parse_partition_metadata
+from tierd.tiering.handover.remote_log_metadata import TOPIC
 
 pytestmark = [pytest.mark.full, pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(300)]
 
@@ -42,7 +42,7 @@ def test_kafka_goes_on_from_what_was_exported(tmp_path: Path, capsys: pytest.Cap
         broker.format()
         assert tierd(capsys, "restore", *remote, "--to", broker.data, "--keep-ids", "--kafka").code == 0
         broker.start()
-        made = [broker.data / f"{TOPIC}-{number}" / names.PARTITION_METADATA for number in range(3)]
+        made = [broker.data / f"{TOPIC}-{number}" / file_names.PARTITION_METADATA for number in range(3)]
         until("its topic", lambda: all(path.exists() for path in made))
         broker.kill()
         topic_id = parse_partition_metadata(made[0].read_bytes(), "")

@@ -22,9 +22,9 @@ from kit import bucket, tiers, traffic
 from kit.bucket import Remotely
 from kit.daemon import Daemon
 from kit.weed import Weed
-from tierd.remote.access import parse_access
-from tierd.remote.groups import parse_groups
-from tierd.tiering.numbered_files import read_access_backup, read_groups_backup
+from tierd.remote.metadata.acl_quota_files import parse_access
+from tierd.remote.metadata.group_offset_files import parse_groups
+from tierd.tiering.metadata.group_and_acl_backups import read_access_backup, read_groups_backup
 
 pytestmark = pytest.mark.e2e
 

@@ -13,7 +13,7 @@ from kit.answers import LATEST, Asker, Fetched
 from kit.bucket import Remotely
 from kit.daemon import Daemon, running
 from kit.golden import golden
-from tierd.storage.batch import iter_batches
+from tierd.storage.format.batch import iter_batches
 
 pytestmark = pytest.mark.e2e
 

@@ -14,7 +14,7 @@ import pytest
 
 from broker.client import Client, batch, request_frame
 from kit.daemon import Daemon, running
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -8,9 +8,9 @@ import pytest
 from kit import bucket, tiers, traffic
 from kit.daemon import Daemon, running
 from tierd.remote.crc import crc32c
-from tierd.storage import names
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.snapshot import parse_snapshot
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.snapshot_file import parse_snapshot
 
 pytestmark = pytest.mark.e2e
 
@@ -33,7 +33,7 @@ def test_a_torn_middle_is_read_from_the_bucket(tmp_path: Path) -> None:
         raw = bytearray(second.read_bytes())
         raw[len(raw) // 2] ^= 1
         second.write_bytes(raw)
-        (tierd.data / names.RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)  # everything is read again
+        (tierd.data / file_names.RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)  # everything is read again
         tierd.start()
         row = tierd.partition("torn")
         assert row["gaps"] == []
@@ -54,7 +54,7 @@ def test_a_torn_older_segment_is_read_from_the_bucket(tmp_path: Path, clean: boo
         second = logs_of(tierd, "torn")[1]
         os.truncate(second, second.stat().st_size - 100)
         if not clean:
-            (tierd.data / names.CLEAN_SHUTDOWN).unlink()
+            (tierd.data / file_names.CLEAN_SHUTDOWN).unlink()
         tierd.start()
         assert traffic.consume_confluent(tierd.address, "torn", 0, RECORDS) == sent
         tiers.until("nothing counts as lost", lambda: tierd.partition("torn")["gaps"] == [])
@@ -90,7 +90,7 @@ def test_without_a_bucket_what_is_lost_is_shown(tmp_path: Path) -> None:
         raw = bytearray(second.read_bytes())
         raw[len(raw) // 2] ^= 1
         second.write_bytes(raw)
-        (tierd.data / names.RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
+        (tierd.data / file_names.RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
         tierd.start()
         ((start, stop),) = tierd.partition("torn")["gaps"]
         assert 0 < start < stop < tierd.partition("torn")["log_end"] == RECORDS
@@ -106,16 +106,16 @@ def test_forgotten_producers_and_epochs_come_from_the_bucket(tmp_path: Path) -> 
         tiers.copy(tierd)
         tiers.evict(tierd)
         folder = tierd.data / "gone-0"
-        begun = parse_epochs((folder / names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+        begun = parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
         tierd.kill()
         known = {entry.producer_id for path in folder.glob("*.snapshot") for entry in parse_snapshot(path.read_bytes())}
         assert known
         for path in folder.glob("*.snapshot"):
             path.unlink()
-        (folder / names.LEADER_EPOCH_CHECKPOINT).unlink()
+        (folder / file_names.LEADER_EPOCH_CHECKPOINT).unlink()
         tierd.start()
         assert "older producers and epochs were taken from the bucket" in tierd.log.read_text()
-        assert parse_epochs((folder / names.LEADER_EPOCH_CHECKPOINT).read_bytes())[: len(begun)] == begun
+        assert parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())[: len(begun)] == begun
         assert tierd.stop() == 0
         newest = max(folder.glob("*.snapshot"))
         assert {entry.producer_id for entry in parse_snapshot(newest.read_bytes())} == known

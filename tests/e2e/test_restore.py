@@ -18,11 +18,11 @@ from kit.archived import aiven_bucket, tree
 from kit.daemon import running
 from kit.golden import golden
 from kit.tiers import until
-from tierd.remote.groups import GroupOffset, GroupOffsets, encode_groups
-from tierd.storage import names
-from tierd.storage.batch import iter_batches
-from tierd.storage.records import iter_records
-from tierd.storage.txnindex import parse_txn_index
+from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.txn_index import parse_txn_index
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -90,7 +90,7 @@ def test_a_freshly_formatted_kafka_goes_on(tmp_path: Path) -> None:
     with kafka.formatted(tmp_path / "kafka") as broker:
         restore(bucket, broker.data, "--kafka", "--offsets", str(asked))
         folders = {topic: broker.data / f"{topic}-0" for topic in ends}
-        ids = {topic: (folder / names.PARTITION_METADATA).read_bytes() for topic, folder in folders.items()}
+        ids = {topic: (folder / file_names.PARTITION_METADATA).read_bytes() for topic, folder in folders.items()}
         broker.start()
         with Asker(broker.address) as asker:
             until("leads", lambda: all(asker.list_offsets(topic, LATEST).leader_epoch > 1 for topic in ends))
@@ -99,7 +99,9 @@ def test_a_freshly_formatted_kafka_goes_on(tmp_path: Path) -> None:
             for topic, end in ends.items():
                 assert asker.list_offsets(topic, LATEST).offset == end
                 assert read(asker, topic, end) == b"".join(path.read_bytes() for path in logs(folders[topic]))
-        assert {topic: (folder / names.PARTITION_METADATA).read_bytes() for topic, folder in folders.items()} == ids
+        assert {
+            topic: (folder / file_names.PARTITION_METADATA).read_bytes() for topic, folder in folders.items()
+        } == ids
         settings = config_of(broker.address, "plain")
         assert (settings["retention.ms"], settings["retention.bytes"]) == ("-1", "-1")
         assert position(broker.address, "readers", *ends) == {"plain": 240, "txn": 50}

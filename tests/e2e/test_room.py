@@ -12,7 +12,7 @@ from kit import mounts
 from kit.bucket import META, Remotely
 from kit.proxy import Proxy
 from kit.tiers import until
-from tierd.config.topic import MIB
+from tierd.config.topic_settings import MIB
 
 pytestmark = pytest.mark.e2e
 

@@ -16,7 +16,7 @@ from kit.daemon import Daemon
 from kit.http_message import Message
 from kit.providers import PROVIDERS, BackblazeB2, ErrorResponse, Provider
 from tierd.base.ids import Uuid
-from tierd.remote.keys import ObjectKind, SegmentName
+from tierd.remote.object_keys import ObjectKind, SegmentName
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 

@@ -1,4 +1,4 @@
-"""`python -m bench.scale` runs, and the tierer's memory does not grow with the segments in its catalog."""
+"""`python -m bench.catalog_scale` runs, and the tierer's memory does not grow with the segments in its catalog."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ def memory_mib(place: Path, segments: int) -> int:
     """The most during start, look-ups, retention and status; heads follow, and fill a bucket that is in memory."""
     words = [f"--segments={segments}", "--partitions=100", "--idle-s=0", f"--place={place}"]
     done = subprocess.run(
-        [sys.executable, "-m", "bench.scale", *words], cwd=ROOT, capture_output=True, text=True, check=False
+        [sys.executable, "-m", "bench.catalog_scale", *words], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
     (row,) = (line for line in done.stdout.splitlines() if line.startswith("| status |"))

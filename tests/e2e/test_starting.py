@@ -14,8 +14,8 @@ import pytest
 from kit import traffic
 from kit.daemon import Daemon
 from kit.logs import batch
-from tierd.storage.batch import assign_offset_and_epoch
-from tierd.storage.names import Suffix, segment_file
+from tierd.storage.format.batch import assign_offset_and_epoch
+from tierd.storage.format.file_names import Suffix, segment_file
 
 pytestmark = pytest.mark.e2e
 

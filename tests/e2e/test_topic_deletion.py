@@ -7,7 +7,7 @@ import pytest
 
 from kit import bucket, tiers, traffic
 from kit.daemon import running
-from tierd.remote.topics import list_topic_keys, read_topic
+from tierd.remote.metadata.topic_files import list_topic_keys, read_topic
 
 pytestmark = pytest.mark.e2e
 

@@ -12,7 +12,7 @@ from broker.client import Client, batch
 from kit.daemon import Daemon
 from kit.mined import BROKER, MINE, Mine, hit_file
 from kit.transactions import SMALL, values
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]

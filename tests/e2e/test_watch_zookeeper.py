@@ -11,11 +11,11 @@ from kit import kafka, trial
 from kit.bucket import in_folder
 from kit.tiers import delete, http, until
 from kit.watch_kafka import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
-from tierd.remote.archive_id import read_archive
-from tierd.remote.topic_ids import read_topic_ids
-from tierd.storage.header import MAGIC_AT
-from tierd.storage.metadata import parse_meta_properties
-from tierd.storage.names import log_file
+from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.topic_ids import read_topic_ids
+from tierd.storage.format.batch_header import MAGIC_AT
+from tierd.storage.format.file_names import log_file
+from tierd.storage.format.metadata_files import parse_meta_properties
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(900)]
 

@@ -7,7 +7,7 @@ import pytest
 from tierd.base.backoff import Backoff
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
-from tierd.ipc.child import ChildProcess
+from tierd.ipc.child_process import ChildProcess
 
 COMMAND = ("sh", "-c", "exec sleep 60")
 
@@ -15,7 +15,9 @@ COMMAND = ("sh", "-c", "exec sleep 60")
 @pytest.mark.parametrize("turns", range(8))
 def test_a_keeper_that_is_ended_in_the_moment_in_which_its_child_ends_starts_no_other(turns, monkeypatch):
     """*turns* of the loop after the child's end is known."""
-    monkeypatch.setattr("tierd.ipc.child._RESTART_BACKOFF", Backoff(30_000, 30_000))  # the real delay is too short
+    monkeypatch.setattr(
+        "tierd.ipc.child_process._RESTART_BACKOFF", Backoff(30_000, 30_000)
+    )  # the real delay is too short
 
     async def start_again() -> None:
         pytest.fail("the keeper goes on")

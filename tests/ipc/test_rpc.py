@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from tierd.base.errors import DiskFull, RemoteUnavailable
-from tierd.ipc.calls import Call, CallFailed, Request, RpcPeer, StreamingRequest
+from tierd.ipc.rpc import Call, CallFailed, Request, RpcPeer, StreamingRequest
 
 
 @dataclass(frozen=True)

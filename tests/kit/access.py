@@ -18,10 +18,10 @@ from broker.client import Client, batch
 from kit.access_cases import T1, T2, Case, Grant, IdOf, cases, cluster
 from kit.kafka import Kafka
 from kit.tiers import until
-from tierd.broker.operations import Operation as Op
-from tierd.broker.security.acls import CLUSTER_NAME, PatternType, PermissionType, ResourceType
-from tierd.wire.api import API, ApiKey, has_flexible_header
-from tierd.wire.schema import DecodeCursor, field_specs, get_reader
+from tierd.broker.common.acl_operations import Operation as Op
+from tierd.broker.security.acl_binding import CLUSTER_NAME, PatternType, PermissionType, ResourceType
+from tierd.wire.api_versions import API, ApiKey, has_flexible_header
+from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
 
 MASTER, USER = "127.0.0.2", "127.0.0.1"
 EVERYBODY_ELSE = "User:ANONYMOUS"

@@ -6,9 +6,9 @@ from typing import Any
 from uuid import UUID
 
 from broker.client import batch
-from tierd.broker.operations import Operation as Op
-from tierd.broker.security.acls import CLUSTER_NAME, PatternType, PermissionType, ResourceType
-from tierd.wire.api import API, ApiKey
+from tierd.broker.common.acl_operations import Operation as Op
+from tierd.broker.security.acl_binding import CLUSTER_NAME, PatternType, PermissionType, ResourceType
+from tierd.wire.api_versions import API, ApiKey
 
 
 @dataclass(frozen=True)

@@ -16,9 +16,9 @@ from kit.ports import free_ports
 from kit.tiers import until
 from tierd.broker.broker import Broker
 from tierd.config.load import CommandLineOptions, load
-from tierd.daemon.parts import LocalStorage, assemble_read_only
-from tierd.storage.batch import iter_batches
-from tierd.tiering.link import TiererClient
+from tierd.daemon.startup.assembly import LocalStorage, assemble_read_only
+from tierd.storage.format.batch import iter_batches
+from tierd.tiering.service.client import TiererClient
 
 if TYPE_CHECKING:
     from broker.client import Client

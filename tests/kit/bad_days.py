@@ -20,7 +20,7 @@ from kit.reckoning import Reckoning
 from kit.streams import Follower, Ledger, Writer
 from kit.weed import Weed
 from tierd.base.ids import Uuid
-from tierd.cli.client import send_request
+from tierd.cli.common.control_client import send_request
 
 SMALL, LARGE = ("bad-0", "bad-1", "bad-2"), "bad-large"
 GONE = "gone-0"

@@ -14,9 +14,9 @@ from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3, RemoteSettings
 from tierd.remote.crc import crc32c
-from tierd.remote.keys import PROBE_PREFIX, Keys
-from tierd.remote.open import Bucket, open_store
-from tierd.storage.disk import PosixDisk
+from tierd.remote.object_keys import PROBE_PREFIX, Keys
+from tierd.remote.store_factory import Bucket, open_store
+from tierd.storage.fs.posix_disk import PosixDisk
 
 SUFFIXES = frozenset({".log", ".indexes", ".rsm-manifest"})
 META = ".tierd-meta"

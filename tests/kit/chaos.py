@@ -22,7 +22,7 @@ from kit.reckoning import Reckoning
 from kit.streams import Follower, Ledger, Writer
 from kit.tiers import until
 from tierd.base.errors import TierdError
-from tierd.cli.client import send_request
+from tierd.cli.common.control_client import send_request
 
 KEPT_BYTES = 2 * 1024 * 1024
 GONE_RECORDS, GONE_BYTES = 1_500, 1_000

@@ -24,7 +24,7 @@ from kit.kafka import FLAGS, START_S, VOTERS, Kafka
 from kit.ports import free_ports
 from kit.tiers import until
 from tierd.base.ids import Uuid
-from tierd.storage import names
+from tierd.storage.format import file_names
 
 PREFERRED, UNCLEAN = 0, 1
 _SETTINGS = {
@@ -201,7 +201,7 @@ def _format_like(first: Kafka, other: Kafka) -> None:
     """Copy what the tool wrote for *first*, under the other's ids: a JVM less to wait for."""
     other.configure()
     shutil.copytree(first.data, other.data)
-    path = other.data / names.META_PROPERTIES
+    path = other.data / file_names.META_PROPERTIES
     own = {"node.id": other.settings["node.id"], "directory.id": str(Uuid(b"\x01" + os.urandom(15)))}
     lines = [line.split("=", 1) for line in path.read_text().splitlines() if "=" in line]
     path.write_text("".join(f"{key}={own.get(key, value)}\n" for key, value in lines))

@@ -5,14 +5,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.config.topic import MIB, TopicSettings
-from tierd.storage.batch import BatchHeader, iter_batches
+from tierd.config.topic_settings import MIB, TopicSettings
 from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.compaction.plan import CleanPlan
-from tierd.storage.disk import PosixDisk
-from tierd.storage.log import Log
-from tierd.storage.records import Record, iter_records
+from tierd.storage.compaction.planner import CleanPlan
+from tierd.storage.format.batch import BatchHeader, iter_batches
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log.log import Log
 
 COMPACTED = TopicSettings(
     cleanup_policy=frozenset({"compact"}),

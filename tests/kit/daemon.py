@@ -15,7 +15,7 @@ from typing import Any
 
 from kit import nursery
 from kit.ports import free_ports
-from tierd.cli.client import NotRunning, send_request
+from tierd.cli.common.control_client import NotRunning, send_request
 
 READY = "tierd ready on "
 START_S = 60

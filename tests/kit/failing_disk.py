@@ -9,7 +9,7 @@ from pathlib import Path
 from typing_extensions import Buffer
 
 from tierd.base.errors import DiskFull
-from tierd.storage.disk import _FULL, PosixDisk, PosixFile
+from tierd.storage.fs.posix_disk import _FULL, PosixDisk, PosixFile
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from kit.bucket import Remotely
 from kit.cluster import Cluster
 from kit.watching import Watcher
 from tierd.base.ids import Uuid
-from tierd.remote.heads import Head, read_head
+from tierd.remote.metadata.heads import Head, read_head
 
 BROKERS = {
     "log.retention.check.interval.ms": "1000",

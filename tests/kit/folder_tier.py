@@ -7,10 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic import TopicSettings
-from tierd.remote.view import Claim, RemotePartition
-from tierd.storage import names
-from tierd.storage.scan import scan_segment
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import Claim, RemotePartition
+from tierd.storage.format import file_names
+from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.view import PartitionView, SegmentView
 
 
@@ -19,7 +19,7 @@ def segments_of(directory: Path) -> list[SegmentView]:
     bases = sorted(int(path.stem) for path in directory.glob("*.log"))
     found = []
     for base, after in zip(bases, [*bases[1:], None], strict=True):
-        raw = (directory / names.log_file(base)).read_bytes()
+        raw = (directory / file_names.log_file(base)).read_bytes()
         headers = [header for _, header in scan_segment(lambda at, n, raw=raw: raw[at : at + n], len(raw), base)]
         times = [header.max_timestamp_ms for header in headers]
         end = headers[-1].next_offset if headers else base
@@ -37,7 +37,7 @@ def segments_of(directory: Path) -> list[SegmentView]:
 
 def view_of(directory: Path, settings: TopicSettings, *, last_stable: int | None = None) -> PartitionView:
     """The directory as a broker that has just recovered it would show it; nothing is open, all is flushed."""
-    name = names.parse_partition_directory(directory.name)
+    name = file_names.parse_partition_directory(directory.name)
     assert name is not None
     topic_id = (directory / "partition.metadata").read_text().rpartition("topic_id: ")[2].strip()
     *closed, active = segments_of(directory)
@@ -119,7 +119,7 @@ class FolderTier:
         view = self.views[part]
         gone = [one for one in view.closed if one.next_base <= local_start]
         for segment in gone:
-            (view.directory / names.log_file(segment.base)).unlink()
+            (view.directory / file_names.log_file(segment.base)).unlink()
         self.steps.append(f"evict {view.name} {local_start}")
         kept = tuple(one for one in view.closed if one not in gone)
         self._now(replace(view, closed=kept, local_start=max(view.local_start, local_start)))

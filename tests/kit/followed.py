@@ -8,11 +8,11 @@ from pathlib import Path
 from kit.answers import LATEST, Asker
 from kit.logs import TOPIC_ID, TP
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.storage.directory import LogDirectory
-from tierd.storage.followed import FollowedLog, FollowedLogPool, RemoteLogState
-from tierd.storage.log import Log
-from tierd.storage.metadata import parse_partition_metadata
-from tierd.storage.names import PARTITION_METADATA
+from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool, RemoteLogState
+from tierd.storage.format.file_names import PARTITION_METADATA
+from tierd.storage.format.metadata_files import parse_partition_metadata
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.view import FollowedPartition
 
 

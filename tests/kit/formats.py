@@ -5,14 +5,12 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from tierd.storage import names
-from tierd.storage.batch import encode_header, iter_batches
-from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint
-from tierd.storage.compression import Codec, decompress
-from tierd.storage.epochs import encode_epochs, parse_epochs
-from tierd.storage.header import HEADER_BYTES, LOG_APPEND_TIME
-from tierd.storage.index import encode_index, parse_index
-from tierd.storage.metadata import (
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import encode_header, iter_batches
+from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME
+from tierd.storage.format.checkpoint_files import encode_checkpoint, encode_epochs, parse_checkpoint, parse_epochs
+from tierd.storage.format.compression import Codec, decompress
+from tierd.storage.format.metadata_files import (
     encode_clean_shutdown,
     encode_meta_properties,
     encode_partition_metadata,
@@ -20,10 +18,11 @@ from tierd.storage.metadata import (
     parse_meta_properties,
     parse_partition_metadata,
 )
-from tierd.storage.records import encode_records, iter_records
-from tierd.storage.snapshot import encode_snapshot, parse_snapshot
-from tierd.storage.timeindex import encode_time_index, parse_time_index
-from tierd.storage.txnindex import encode_txn_index, parse_txn_index
+from tierd.storage.format.offset_index import encode_index, parse_index
+from tierd.storage.format.records import encode_records, iter_records
+from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
+from tierd.storage.format.time_index import encode_time_index, parse_time_index
+from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,23 +70,25 @@ FORMATS = (
     ),
     Format("producer snapshot", ".snapshot", lambda raw, _: encode_snapshot(parse_snapshot(raw))),
     Format("transaction index", ".txnindex", lambda raw, _: encode_txn_index(parse_txn_index(raw))),
-    Format("leader epochs", names.LEADER_EPOCH_CHECKPOINT, lambda raw, _: encode_epochs(parse_epochs(raw))),
+    Format("leader epochs", file_names.LEADER_EPOCH_CHECKPOINT, lambda raw, _: encode_epochs(parse_epochs(raw))),
     Format("checkpoint", "-offset-checkpoint", lambda raw, _: encode_checkpoint(parse_checkpoint(raw))),
     Format(
         "partition metadata",
-        names.PARTITION_METADATA,
+        file_names.PARTITION_METADATA,
         lambda raw, _: encode_partition_metadata(parse_partition_metadata(raw)),
     ),
-    Format("meta.properties", names.META_PROPERTIES, _meta),
+    Format("meta.properties", file_names.META_PROPERTIES, _meta),
     Format(
-        "clean shutdown", names.CLEAN_SHUTDOWN, lambda raw, _: encode_clean_shutdown(parse_clean_shutdown(raw) or 0)
+        "clean shutdown",
+        file_names.CLEAN_SHUTDOWN,
+        lambda raw, _: encode_clean_shutdown(parse_clean_shutdown(raw) or 0),
     ),
 )
 
 
 def base_of(name: str) -> int:
     """The base offset that the name of a segment file tells; 0 for other files."""
-    parsed = names.parse_segment_file(name)
+    parsed = file_names.parse_segment_file(name)
     return parsed.offset if parsed else 0
 
 

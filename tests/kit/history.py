@@ -4,10 +4,10 @@ import struct
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tierd.remote.manifest import parse_manifest
-from tierd.storage.batch import BatchHeader, check_crc, encode_batch, iter_batches
-from tierd.storage.header import CRC_AT, LENGTH_END, MAGIC
-from tierd.storage.records import Record
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.storage.format.batch import BatchHeader, check_crc, encode_batch, iter_batches
+from tierd.storage.format.batch_header import CRC_AT, LENGTH_END, MAGIC
+from tierd.storage.format.records import Record
 
 PRODUCER = 7
 Batch = tuple[BatchHeader, bytes]

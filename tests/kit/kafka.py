@@ -26,9 +26,9 @@ from kit.answers import LATEST, Asker
 from kit.ports import free_ports
 from kit.tiers import until
 from tierd.base.ids import Uuid
-from tierd.storage import names
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.metadata import parse_meta_properties, parse_partition_metadata
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.metadata_files import parse_meta_properties, parse_partition_metadata
 
 JAVA = Path(__file__).parent / "java"
 NODE_ID = 1
@@ -191,7 +191,7 @@ class Kafka:
 
     def start(self) -> "Kafka":
         """Start, or start again after `stop` or `kill`; returns when the broker answers."""
-        if not (self.data / names.META_PROPERTIES).exists():
+        if not (self.data / file_names.META_PROPERTIES).exists():
             self.format()
         jvm = ["java", *self.flags, *_LOGGING, "-cp", f"{jars(self.version)}/*"]
         command = [*jvm, "kafka.Kafka", str(self.configuration)]
@@ -374,7 +374,7 @@ def formatted(home: Path) -> Iterator[Kafka]:
 def fill(kafka: Kafka, source: Path, topics: Sequence[str]) -> None:
     """Format *kafka* and give it copies of the partition directories of *topics* in *source*."""
     kafka.format()
-    meta = parse_meta_properties((kafka.data / names.META_PROPERTIES).read_bytes())
+    meta = parse_meta_properties((kafka.data / file_names.META_PROPERTIES).read_bytes())
     known: list[str] = []
     for topic in topics:
         known += _topic_arguments(source, topic)
@@ -382,11 +382,11 @@ def fill(kafka: Kafka, source: Path, topics: Sequence[str]) -> None:
     for directory in (path for topic in topics for path in _partitions(source, topic).values()):
         shutil.copytree(directory, kafka.data / directory.name)
     for name in (
-        names.RECOVERY_POINT_CHECKPOINT,
-        names.REPLICATION_CHECKPOINT,
-        names.LOG_START_CHECKPOINT,
-        names.CLEANER_CHECKPOINT,
-        names.CLEAN_SHUTDOWN,
+        file_names.RECOVERY_POINT_CHECKPOINT,
+        file_names.REPLICATION_CHECKPOINT,
+        file_names.LOG_START_CHECKPOINT,
+        file_names.CLEANER_CHECKPOINT,
+        file_names.CLEAN_SHUTDOWN,
     ):
         if (source / name).exists():
             shutil.copy(source / name, kafka.data / name)
@@ -406,13 +406,13 @@ def _topic_arguments(source: Path, topic: str) -> list[str]:
     """NAME TOPIC_ID PARTITIONS LEADER_EPOCH for Bootstrap.java."""
     partitions = _partitions(source, topic)
     assert partitions, f"no partition of {topic} in {source}"
-    topic_id = parse_partition_metadata((partitions[min(partitions)] / names.PARTITION_METADATA).read_bytes())
+    topic_id = parse_partition_metadata((partitions[min(partitions)] / file_names.PARTITION_METADATA).read_bytes())
     return [topic, str(topic_id), str(max(partitions) + 1), str(_epoch(source, topic))]
 
 
 def _epoch(source: Path, topic: str) -> int:
     """Above all epochs in which its partitions were written."""
-    files = [directory / names.LEADER_EPOCH_CHECKPOINT for directory in _partitions(source, topic).values()]
+    files = [directory / file_names.LEADER_EPOCH_CHECKPOINT for directory in _partitions(source, topic).values()]
     return (
         max((entry.epoch for file in files if file.exists() for entry in parse_epochs(file.read_bytes())), default=0)
         + 1
@@ -420,7 +420,7 @@ def _epoch(source: Path, topic: str) -> int:
 
 
 def _partitions(source: Path, topic: str) -> dict[int, Path]:
-    parsed = ((path, names.parse_partition_directory(path.name)) for path in source.iterdir() if path.is_dir())
+    parsed = ((path, file_names.parse_partition_directory(path.name)) for path in source.iterdir() if path.is_dir())
     return {tp.partition: path for path, tp in parsed if tp is not None and tp.topic == topic}
 
 

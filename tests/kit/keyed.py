@@ -4,11 +4,11 @@ from dataclasses import dataclass, field
 from random import Random
 
 from kit.logs import T0
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch
-from tierd.storage.compression import Codec
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.log import Log
-from tierd.storage.records import Record
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record
+from tierd.storage.log.log import Log
 
 _NAMES = "abcdefghijklmnopqrstuvwxyz"
 

@@ -14,7 +14,7 @@ from kit import nursery
 from kit.mined import TIERER, Mine, Sapper, lay_wires
 from kit.model_disk import ModelDisk
 from tierd.base.disk import Disk
-from tierd.storage.disk import PosixDisk
+from tierd.storage.fs.posix_disk import PosixDisk
 
 Work = Callable[[Disk, Callable[[], None]], None]
 """Gets the disk to use, and what to call where its steps begin to count. It is pickled."""

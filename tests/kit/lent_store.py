@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from tierd.base.clock import Clock
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectStore
 
 

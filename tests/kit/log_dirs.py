@@ -9,8 +9,8 @@ from itertools import groupby, pairwise
 from kit import legacy
 from kit.cli import tierd
 from tierd.base.ids import Uuid
-from tierd.storage.batch import encode_batch, iter_batches
-from tierd.storage.records import Record, iter_records
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.records import Record, iter_records
 
 CLUSTER_ID = "dGVzdC1jbHVzdGVyLTAwMQ"
 

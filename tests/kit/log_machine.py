@@ -18,13 +18,13 @@ from kit import compaction
 from kit.log_model import Model, client_batch, stored
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, by_time, largest_timestamp, slice_bytes
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.broker.retention import log_start_after_retention
-from tierd.config.topic import TopicSettings
-from tierd.storage.batch import iter_batches
+from tierd.broker.maintenance.untiered_retention import log_start_after_retention
+from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import OutOfOrderSequence
-from tierd.storage.identity import write_topic_id
-from tierd.storage.log import Log
-from tierd.storage.records import iter_records
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
+from tierd.storage.fs.node_and_topic_ids import write_topic_id
+from tierd.storage.log.log import Log
 
 TIERED = replace(SMALL, internal_segment_bytes=900, remote_storage_enable=True, file_delete_delay_ms=0)
 COMPACTED = replace(

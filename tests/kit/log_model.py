@@ -4,10 +4,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.log import Log
-from tierd.storage.records import Record, iter_records
+from tierd.storage.format.batch import encode_batch, parse_header
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.log.log import Log
 
 
 @dataclass(frozen=True, slots=True)

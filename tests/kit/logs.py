@@ -13,14 +13,14 @@ from kit.clock import FakeClock
 from kit.golden import golden
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.topic import TopicSettings
-from tierd.storage.batch import encode_batch, iter_batches
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk
-from tierd.storage.log import Log
-from tierd.storage.progress import OnProgress, no_progress
-from tierd.storage.records import Record
-from tierd.storage.timelookup import Result, Search
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.records import Record
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log.log import Log
+from tierd.storage.log.time_lookup import Result, Search
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.segment.load_progress import OnProgress, no_progress
 from tierd.storage.view import TimestampOffset
 
 T0 = 1_700_000_000_000

@@ -8,15 +8,15 @@ from kit.clock import FakeClock
 from kit.golden import golden
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote import crc
-from tierd.remote.heads import Head
-from tierd.remote.keys import Keys
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.remote.readonly import ReadOnlyStore
-from tierd.remote.view import ArchivedPartition, ArchivedTopic
-from tierd.tiering.archive.survey import BucketInventory, InventoryChanges
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.intake import to_head_entry
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import Head
+from tierd.remote.object_keys import Keys
+from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.segment_loader import to_head_entry
+from tierd.tiering.inventory.bucket_inventory import BucketInventory, InventoryChanges
 
 KEYS = Keys("tier/")
 PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")

@@ -24,16 +24,16 @@ from kit import nursery
 from kit.clock import FakeClock
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.base.exits import Exit
+from tierd.base.exit_codes import Exit
 from tierd.broker.broker import Broker
 from tierd.config.listeners import Listener
+from tierd.config.location_types import HostPort
 from tierd.config.model import RemoteSettings, Settings
-from tierd.config.places import HostPort
 from tierd.config.state_files import CACHE, CATALOG, SET_ASIDE
-from tierd.daemon.parts import LocalStorage, assemble_own_mode
-from tierd.daemon.verbs import ControlCommands
-from tierd.storage.log import Log
-from tierd.tiering.link import TiererClient
+from tierd.daemon.commands.status_copy_evict import ControlCommands
+from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode
+from tierd.storage.log.log import Log
+from tierd.tiering.service.client import TiererClient
 
 Result = TypeVar("Result")
 

@@ -9,20 +9,19 @@ from kit.remote_log import indexed
 from kit.tierer_bench import KEYS
 from tierd.base.ids import Uuid
 from tierd.remote import crc
-from tierd.remote.chunks import FixedChunks
-from tierd.remote.indexes import IndexFiles, join_indexes
-from tierd.remote.keys import ObjectKind, SegmentName
-from tierd.remote.manifest import EpochStart, Manifest, encode_manifest
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
-from tierd.storage.epochs import EpochEntry, encode_epochs
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.producers import ProducerStateManager
-from tierd.storage.records import Record
-from tierd.storage.replay import aborted_entry, apply_batch
-from tierd.storage.snapshot import encode_snapshot
-from tierd.storage.txnindex import AbortedEntry, encode_txn_index
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.object_keys import ObjectKind, SegmentName
+from tierd.remote.segment.chunk_index import FixedChunks
+from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
+from tierd.remote.segment.manifest import EpochStart, Manifest, encode_manifest
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
+from tierd.storage.format.records import Record
+from tierd.storage.format.snapshot_file import encode_snapshot
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
+from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 
 EPOCH = 3
 """The leader epoch of all batches."""

@@ -160,12 +160,12 @@ def _named(text: str) -> Callable[[Sequence[Any]], str]:
 
 def lay_wires(sapper: Sapper) -> None:
     """From now on every durable step of this process passes by *sapper*."""
-    from tierd.broker.registry import Registry
-    from tierd.remote.file import FileStore
-    from tierd.remote.file_upload import FileUpload
-    from tierd.remote.s3 import S3Store, S3Upload
-    from tierd.storage.disk import PosixDisk, PosixFile
-    from tierd.tiering.catalog import Catalog
+    from tierd.broker.partitions.registry import Registry
+    from tierd.remote.file.multipart import FileUpload
+    from tierd.remote.file.store import FileStore
+    from tierd.remote.s3.store import S3Store, S3Upload
+    from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
+    from tierd.tiering.catalog.catalog import Catalog
 
     for name in _DISK:
         _mined(sapper, PosixDisk, name, _paths(name))

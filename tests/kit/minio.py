@@ -17,7 +17,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from kit.ports import free_ports
 from kit.weed import ACCESS_KEY, SECRET_KEY, options
-from tierd.remote.s3_client import make_client
+from tierd.remote.s3.client import make_client
 
 CURRENT = "2025.01"
 OLD = "2024.12"

@@ -21,7 +21,7 @@ from random import Random
 from typing_extensions import Buffer
 
 from tierd.base.errors import DiskFull
-from tierd.storage.disk import PosixDisk, PosixFile
+from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 
 class PowerCut(Exception):

@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tierd.remote.open import Bucket, open_store
 from tierd.remote.store import DeleteOutcome, ObjectInfo, ObjectStore
-from tierd.tiering import equipment, modes, process
+from tierd.remote.store_factory import Bucket, open_store
+from tierd.tiering.service import modes, process, resources
 
 Result = TypeVar("Result")
 
@@ -69,7 +69,7 @@ def main() -> None:
             store: Any = MortalStore(bucket.store, int(last), after=when == "after")
             return Bucket(store, bucket.keys, bucket.url)
 
-        vars(equipment)["open_store"] = mortal
+        vars(resources)["open_store"] = mortal
     process.main(told.fd, modes.assemble_own_mode)
 
 

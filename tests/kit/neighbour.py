@@ -8,20 +8,20 @@ from pathlib import Path
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.config.model import RemoteSettings
-from tierd.remote.keys import Keys
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage.batch import iter_batches
-from tierd.storage.disk import PosixDisk
-from tierd.storage.records import iter_records
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.options import TiererOptions
-from tierd.tiering.verbs import Outcome
-from tierd.tiering.watching.beside import open_broker_access
-from tierd.tiering.watching.options import WatchOptions
-from tierd.tiering.watching.tierer import WatchTierer
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.object_keys import Keys
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.model.watch_options import WatchOptions
+from tierd.tiering.watch.broker_access import open_broker_access
+from tierd.tiering.watch.watch_tierer import WatchTierer
 
 KEYS = Keys("p/")
 

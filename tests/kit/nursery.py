@@ -33,10 +33,10 @@ from kio.schema.index import api_key_map, schema_name_map
 _KNOWN = (
     "kio.static.primitive",
     "tierd.cli.main",
-    "tierd.cli.serve",
+    "tierd.cli.commands.serve",
     "tierd.daemon.run",
-    "tierd.remote.s3",
-    "tierd.tiering.modes",
+    "tierd.remote.s3.store",
+    "tierd.tiering.service.modes",
 )
 _ASKED = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22)
 """APIs that clients ask for at every start; the classes of their messages are made on first use."""

@@ -10,7 +10,7 @@ from kit import bucket, traffic
 from kit.bucket import Remotely
 from kit.daemon import Daemon
 from kit.streams import Ledger
-from tierd.base.exits import Exit
+from tierd.base.exit_codes import Exit
 
 QUIET_S = 60.0
 """So long what is left of a cut deed may stay: its retry, and the delay after which a request cannot land any more."""

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from kit.answers import Asker, Fetched
-from tierd.storage.header import BatchHeader, parse_header
-from tierd.storage.txnindex import parse_txn_index
+from tierd.storage.format.batch_header import BatchHeader, parse_header
+from tierd.storage.format.txn_index import parse_txn_index
 
 ALL = 50 * 1024 * 1024
 SPECIAL_TIMES = (-1, -2, -3, -4, -5, 0, 2**62)

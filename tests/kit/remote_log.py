@@ -12,17 +12,17 @@ from typing import TypeVar
 from kit.clock import FakeClock
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote import crc
-from tierd.remote.indexes import IndexFiles, join_indexes
-from tierd.remote.manifest import EpochStart
-from tierd.remote.memory import MemoryStore
-from tierd.storage.batch import BatchHeader, encode_batch, iter_batches
-from tierd.storage.index import IndexEntry, encode_index
-from tierd.storage.records import Record, iter_records
-from tierd.storage.timeindex import encode_time_entry
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.format.batch import BatchHeader, encode_batch, iter_batches
+from tierd.storage.format.offset_index import IndexEntry, encode_index
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.format.time_index import encode_time_entry
 from tierd.storage.view import LogSlice
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import NO_LAYOUT
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.rows import NO_LAYOUT
-from tierd.tiering.segments import RemoteSegment
 
 T = TypeVar("T")
 PART = PartitionId(Uuid(bytes(15) + b"\x01"), 0)

@@ -10,17 +10,16 @@ from types import MappingProxyType
 from kit.failing_disk import FailingDisk
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
-from tierd.remote.open import Bucket
-from tierd.remote.readonly import ReadOnlyStore
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.restore.cutting import CutPointFinder
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
-from tierd.tiering.restore.partition import RestoredPartition
+from tierd.tiering.restore.partition_directory import RestoredPartition
 from tierd.tiering.restore.plan import RestorePlan, make_plan
-from tierd.tiering.restore.run import RestoreProgress, Restorer
-from tierd.tiering.restore.walk import CutTarget
+from tierd.tiering.restore.point_in_time import CutPointFinder, CutTarget
+from tierd.tiering.restore.restorer import RestoreProgress, Restorer
 
 
 @dataclass

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tierd.storage.disk import PosixDisk, PosixFile
+from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 
 class _SlowFile(PosixFile):

@@ -10,18 +10,18 @@ from kit.folder_tier import FolderTier
 from kit.golden import golden
 from tierd.base.ids import Uuid
 from tierd.config.model import RemoteSettings
-from tierd.config.topic import DAY_MS, TopicSettings
-from tierd.remote.keyring import NO_KEYS, KeyRing
-from tierd.remote.keys import Keys
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.remote.owner import ClaimHolder
-from tierd.remote.view import Claim
+from tierd.config.topic_settings import DAY_MS, TopicSettings
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.claims import ClaimHolder
+from tierd.remote.object_keys import Keys
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.status.views import Claim
+from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
-from tierd.tiering.tierer import OwnTierer
-from tierd.tiering.verbs import CommandProgress, CommandResult
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.model.command_results import CommandProgress, CommandResult
+from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
 
 SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
 KEYS = Keys("p/")

@@ -15,8 +15,8 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from kit import traffic
 from kit.daemon import Daemon, DidNotStart
-from tierd.cli.client import send_request
-from tierd.config.topic import MIB
+from tierd.cli.common.control_client import send_request
+from tierd.config.topic_settings import MIB
 
 Answer = TypeVar("Answer")
 

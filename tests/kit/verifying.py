@@ -7,15 +7,15 @@ from pathlib import Path
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, who
 from tierd.remote import crc
-from tierd.remote.open import Bucket
 from tierd.remote.store import ObjectStore
+from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
-from tierd.tiering.options import TopicState
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.run import Verifier, VerifyProgress, VerifyReport
-from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import VerifyCheckpoint, starting_checkpoint
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.model.options import TopicState
+from tierd.tiering.verify.checkpoint import VerifyCheckpoint, starting_checkpoint
+from tierd.tiering.verify.findings import Verdict
+from tierd.tiering.verify.request_budget import Budget
+from tierd.tiering.verify.verifier import Verifier, VerifyProgress, VerifyReport
 
 FRESH = VerifyCheckpoint(url="memory:", deep=False, percent=100.0)
 DEEP = replace(FRESH, deep=True)

@@ -5,9 +5,9 @@ import struct
 import zlib
 from itertools import pairwise
 
-from tierd.storage import names
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
 
 START_MS = 1_700_000_000_000
 
@@ -29,8 +29,8 @@ def write_segments(directory, bounds, content="a", encode=make_batch):
     for path in directory.glob("0*"):
         path.unlink()
     for base, stop in pairwise(bounds):
-        (directory / names.log_file(base)).write_bytes(b"".join(encode(at, content) for at in range(base, stop)))
-    (directory / names.LEADER_EPOCH_CHECKPOINT).write_text(f"0\n1\n0 {bounds[0]}\n")
+        (directory / file_names.log_file(base)).write_bytes(b"".join(encode(at, content) for at in range(base, stop)))
+    (directory / file_names.LEADER_EPOCH_CHECKPOINT).write_text(f"0\n1\n0 {bounds[0]}\n")
     return directory
 
 

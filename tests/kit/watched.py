@@ -6,13 +6,13 @@ from pathlib import Path
 from kit.logs import SMALL, TOPIC_ID, TP, Place, fill
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId
-from tierd.config.topic import TopicSettings
-from tierd.storage.disk import PosixDisk
-from tierd.storage.names import parse_segment_file
-from tierd.tiering.watching.holding import HardLinkHolder, PinHolder
-from tierd.tiering.watching.pins import PinStore
-from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
-from tierd.tiering.watching.values import PinnedSegments, Replica
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.format.file_names import parse_segment_file
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.tiering.watch.pin_directory import HardLinkHolder, PinHolder
+from tierd.tiering.watch.pin_store import PinStore
+from tierd.tiering.watch.replicas import PinnedSegments, Replica
 
 FAR_MS = 2**45
 

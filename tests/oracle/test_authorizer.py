@@ -6,9 +6,9 @@ from collections.abc import Iterator
 import pytest
 
 from kit import kafka
-from tierd.broker.operations import Operation
-from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
-from tierd.broker.security.matcher import AccessRequest, AclIndex
+from tierd.broker.common.acl_operations import Operation
+from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_index import AccessRequest, AclIndex
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
 

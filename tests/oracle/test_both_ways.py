@@ -21,10 +21,10 @@ from kit.logs import T0, Place, batch, golden_batches, golden_settings
 from kit.recording import record
 from kit.transactions import SMALL
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.topic import TopicSettings
-from tierd.storage import names
-from tierd.storage.batch import parse_header
-from tierd.storage.directory import LogDirectory
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import parse_header
+from tierd.storage.logdir.log_directory import LogDirectory
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -165,7 +165,7 @@ def kafkas(kafka: Kafka) -> None:
     keyed(kafka.address)
     transactions(kafka.address, "txn")
     undecided(kafka.address, "hanging")
-    checkpoint = kafka.data / names.CLEANER_CHECKPOINT
+    checkpoint = kafka.data / file_names.CLEANER_CHECKPOINT
     tiers.until("the checkpoint", lambda: checkpoint.exists() and b"compacted 0 " in checkpoint.read_bytes())
 
 
@@ -245,6 +245,6 @@ def go_on(address: str) -> None:
 
 def topics_in(data: Path) -> Iterator[str]:
     for path in data.iterdir():
-        tp = names.parse_partition_directory(path.name)
+        tp = file_names.parse_partition_directory(path.name)
         if tp is not None and path.is_dir():
             yield tp.topic

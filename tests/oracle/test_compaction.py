@@ -16,12 +16,12 @@ from kit.kafka import opened
 from kit.keyed import History
 from kit.logs import TOPIC_ID, Place
 from tierd.base.ids import TopicPartition
-from tierd.config.topic import HOUR_MS, MIB
-from tierd.storage import names
-from tierd.storage.checkpoints import parse_checkpoint
-from tierd.storage.compression import Codec
-from tierd.storage.directory import LogDirectory
-from tierd.storage.txnindex import parse_txn_index
+from tierd.config.topic_settings import HOUR_MS, MIB
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import parse_checkpoint
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.txn_index import parse_txn_index
+from tierd.storage.logdir.log_directory import LogDirectory
 
 pytestmark = pytest.mark.kafka
 
@@ -61,7 +61,7 @@ def test_three_cleanings(tmp_path: Path) -> None:
         cleaned_by_us(ours)
         compare(ours.data, theirs, histories)
     assert theirs is not None
-    left = [header for tp in _partitions(theirs) for header, _ in batches(theirs / names.partition_directory(tp))]
+    left = [header for tp in _partitions(theirs) for header, _ in batches(theirs / file_names.partition_directory(tp))]
     assert any(header.delete_horizon for header in left)
     assert any(not header.count for header in left)
     assert sum(header.control for header in left) < sum(history.markers for history in histories)
@@ -97,7 +97,7 @@ def cleaned_by_us(place: Place) -> None:
 
 
 def cleaned_by_kafka(home: Path, source: Path) -> Path:
-    stops = {tp: _active_base(source / names.partition_directory(tp)) for tp in _partitions(source)}
+    stops = {tp: _active_base(source / file_names.partition_directory(tp)) for tp in _partitions(source)}
     with opened(home, source, [TOPIC], KAFKA) as kafka:
         deadline = time.monotonic() + WAIT_S
         while _checkpoint(kafka.data) != stops:
@@ -107,7 +107,7 @@ def cleaned_by_kafka(home: Path, source: Path) -> Path:
 
 
 def _partitions(data: Path) -> list[TopicPartition]:
-    found = (names.parse_partition_directory(path.name) for path in data.iterdir() if path.is_dir())
+    found = (file_names.parse_partition_directory(path.name) for path in data.iterdir() if path.is_dir())
     return sorted(tp for tp in found if tp is not None and tp.topic == TOPIC)
 
 
@@ -116,21 +116,21 @@ def _active_base(directory: Path) -> int:
 
 
 def _checkpoint(data: Path) -> dict[TopicPartition, int]:
-    raw = (data / names.CLEANER_CHECKPOINT).read_bytes()
+    raw = (data / file_names.CLEANER_CHECKPOINT).read_bytes()
     return parse_checkpoint(raw) if raw else {}
 
 
 def take_over(source: Path, target: Path) -> None:
     target.mkdir(parents=True)
     for tp in _partitions(source):
-        shutil.copytree(source / names.partition_directory(tp), target / names.partition_directory(tp))
-    for name in (names.RECOVERY_POINT_CHECKPOINT, names.CLEANER_CHECKPOINT, names.CLEAN_SHUTDOWN):
+        shutil.copytree(source / file_names.partition_directory(tp), target / file_names.partition_directory(tp))
+    for name in (file_names.RECOVERY_POINT_CHECKPOINT, file_names.CLEANER_CHECKPOINT, file_names.CLEAN_SHUTDOWN):
         shutil.copy(source / name, target / name)
 
 
 def compare(ours: Path, theirs: Path, histories: list[History]) -> None:
     for tp, history in zip(_partitions(ours), histories, strict=True):
-        one, other = (data / names.partition_directory(tp) for data in (ours, theirs))
+        one, other = (data / file_names.partition_directory(tp) for data in (ours, theirs))
         assert records(one) == records(other), tp
         assert markers(one) == markers(other), tp
         assert shapes(one) == shapes(other), tp

@@ -13,7 +13,7 @@ from broker.client import Client
 from kit.daemon import running
 from kit.kafka import running as kafka_running
 from kit.mixed_group import MixedGroup, static, strangers, up_and_down
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]

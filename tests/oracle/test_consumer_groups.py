@@ -12,7 +12,7 @@ from broker.client import Client
 from kit.daemon import running
 from kit.kafka import opened
 from kit.kafka import running as kafka_running
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 

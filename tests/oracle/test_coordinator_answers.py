@@ -13,9 +13,9 @@ from broker.client import Client
 from kit.daemon import running
 from kit.kafka import running as kafka_running
 from kit.transactions import SMALL
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
-from tierd.wire.schema import DecodeCursor, get_reader
+from tierd.wire.schema_decoder import DecodeCursor, get_reader
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -11,8 +11,8 @@ from kit.daemon import running
 from kit.kafka import opened
 from kit.kafka import running as kafka_running
 from kit.transactions import AGAIN, SMALL, values
-from tierd.storage.header import TRANSACTIONAL
-from tierd.wire.api import ApiKey
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]

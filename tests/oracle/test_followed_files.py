@@ -13,10 +13,10 @@ from kit.kafka import Kafka, running
 from kit.logs import Place, searched, slice_bytes
 from kit.transactions import producer, write
 from tierd.base.ids import TopicPartition
-from tierd.config.topic import TopicSettings
-from tierd.storage.batch import iter_batches
-from tierd.storage.followed import FollowedLog, FollowedLogPool
-from tierd.storage.records import iter_records
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
 

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from kit.kafka import dump_log_segments
-from tierd.storage import names
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch
-from tierd.storage.compression import Codec
-from tierd.storage.index import IndexEntry, encode_index
-from tierd.storage.records import Record
-from tierd.storage.snapshot import ProducerEntry, encode_snapshot
-from tierd.storage.timeindex import TimeEntry, encode_time_index
-from tierd.storage.txnindex import AbortedEntry, encode_txn_index
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.offset_index import IndexEntry, encode_index
+from tierd.storage.format.records import Record
+from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot
+from tierd.storage.format.time_index import TimeEntry, encode_time_index
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 
 pytestmark = pytest.mark.kafka
 
@@ -50,11 +50,11 @@ def test_a_segment_with_all_its_files(tmp_path: Path) -> None:
         txn_first_offset=None,
     )
     contents = {
-        names.log_file(BASE): log,
-        names.index_file(BASE): encode_index(index, BASE),
-        names.time_index_file(BASE): encode_time_index(times, BASE),
-        names.txn_index_file(BASE): encode_txn_index([AbortedEntry(4, BASE, offset, offset + 1)]),
-        names.snapshot_file(offset + 1): encode_snapshot([producer]),
+        file_names.log_file(BASE): log,
+        file_names.index_file(BASE): encode_index(index, BASE),
+        file_names.time_index_file(BASE): encode_time_index(times, BASE),
+        file_names.txn_index_file(BASE): encode_txn_index([AbortedEntry(4, BASE, offset, offset + 1)]),
+        file_names.snapshot_file(offset + 1): encode_snapshot([producer]),
     }
     for name, content in contents.items():
         (tmp_path / name).write_bytes(content)

@@ -10,8 +10,8 @@ from broker.client import Client, batch
 from kit.daemon import running
 from kit.kafka import running as kafka_running
 from kit.transactions import AGAIN, SMALL
-from tierd.storage.batch import iter_batches
-from tierd.wire.api import ApiKey
+from tierd.storage.format.batch import iter_batches
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(240)]

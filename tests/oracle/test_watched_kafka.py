@@ -15,14 +15,14 @@ from kit.kafka import START_S, Kafka, running
 from kit.tiers import until
 from kit.traffic import Message, digest, message, produce_confluent, stream
 from tierd.base.ids import PartitionId
-from tierd.storage.batch import iter_batches
-from tierd.storage.disk import PosixDisk
-from tierd.storage.names import log_file
-from tierd.storage.records import iter_records
-from tierd.tiering.watching.holding import HardLinkHolder, check_hard_links
-from tierd.tiering.watching.pins import PinStore
-from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
-from tierd.tiering.watching.values import PinnedSegments, Replica
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import log_file
+from tierd.storage.format.records import iter_records
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.tiering.watch.pin_directory import HardLinkHolder, check_hard_links
+from tierd.tiering.watch.pin_store import PinStore
+from tierd.tiering.watch.replicas import PinnedSegments, Replica
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(600)]
 

@@ -16,8 +16,8 @@ from kit.neighbour import KEYS, Neighbour
 from kit.tiers import until
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
-from tierd.remote.heads import read_head
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import read_head
 
 pytestmark = pytest.mark.kafka
 SMALL = {"internal_segment_bytes": 20_000, "file_delete_delay_ms": 2_000}

@@ -4,8 +4,8 @@ import pytest
 import zstandard
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.access import AccessFile, encode_access, parse_access
-from tierd.remote.documents import NewerFormat
+from tierd.remote.metadata.acl_quota_files import AccessFile, encode_access, parse_access
+from tierd.remote.metadata.json_document import NewerFormat
 
 ACLS = tuple((2, 3, f"topic {number}", "User:ada", "*", 3, 3) for number in range(450))
 QUOTAS = (('{"user": null}', "producer_byte_rate", 1e6),)

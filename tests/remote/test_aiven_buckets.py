@@ -8,10 +8,10 @@ import zstandard
 from kit.aiven import VARIANTS, local_segment, manifests
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
-from tierd.remote.chunks import Chunk, FixedChunks, VariableChunks, find_chunks, plain_chunks
-from tierd.remote.indexes import join_indexes, split_indexes
-from tierd.remote.keys import Keys, ObjectKind, SegmentName, SegmentObject
-from tierd.remote.manifest import encode_manifest, parse_manifest
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, SegmentObject
+from tierd.remote.segment.chunk_index import Chunk, FixedChunks, VariableChunks, find_chunks, plain_chunks
+from tierd.remote.segment.index_bundle import join_indexes, split_indexes
+from tierd.remote.segment.manifest import encode_manifest, parse_manifest
 
 PLAIN = ("plain", "plain-chunks", "txn")
 

@@ -13,19 +13,20 @@ from kit.faults import Asked, Fault, Plan, always
 from kit.weed import Weed
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote import crc, watchdog
+from tierd.remote import crc
 from tierd.remote.errors import AccessRefused
-from tierd.remote.probe import probe
-from tierd.remote.retry import RetryPolicy
-from tierd.remote.s3 import S3Store
-from tierd.remote.store import PIECE_BYTES
-from tierd.remote.watchdog import (
+from tierd.remote.s3 import watchdog
+from tierd.remote.s3.capability_probe import probe
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Store
+from tierd.remote.s3.watchdog import (
     MAX_ATTEMPT_TIMEOUTS,
     MIN_PROGRESS_BYTES,
     STALL_TIMEOUTS,
     WatchedRequest,
     find_stall_reason,
 )
+from tierd.remote.store import PIECE_BYTES
 
 TIMEOUT_MS = 200
 PATIENT_MS = 30_000

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.ids import Uuid
-from tierd.remote.extras import SegmentExtras, from_metadata, to_metadata
+from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata, to_metadata
 
 numbers = st.none() | st.integers(0, 2**62)
 

@@ -9,10 +9,10 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, RemoteUnavailable
-from tierd.remote.file import FileStore
-from tierd.remote.keys import Keys
-from tierd.remote.renewal import CredentialReloader
-from tierd.storage.disk import PosixDisk
+from tierd.remote.file.store import FileStore
+from tierd.remote.object_keys import Keys
+from tierd.remote.s3.credential_reloader import CredentialReloader
+from tierd.storage.fs.posix_disk import PosixDisk
 
 KEY = "tierd/archive.json"
 TOPIC_FOLDER = Keys("").topic_folder("t", Uuid(bytes(range(16))))

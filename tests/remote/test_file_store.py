@@ -18,13 +18,14 @@ from kit.golden import golden
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
-from tierd.remote import crc, file_names
+from tierd.remote import crc
 from tierd.remote.errors import BucketFull, BucketMissing, NotFound, PreconditionFailed, RequestRefused
-from tierd.remote.file import FileStore
-from tierd.remote.keys import Keys, ObjectKind, SegmentObject
-from tierd.remote.manifest import parse_manifest
+from tierd.remote.file import key_paths
+from tierd.remote.file.store import FileStore
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentObject
+from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.store import ObjectInfo
-from tierd.storage.disk import PosixDisk
+from tierd.storage.fs.posix_disk import PosixDisk
 
 PART = 1000
 
@@ -309,7 +310,7 @@ parts = st.text(st.characters(codec="utf-8", exclude_characters="/\0"), min_size
 @given(st.lists(parts, min_size=1, max_size=4))
 def test_key_components_map_to_valid_reversible_file_names(found: list[str]) -> None:
     key = "k/" + "/".join(found)
-    pieces = file_names.path_parts(key)
+    pieces = key_paths.path_parts(key)
     assert all(1 <= len(os.fsencode(piece)) <= 255 for piece in pieces)
     joined = b"/".join(os.fsencode(piece) for piece in pieces).replace(b"~/", b"")
     assert joined == os.fsencode(key) or b"~/" in os.fsencode(key)

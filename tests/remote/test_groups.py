@@ -5,8 +5,8 @@ import zstandard
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.documents import NewerFormat
-from tierd.remote.groups import GroupOffset, GroupOffsets, encode_groups, parse_groups
+from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups, parse_groups
+from tierd.remote.metadata.json_document import NewerFormat
 
 ONE = GroupOffset("t", Uuid(bytes(range(16))), 1, 2**40, 7, "what\nthe client said", 3, 4)
 OTHER = GroupOffset("t", None, 2, 0, None, "", 5)

@@ -8,16 +8,16 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote import archive_id, heads, topics
-from tierd.remote.archive_id import Archive
-from tierd.remote.documents import NewerFormat
 from tierd.remote.errors import ClaimLost, PreconditionFailed, RemoteUnavailable, WrongBucket
-from tierd.remote.heads import HEAD, Gap, Head, StoredHead
-from tierd.remote.keys import Keys
-from tierd.remote.manifest import EpochStart
-from tierd.remote.memory import MemoryStore
-from tierd.remote.pages import HeadEntry
-from tierd.remote.topics import TopicFile
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata import archive_id, heads, topic_files
+from tierd.remote.metadata.archive_id import Archive
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import HEAD, Gap, Head, StoredHead
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.object_keys import Keys
+from tierd.remote.segment.manifest import EpochStart
 
 KEYS = Keys("tier/")
 TOPIC_ID = Uuid(bytes(range(16)))
@@ -141,20 +141,20 @@ def topic_file(**changes: object) -> TopicFile:
 
 
 def test_topic_file_updates_keep_partition_count_and_fence_older_epochs(store: MemoryStore) -> None:
-    assert topics.read_topic(store, KEYS, "t", TOPIC_ID) is None
-    assert topics.put_topic(store, KEYS, topic_file()) == topic_file()
-    assert topics.put_topic(store, KEYS, topic_file(partitions=2, epoch=4)) == topic_file(epoch=4)
-    assert [(key.topic, key.topic_id) for key in topics.list_topic_keys(store, KEYS)] == [("t", TOPIC_ID)]
+    assert topic_files.read_topic(store, KEYS, "t", TOPIC_ID) is None
+    assert topic_files.put_topic(store, KEYS, topic_file()) == topic_file()
+    assert topic_files.put_topic(store, KEYS, topic_file(partitions=2, epoch=4)) == topic_file(epoch=4)
+    assert [(key.topic, key.topic_id) for key in topic_files.list_topic_keys(store, KEYS)] == [("t", TOPIC_ID)]
     with pytest.raises(ClaimLost):
-        topics.put_topic(store, KEYS, topic_file())
+        topic_files.put_topic(store, KEYS, topic_file())
 
 
 def test_topic_tombstone_is_permanent(store: MemoryStore) -> None:
-    topics.put_topic(store, KEYS, topic_file())
-    dead = topics.put_topic(store, KEYS, topic_file(deleted_ms=99))
+    topic_files.put_topic(store, KEYS, topic_file())
+    dead = topic_files.put_topic(store, KEYS, topic_file(deleted_ms=99))
     assert dead.deleted_ms == 99
-    assert topics.put_topic(store, KEYS, topic_file(epoch=8)) == dead
-    assert topics.read_topic(store, KEYS, "t", TOPIC_ID) == dead
+    assert topic_files.put_topic(store, KEYS, topic_file(epoch=8)) == dead
+    assert topic_files.read_topic(store, KEYS, "t", TOPIC_ID) == dead
 
 
 def test_archive_id_is_created_once_and_checked(store: MemoryStore) -> None:

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.ids import Uuid
-from tierd.remote.keys import (
+from tierd.remote.object_keys import (
     ArchiveKey,
     HeadKey,
     Keys,

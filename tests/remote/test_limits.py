@@ -15,12 +15,12 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.model import S3, RemoteSettings
 from tierd.remote.crc import crc32c
-from tierd.remote.limits import Pacer, RateLimits, RequestPriority, request_priority, set_thread_priority
-from tierd.remote.open import open_store
+from tierd.remote.s3.watchdog import _THREAD, Watchdog, extend_deadline
 from tierd.remote.store import ObjectStore
-from tierd.remote.watchdog import _THREAD, Watchdog, extend_deadline
-from tierd.remote.watched import AvailabilityTracker
-from tierd.storage.disk import PosixDisk
+from tierd.remote.store_factory import open_store
+from tierd.remote.wrappers.availability import AvailabilityTracker
+from tierd.remote.wrappers.rate_limits import Pacer, RateLimits, RequestPriority, request_priority, set_thread_priority
+from tierd.storage.fs.posix_disk import PosixDisk
 
 _LONG_S = 30
 

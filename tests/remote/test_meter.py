@@ -8,10 +8,10 @@ from kit.clock import FakeClock
 from tierd.base.ids import Uuid
 from tierd.config.model import RemoteSettings
 from tierd.remote.crc import crc32c
-from tierd.remote.keys import Keys
-from tierd.remote.meter import NO_TOPIC, RequestUsage, UsageMeter, create_topic_resolver, price_class
-from tierd.remote.open import open_store
-from tierd.storage.disk import PosixDisk
+from tierd.remote.object_keys import Keys
+from tierd.remote.store_factory import open_store
+from tierd.remote.wrappers.metering import NO_TOPIC, RequestUsage, UsageMeter, create_topic_resolver, price_class
+from tierd.storage.fs.posix_disk import PosixDisk
 
 ID = Uuid(bytes(range(16)))
 KEYS = Keys("p/")

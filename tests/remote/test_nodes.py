@@ -4,9 +4,9 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.remote.crc import crc32c
-from tierd.remote.keys import Keys
-from tierd.remote.memory import MemoryStore
-from tierd.remote.nodes import NodeReport, put_node, read_nodes
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.node_reports import NodeReport, put_node, read_nodes
+from tierd.remote.object_keys import Keys
 
 KEYS = Keys("p/")
 

@@ -7,10 +7,10 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.errors import UsageError
 from tierd.config.model import S3, RemoteSettings
-from tierd.remote.file import FileStore
-from tierd.remote.open import BucketLocation, open_store, parse_location
-from tierd.remote.s3 import S3Store
-from tierd.storage.disk import PosixDisk
+from tierd.remote.file.store import FileStore
+from tierd.remote.s3.store import S3Store
+from tierd.remote.store_factory import BucketLocation, open_store, parse_location
+from tierd.storage.fs.posix_disk import PosixDisk
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from kit.clock import FakeClock
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote import owner
 from tierd.remote.errors import ClaimLost, EpochTaken, RemoteUnavailable
-from tierd.remote.keys import Keys
-from tierd.remote.memory import MemoryStore
-from tierd.remote.owner import CLAIM, ClaimHolder, OwnerClaim, TopicStart
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.claims import CLAIM, ClaimHolder, OwnerClaim, TopicStart
+from tierd.remote.object_keys import Keys
 
 KEYS = Keys("tier/")
 ME = ClaimHolder(directory_id="dir", machine_id="machine", inode=7)
@@ -32,23 +32,23 @@ def store() -> MemoryStore:
 
 
 def test_unclaimed_bucket_starts_at_epoch_zero(store: MemoryStore) -> None:
-    assert owner.read_newest_claim(store, KEYS) is None
-    assert owner.next_epoch(owner.list_claimed_epochs(store, KEYS), None, []) == 0
+    assert claims.read_newest_claim(store, KEYS) is None
+    assert claims.next_epoch(claims.list_claimed_epochs(store, KEYS), None, []) == 0
 
 
 @pytest.mark.parametrize(
     ("claimed", "own", "local", "next_"), [([3], 5, [4], 6), ([9], None, [2], 10), ([], 1, [8], 9)]
 )
 def test_next_epoch_is_above_all_known_epochs(claimed: list[int], own: int, local: list[int], next_: int) -> None:
-    assert owner.next_epoch(claimed, own, local) == next_
+    assert claims.next_epoch(claimed, own, local) == next_
 
 
 def test_claim_is_idempotent_and_excludes_other_runs(store: MemoryStore) -> None:
-    owner.put_claim(store, KEYS, claim(4))
-    owner.put_claim(store, KEYS, claim(4))
+    claims.put_claim(store, KEYS, claim(4))
+    claims.put_claim(store, KEYS, claim(4))
     with pytest.raises(EpochTaken, match="host h, directory dir"):
-        owner.put_claim(store, KEYS, claim(4, run=2))
-    assert owner.read_newest_claim(store, KEYS) == claim(4)
+        claims.put_claim(store, KEYS, claim(4, run=2))
+    assert claims.read_newest_claim(store, KEYS) == claim(4)
 
 
 def test_claim_can_be_repeated_after_a_lost_response(store: MemoryStore) -> None:
@@ -58,30 +58,30 @@ def test_claim_can_be_repeated_after_a_lost_response(store: MemoryStore) -> None
 
     store.after = lose
     with pytest.raises(RemoteUnavailable):
-        owner.put_claim(store, KEYS, claim(4))
-    owner.put_claim(store, KEYS, claim(4))
+        claims.put_claim(store, KEYS, claim(4))
+    claims.put_claim(store, KEYS, claim(4))
 
 
 def test_only_a_later_claim_fences_a_run(store: MemoryStore) -> None:
     for epoch in (2, 4, 11):
-        owner.put_claim(store, KEYS, claim(epoch, run=epoch))
-    owner.check_not_fenced(store, KEYS, 11)
-    assert owner.list_claimed_epochs(store, KEYS, after=2) == [4, 11]
+        claims.put_claim(store, KEYS, claim(epoch, run=epoch))
+    claims.check_not_fenced(store, KEYS, 11)
+    assert claims.list_claimed_epochs(store, KEYS, after=2) == [4, 11]
     with pytest.raises(ClaimLost, match="epoch 11"):
-        owner.check_not_fenced(store, KEYS, 4)
+        claims.check_not_fenced(store, KEYS, 4)
 
 
 def test_foreign_objects_in_the_owner_folder_are_ignored(store: MemoryStore) -> None:
-    owner.put_claim(store, KEYS, claim(4))
+    claims.put_claim(store, KEYS, claim(4))
     store.keep(KEYS.owner_folder + "zzz.json", b"?", None)
-    assert owner.list_claimed_epochs(store, KEYS) == [4]
-    owner.check_not_fenced(store, KEYS, 4)
+    assert claims.list_claimed_epochs(store, KEYS) == [4]
+    claims.check_not_fenced(store, KEYS, 4)
 
 
 @pytest.mark.parametrize("changed", [{"directory_id": "x"}, {"machine_id": "x"}, {"inode": 8}])
 def test_copied_or_moved_data_directory_is_a_foreign_holder(changed: dict[str, str | int]) -> None:
-    assert not owner.is_foreign(claim(4), ME)
-    assert owner.is_foreign(claim(4), replace(ME, **changed))  # type: ignore[arg-type]
+    assert not claims.is_foreign(claim(4), ME)
+    assert claims.is_foreign(claim(4), replace(ME, **changed))  # type: ignore[arg-type]
 
 
 def test_first_append_defaults_to_zero_for_listed_topics() -> None:

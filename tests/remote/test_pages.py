@@ -11,11 +11,11 @@ from kit.clock import FakeClock
 from kit.weed import Weed
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote.documents import OnCorrupt
-from tierd.remote.heads import Head, load_head, update_head
-from tierd.remote.keys import Keys
-from tierd.remote.memory import MemoryStore
-from tierd.remote.pages import HeadEntry
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Head, load_head, update_head
+from tierd.remote.metadata.json_document import OnCorrupt
+from tierd.remote.object_keys import Keys
 from tierd.remote.store import ObjectStore
 
 ID, KEYS = Uuid(b"i" * 16), Keys("p/")

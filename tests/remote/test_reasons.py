@@ -4,9 +4,9 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-from tierd.broker.status import untiered
-from tierd.remote.reasons import NEXT_STEPS, next_step
-from tierd.remote.view import WaitReason
+from tierd.broker.monitoring.status import untiered
+from tierd.remote.status.remedies import NEXT_STEPS, next_step
+from tierd.remote.status.views import WaitReason
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = [*(ROOT / "tierd").rglob("*.py"), *(ROOT / "remote").rglob("*.py"), *(ROOT / "storage").rglob("*.py")]

@@ -7,8 +7,8 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.remote.errors import AccessRefused, BucketMissing, NotFound, RemoteUnavailable, Throttled, TransferCorrupted
-from tierd.remote.retry import Retrier, RetryPolicy
-from tierd.remote.server_clock import ServerClock
+from tierd.remote.s3.retry import Retrier, RetryPolicy
+from tierd.remote.s3.server_clock import ServerClock
 
 
 class Waits(threading.Event):

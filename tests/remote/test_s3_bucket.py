@@ -12,12 +12,12 @@ from kit import weed
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused
-from tierd.remote.facts import BucketConfig, LifecycleRule, bucket_warnings, read_bucket_config
-from tierd.remote.retry import RetryPolicy
-from tierd.remote.s3 import S3Store
-from tierd.remote.s3_errors import map_error
-from tierd.remote.versions import as_versioned_store
-from tierd.remote.watched import MonitoredStore
+from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule, bucket_warnings, read_bucket_config
+from tierd.remote.features.versioning import as_versioned_store
+from tierd.remote.s3.error_mapping import map_error
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Store
+from tierd.remote.wrappers.availability import MonitoredStore
 
 if TYPE_CHECKING:
     from kit.weed import Weed

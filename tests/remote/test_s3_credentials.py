@@ -10,9 +10,9 @@ from kit.clock import FakeClock
 from kit.cloud import BODY, Cloud
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused
-from tierd.remote.renewal import MIN_RELOAD_INTERVAL_MS
-from tierd.remote.retry import RetryPolicy
-from tierd.remote.s3 import S3Options, S3Store
+from tierd.remote.s3.credential_reloader import MIN_RELOAD_INTERVAL_MS
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Options, S3Store
 
 QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=2)
 

@@ -13,16 +13,16 @@ from kit.cli import tierd
 from tierd.base.clock import SystemClock
 from tierd.base.errors import Archived, RemoteUnavailable, UsageError
 from tierd.config.model import RemoteSettings
-from tierd.ipc.calls import ErrorReply
+from tierd.ipc.rpc import ErrorReply
 from tierd.remote import crc
 from tierd.remote.errors import ObjectArchived
-from tierd.remote.keys import Keys
-from tierd.remote.open import Bucket, open_store
-from tierd.remote.retry import RetryPolicy
-from tierd.remote.s3 import S3Options, S3Store
-from tierd.remote.watched import MonitoredStore
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.restore.thaw import thaw
+from tierd.remote.object_keys import Keys
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.store_factory import Bucket, open_store
+from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.restore.glacier_thaw import thaw
 
 QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=2)
 _NUMBER = count(1)

@@ -14,8 +14,8 @@ from kit.certificates import Authority
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3
 from tierd.remote.errors import RemoteUnavailable
-from tierd.remote.retry import RetryPolicy
-from tierd.remote.s3 import S3Options, S3Store
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Options, S3Store
 
 QUICK = RetryPolicy(tries=1)
 BODY = b"found"

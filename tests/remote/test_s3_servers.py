@@ -35,13 +35,13 @@ from tierd.remote.errors import (
     RemoteUnavailable,
     Throttled,
 )
-from tierd.remote.facts import bucket_warnings
-from tierd.remote.open import open_store
-from tierd.remote.probe import MULTIPART_RETRY_MS, Prober
-from tierd.remote.retry import RetryPolicy
-from tierd.remote.s3 import S3Store
-from tierd.remote.s3_client import make_client
-from tierd.storage.disk import PosixDisk
+from tierd.remote.features.bucket_config import bucket_warnings
+from tierd.remote.s3.capability_probe import MULTIPART_RETRY_MS, Prober
+from tierd.remote.s3.client import make_client
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Store
+from tierd.remote.store_factory import open_store
+from tierd.storage.fs.posix_disk import PosixDisk
 
 QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=1)
 _NUMBER = itertools.count(1)

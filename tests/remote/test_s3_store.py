@@ -27,10 +27,10 @@ from tierd.remote.errors import (
     Throttled,
     TransferCorrupted,
 )
-from tierd.remote.retry import RetryPolicy
-from tierd.remote.s3 import S3Options, S3Store
-from tierd.remote.s3_client import make_client
-from tierd.remote.s3_errors import BODY_READ_ERRORS, map_error
+from tierd.remote.s3.client import make_client
+from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, map_error
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Options, S3Store
 from tierd.remote.store import PIECE_BYTES, ObjectInfo
 
 QUICK = RetryPolicy(tries=4, first_ms=1, longest_ms=2)

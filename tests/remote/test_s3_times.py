@@ -3,7 +3,7 @@
 import pytest
 from botocore.utils import parse_timestamp
 
-from tierd.remote.s3_client import parse_time
+from tierd.remote.s3.client import parse_time
 
 FORMS = ["2026-02-03T04:05:06.789Z", "2026-02-03T04:05:06.123456789Z", "Tue, 03 Feb 2026 04:05:06 GMT"]
 ODD = ["2026-02-03 04:05:06 GMT", "2026-2-3T04:05:06Z", "2026-02-03T04:05:06+01:00", "1770091506"]

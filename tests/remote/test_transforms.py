@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 
 from kit.aiven import TRANSFORMED, local_segment, manifests, recorded_ring
 from tierd.base.errors import CorruptFile, StartRefused
-from tierd.remote import oaep
-from tierd.remote.body import ChunkDecoder, create_chunk_decoder
-from tierd.remote.chunks import ChunkIndex, encrypted_chunks, find_chunks, variable_chunks
+from tierd.remote.byte_range import ByteRange
 from tierd.remote.errors import KeyMissing
-from tierd.remote.keyring import NO_KEYS, load_key_ring
-from tierd.remote.keys import SegmentName
-from tierd.remote.manifest import Manifest, ManifestEncryption, parse_manifest
-from tierd.remote.ranges import ByteRange
-from tierd.remote.transform import ENCRYPTION_OVERHEAD_BYTES, SegmentCipher, Transform
+from tierd.remote.object_keys import SegmentName
+from tierd.remote.segment import oaep
+from tierd.remote.segment.chunk_decoder import ChunkDecoder, create_chunk_decoder
+from tierd.remote.segment.chunk_index import ChunkIndex, encrypted_chunks, find_chunks, variable_chunks
+from tierd.remote.segment.keyring import NO_KEYS, load_key_ring
+from tierd.remote.segment.manifest import Manifest, ManifestEncryption, parse_manifest
+from tierd.remote.segment.transform import ENCRYPTION_OVERHEAD_BYTES, SegmentCipher, Transform
 
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
 

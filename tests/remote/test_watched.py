@@ -8,9 +8,9 @@ from kit.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
-from tierd.remote.watched import MonitoredStore
+from tierd.remote.wrappers.availability import MonitoredStore
 
 
 class ScriptedStore(MemoryStore):

@@ -23,11 +23,11 @@ from kit.log_dirs import (
 )
 from kit.logs import SMALL, Place, log_bytes
 from kit.watched import FAR_MS
-from tierd.storage import names
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.watching.holding import HardLinkHolder
-from tierd.tiering.watching.pins import PinStore
-from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
+from tierd.storage.format import file_names
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.tiering.watch.pin_directory import HardLinkHolder
+from tierd.tiering.watch.pin_store import PinStore
 
 PARTITIONS = 30
 SUFFIXES = (".log", ".index", ".timeindex")
@@ -86,7 +86,7 @@ class GeneratedPartition:
                 file.write(bytes(size_bytes))
 
     def use_crlf(self):
-        for name in (names.PARTITION_METADATA, names.LEADER_EPOCH_CHECKPOINT):
+        for name in (file_names.PARTITION_METADATA, file_names.LEADER_EPOCH_CHECKPOINT):
             if (path := self.directory / name).exists():
                 path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
 
@@ -96,7 +96,7 @@ def served(log_dir, root, *, clean):
     place = Place(root)
     shutil.copytree(log_dir, place.data)
     if not clean:
-        (place.data / names.CLEAN_SHUTDOWN).unlink()
+        (place.data / file_names.CLEAN_SHUTDOWN).unlink()
     directory = place.open(settings=SMALL)
     try:
         records = {str(name): records_in(log_bytes(log)) for name, log in directory.logs.items()}
@@ -119,7 +119,7 @@ def pinned(log_dir, pin_dir):
         pins.pin(replica, stable_to=2**62)
         stock = pins.segments(part).stable
         assert all(segment.next_base == following.base for segment, following in pairwise(stock.closed))
-        logs = ((stock.directory / names.log_file(s.base)).read_bytes()[: s.size_bytes] for s in stock.closed)
+        logs = ((stock.directory / file_names.log_file(s.base)).read_bytes()[: s.size_bytes] for s in stock.closed)
         found[str(replica.name)] = records_in(b"".join(logs))
     return found
 

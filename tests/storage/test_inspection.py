@@ -6,9 +6,15 @@ import pytest
 
 from kit.log_dirs import rename_segment, v2, write_partition, write_segment
 from tierd.base.errors import CorruptFile
-from tierd.storage.disk import PosixDisk
-from tierd.storage.inspection import SegmentFiles, inspect_partition, measure_segment, position_of, resolve_files
-from tierd.storage.leftovers import clean_up_leftovers
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.recovery.directory_inspection import (
+    SegmentFiles,
+    inspect_partition,
+    measure_segment,
+    position_of,
+    resolve_files,
+)
+from tierd.storage.recovery.leftover_files import clean_up_leftovers
 
 
 @pytest.fixture

@@ -5,13 +5,12 @@ import pytest
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.load import CommandLineOptions, load
-from tierd.daemon.directories import with_adopted_node_id
-from tierd.storage.checkpoints import read_checkpoint
-from tierd.storage.disk import PosixDisk
-from tierd.storage.epochs import EpochEntry, parse_epochs
-from tierd.storage.identity import load_or_assign_identity, read_identity, read_topic_id
-from tierd.storage.metadata import parse_meta_properties, parse_partition_metadata
-from tierd.storage.offset_files import OffsetCheckpoints
+from tierd.daemon.startup.data_directories import with_adopted_node_id
+from tierd.storage.format.checkpoint_files import EpochEntry, parse_epochs, read_checkpoint
+from tierd.storage.format.metadata_files import parse_meta_properties, parse_partition_metadata
+from tierd.storage.fs.node_and_topic_ids import load_or_assign_identity, read_identity, read_topic_id
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.logdir.offset_checkpoints import OffsetCheckpoints
 
 ID = "pg2V57h6Q-ieqnbLpTHdaA"
 T0, T1 = TopicPartition("t", 0), TopicPartition("t", 1)

@@ -9,10 +9,10 @@ import pytest
 
 from kit.golden import golden, golden_files
 from tierd.base.errors import CorruptFile
-from tierd.storage import scan as scanning
-from tierd.storage.batch import assign_offset_and_epoch, encode_batch, iter_batches
-from tierd.storage.records import Record
-from tierd.storage.scan import SegmentScan, scan_segment
+from tierd.storage.format import segment_scan as scanning
+from tierd.storage.format.batch import assign_offset_and_epoch, encode_batch, iter_batches
+from tierd.storage.format.records import Record
+from tierd.storage.format.segment_scan import SegmentScan, scan_segment
 
 
 def _scan(raw: bytes, base: int = 0, start: int = 0) -> SegmentScan:

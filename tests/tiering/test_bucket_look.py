@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kit.tierer_bench import Bench, drive, who
-from tierd.remote.facts import BucketConfig, LifecycleRule
+from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule
 
 RULE = LifecycleRule(
     name="tidy", prefix="", tagged=False, expires=True, moves_to=(), old_versions_go=False, aborts_uploads=True

@@ -8,14 +8,14 @@ import pytest
 
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.indexes import IndexLayout
-from tierd.remote.manifest import EpochStart
-from tierd.remote.ranges import ByteRange
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.lifecycle import CopyState, IllegalTransition, is_valid_transition
-from tierd.tiering.options import TopicState
-from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.segments import RemoteSegment
+from tierd.remote.byte_range import ByteRange
+from tierd.remote.segment.index_bundle import IndexLayout
+from tierd.remote.segment.manifest import EpochStart
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState, IllegalTransition, is_valid_transition
+from tierd.tiering.model.options import TopicState
 
 PART = PartitionId(Uuid(b"t" * 16), 3)
 LAYOUT = IndexLayout(

@@ -9,12 +9,12 @@ import pytest
 
 from kit.tierer_bench import Bench, drive, who
 from tierd.base.ids import Uuid
-from tierd.config.checking import VerifySchedule
 from tierd.config.state_files import VERIFY_BY_CLOCK
-from tierd.config.topic import DAY_MS, HOUR_MS
+from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.config.verify_schedule import VerifySchedule
 from tierd.remote import crc
 from tierd.storage.view import PartitionView
-from tierd.tiering.verify import standing
+from tierd.tiering.verify import checkpoint
 
 WEEK = 7 * DAY_MS
 ALWAYS, MIDNIGHT = "00:00-23:59", "00:00-01:00"
@@ -78,11 +78,11 @@ def test_a_budget_spreads_it_over_several_windows(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, read: list[str]) -> None:
         file = bench.options.state_dir / VERIFY_BY_CLOCK
         looks = 0
-        while not looks or standing.load_checkpoint(file).cursor is not None:  # type: ignore[union-attr]
+        while not looks or checkpoint.load_checkpoint(file).cursor is not None:  # type: ignore[union-attr]
             await bench.tierer.verifier.tick()
             looks += 1
             bench.clock.advance(DAY_MS)
-        kept = standing.load_checkpoint(file)
+        kept = checkpoint.load_checkpoint(file)
         assert kept is not None
         assert looks > 1
         assert sum(one.looked_into for one in kept.reports) == len(view.closed)
@@ -118,6 +118,6 @@ def test_a_standing_that_cannot_be_read_is_kept_aside(tmp_path: Path) -> None:
         await bench.tierer.verifier.tick()
         assert file.with_suffix(".corrupt").read_bytes() == b"nonsense"
         await bench.tierer.verifier.tick()
-        assert standing.load_checkpoint(file) is not None
+        assert checkpoint.load_checkpoint(file) is not None
 
     looking(tmp_path, VerifySchedule(window=ALWAYS), work)

@@ -15,25 +15,25 @@ from kit.golden import golden
 from kit.tierer_bench import KEYS, Bench, copied, who
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
 from tierd.config.model import RemoteSettings
-from tierd.config.topic import DAY_MS
-from tierd.remote.archive_id import read_archive
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import WrongBucket
-from tierd.remote.file import FileStore
-from tierd.remote.heads import read_head
-from tierd.remote.keys import Keys
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.remote.owner import read_newest_claim
-from tierd.remote.view import ClaimState
-from tierd.storage.disk import PosixDisk
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.snapshot import parse_snapshot
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.options import OpenRequest, TiererOptions
-from tierd.tiering.ownership import COMMIT_WITHIN_MS
-from tierd.tiering.tierer import OwnTierer
-from tierd.tiering.verbs import Outcome
+from tierd.remote.file.store import FileStore
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.claims import read_newest_claim
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.object_keys import Keys
+from tierd.remote.status.views import ClaimState
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
+from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import OpenRequest, TiererOptions
 
 
 def test_epochs_rise_and_first_appends_are_claimed(tmp_path: Path) -> None:

@@ -7,11 +7,11 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.base.clock import SystemClock
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import RequestRefused
-from tierd.tiering.clockguard import ClockGuard
-from tierd.tiering.failure_tracker import FailureTracker
-from tierd.tiering.jobs import PeriodicJobs
+from tierd.tiering.core.clock_guard import ClockGuard
+from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.engine.periodic_jobs import PeriodicJobs
 
 LIMIT_MS = 300_000
 

@@ -15,27 +15,28 @@ from kit.folder_tier import view_of
 from kit.golden import golden, partitions
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic import TopicSettings
+from tierd.config.topic_settings import TopicSettings
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused
-from tierd.remote.indexes import split_indexes
-from tierd.remote.keys import Keys
-from tierd.remote.manifest import parse_manifest
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage import names
-from tierd.storage.batch import iter_batches
-from tierd.storage.records import iter_records
-from tierd.storage.snapshot import parse_snapshot
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.object_keys import Keys
+from tierd.remote.segment.index_bundle import split_indexes
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering import deletion, sidecars
-from tierd.tiering.buffers import PartBuffers
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.copier import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.opening import resolve_interrupted_upload as settle
-from tierd.tiering.refusals import RefusedDeletes
-from tierd.tiering.snapshots import snapshot_at
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.refused_deletes import RefusedDeletes
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.retention import remote_deleter
+from tierd.tiering.startup.bucket_reconciler import resolve_interrupted_upload as settle
+from tierd.tiering.upload import index_files
+from tierd.tiering.upload.index_files import snapshot_at
+from tierd.tiering.upload.multipart import PartBuffers
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
 
 SETTINGS = TopicSettings(index_interval_bytes=512)
 OWNER = WriterIdentity(epoch=5, incarnation=Uuid(b"i" * 16))
@@ -102,17 +103,17 @@ def test_the_bucket_gets_the_files_byte_for_byte(bench: Bench, name: str) -> Non
     for segment in view.closed:
         row = bench.copier(view, segment).run()
         remote, directory, base = row.remote, view.directory, segment.base
-        log = (directory / names.log_file(base)).read_bytes()
+        log = (directory / file_names.log_file(base)).read_bytes()
         assert bench.store.get(remote.log_key) == log
         assert (remote.log_crc, remote.size_bytes) == (crc32c(log), len(log))
         manifest = parse_manifest(bench.store.get(remote.manifest_key), "m")
         assert (manifest.base, manifest.next_base) == (base, segment.next_base)
         assert manifest.epochs == remote.epochs
         files = split_indexes(bench.store.get(remote.indexes_key), manifest.layout, "i")
-        assert files.offset == (directory / names.index_file(base)).read_bytes()
-        assert files.timestamp == (directory / names.time_index_file(base)).read_bytes()
-        assert files.producer_snapshot == (directory / names.snapshot_file(segment.next_base)).read_bytes()
-        transactions = directory / names.txn_index_file(base)
+        assert files.offset == (directory / file_names.index_file(base)).read_bytes()
+        assert files.timestamp == (directory / file_names.time_index_file(base)).read_bytes()
+        assert files.producer_snapshot == (directory / file_names.snapshot_file(segment.next_base)).read_bytes()
+        transactions = directory / file_names.txn_index_file(base)
         assert files.transaction == (transactions.read_bytes() if transactions.exists() else None)
         assert bench.catalog.covering(view.id, base) == remote
     assert bench.catalog.remote_partition(view.id).copied_to == view.active_base
@@ -127,7 +128,7 @@ def test_parts_give_the_same_object_as_one_put(small_parts: Bench) -> None:
         for segment in view.closed:
             row = small_parts.copier(view, segment).run()
             if segment.size_bytes:
-                log = (directory / names.log_file(segment.base)).read_bytes()
+                log = (directory / file_names.log_file(segment.base)).read_bytes()
                 assert small_parts.store.get(row.remote.log_key) == log
                 assert row.remote.log_crc == crc32c(log)
 
@@ -145,7 +146,7 @@ def test_an_empty_segment_is_a_row_and_no_object(bench: Bench) -> None:
 def test_the_first_record_with_the_largest_timestamp(bench: Bench) -> None:
     view = view_of(golden("kafka") / "clean" / "timestamps-0", SETTINGS)
     row = bench.copier(view, view.closed[0]).run()
-    raw = (view.directory / names.log_file(0)).read_bytes()
+    raw = (view.directory / file_names.log_file(0)).read_bytes()
     records = [
         record
         for position, header in iter_batches(raw)
@@ -164,16 +165,16 @@ def test_missing_indexes_are_made_as_kafka_makes_them(tmp_path: Path, name: str)
     topics = json.loads((golden("kafka") / "topics.json").read_text())
     for segment in source.closed:
         interval = topics.get(name[:-2], {}).get("index.interval.bytes", 512)
-        offsets, times = sidecars.rebuild_indexes(source.directory, segment, interval)
-        assert offsets == (source.directory / names.index_file(segment.base)).read_bytes()
-        assert times == (source.directory / names.time_index_file(segment.base)).read_bytes()
+        offsets, times = index_files.rebuild_indexes(source.directory, segment, interval)
+        assert offsets == (source.directory / file_names.index_file(segment.base)).read_bytes()
+        assert times == (source.directory / file_names.time_index_file(segment.base)).read_bytes()
 
 
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0"])
 def test_missing_snapshots_are_made(tmp_path: Path, name: str) -> None:
     view = copied(tmp_path, name)
     for segment in view.closed:
-        original = (golden("kafka") / "clean" / name / names.snapshot_file(segment.next_base)).read_bytes()
+        original = (golden("kafka") / "clean" / name / file_names.snapshot_file(segment.next_base)).read_bytes()
         for path in view.directory.glob("*.snapshot"):
             path.unlink()
         made = parse_snapshot(snapshot_at(view.directory, view.closed, segment.next_base))
@@ -184,7 +185,7 @@ def test_missing_snapshots_are_made(tmp_path: Path, name: str) -> None:
 
 def test_a_damaged_index_is_made_anew(bench: Bench, tmp_path: Path) -> None:
     view = copied(tmp_path, "codec-none-0")
-    index = view.directory / names.index_file(75)
+    index = view.directory / file_names.index_file(75)
     good = index.read_bytes()
     for damage in (good + b"abc", os.urandom(len(good)), b""):
         index.write_bytes(damage)
@@ -209,7 +210,7 @@ def test_no_abort_is_missing_in_the_bucket(
     view = copied(tmp_path, "txn-0")
     found = 0
     for segment in view.closed:
-        index = view.directory / names.txn_index_file(segment.base)
+        index = view.directory / file_names.txn_index_file(segment.base)
         good = index.read_bytes() if index.exists() else None
         if damage is None:
             index.unlink(missing_ok=True)
@@ -233,7 +234,7 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
     bench = Bench(tmp_path, part_bytes)
     view = copied(tmp_path, "codec-none-0")
     segment = view.closed[1]
-    path = view.directory / names.log_file(segment.base)
+    path = view.directory / file_names.log_file(segment.base)
     good = path.read_bytes()
     damages: list[Callable[[], object]] = [
         lambda: flip(path, 3000),
@@ -246,7 +247,7 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
     for damage in damages:
         path.write_bytes(good)
         damage()
-        with pytest.raises(CorruptFile, match=names.log_file(segment.base)):
+        with pytest.raises(CorruptFile, match=file_names.log_file(segment.base)):
             bench.copier(view, segment).run()
         assert not [key for key in bench.objects() if key.endswith("manifest")]
     path.write_bytes(good)
@@ -254,12 +255,12 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
     rows = bench.catalog.in_state(CopyState.DELETE_STARTED)
     assert len(rows) == len(damages)
     now_ms = bench.clock.now_ms()
-    assert deletion.due_deletes(bench.catalog, now_ms) == []  # a PUT of theirs may still land
-    deletion.delete_segments(
+    assert remote_deleter.due_deletes(bench.catalog, now_ms) == []  # a PUT of theirs may still land
+    remote_deleter.delete_segments(
         bench.bucket,
         bench.catalog,
         RefusedDeletes(bench.catalog),
-        deletion.due_deletes(bench.catalog, now_ms + 1000),
+        remote_deleter.due_deletes(bench.catalog, now_ms + 1000),
         now_ms=now_ms,
     )
     assert bench.objects() == set()
@@ -345,8 +346,8 @@ def test_a_failure_at_any_request_leaves_nothing_unnamed(tmp_path: Path, part_by
             assert bench.catalog.in_state(CopyState.COPY_STARTED) == []
             if bench.catalog.remote_partition(view.id).copied_to is None:
                 bench.copier(view, segment).run()
-            rows = deletion.due_deletes(bench.catalog, bench.clock.now_ms() + 1000)
-            deletion.delete_segments(bench.bucket, bench.catalog, RefusedDeletes(bench.catalog), rows, now_ms=0)
+            rows = remote_deleter.due_deletes(bench.catalog, bench.clock.now_ms() + 1000)
+            remote_deleter.delete_segments(bench.bucket, bench.catalog, RefusedDeletes(bench.catalog), rows, now_ms=0)
         setattr(bench.store, when, lambda operation, key: None)
         finished = bench.catalog.segments(view.id)
         assert [row.state for row in finished] == [CopyState.COPY_FINISHED]

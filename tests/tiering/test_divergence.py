@@ -8,19 +8,19 @@ from kit.folder_tier import view_of
 from kit.golden import golden
 from kit.remote_log import bare_segment
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic import TopicSettings
-from tierd.remote.manifest import EpochStart
-from tierd.remote.owner import TopicStart
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.divergence import (
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.metadata.claims import TopicStart
+from tierd.remote.segment.manifest import EpochStart
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.startup.log_divergence import (
     add_unclaimed,
     find_diverged,
     first_divergent_offset,
     forget_unclaimed,
     unclaimed_first_appends,
 )
-from tierd.tiering.runs import Run, remember_unclaimed, save_run
-from tierd.tiering.segments import RemoteSegment
+from tierd.tiering.startup.run_record import Run, remember_unclaimed, save_run
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 

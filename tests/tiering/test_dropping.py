@@ -10,19 +10,19 @@ import pytest
 from kit.tierer_bench import KEYS, Bench, drive, who
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.heads import Gap, read_head
-from tierd.remote.keys import ObjectKind
-from tierd.storage.disk import PosixDisk
+from tierd.remote.metadata.heads import Gap, read_head
+from tierd.remote.object_keys import ObjectKind
 from tierd.storage.errors import StorageFailed
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.dropped import DroppedOffsets, subtract_committed
-from tierd.tiering.dropping import DROP_SETTING, EmergencyDropper, describe_dropped, select_oldest
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.pausing import Pause
+from tierd.tiering.admin.status import status_notes
+from tierd.tiering.catalog.gap_records import DroppedOffsets, subtract_committed
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.upload_pause import Pause
 from tierd.tiering.reader import RemoteReader
-from tierd.tiering.status import status_notes
-from tierd.tiering.verb_answers import explain_partition
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.tiering.retention.emergency_drop import DROP_SETTING, EmergencyDropper, describe_dropped, select_oldest
+from tierd.tiering.service.admin_handlers import explain_partition
+from tierd.tiering.verify.findings import Verdict
 from tiering.test_gaps import not_ok
 
 A, B = PartitionId(Uuid(b"a" * 16), 0), PartitionId(Uuid(b"b" * 16), 0)

@@ -11,14 +11,14 @@ from kit.tierer_bench import KEYS, drive, no_report, who
 from tierd.base.errors import CorruptFile
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
-from tierd.remote.open import Bucket
-from tierd.remote.readonly import ReadOnlyStore
-from tierd.storage.batch import iter_batches
-from tierd.storage.records import iter_records
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.catalog import Catalog
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.rebuild import rebuild_catalog
+from tierd.tiering.startup.catalog_rebuild import rebuild_catalog
 
 VERSIONS = itertools.count()
 

@@ -6,15 +6,15 @@ import pytest
 
 from kit.tierer_bench import KEYS, SETTINGS, drive, who
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
-from tierd.remote.failures import Failure, Operation, summarize
-from tierd.remote.keys import Series
+from tierd.remote.object_keys import Series
+from tierd.remote.status.failures import Failure, Operation, summarize
+from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome
-from tierd.remote.view import ClaimState
-from tierd.tiering.failure_tracker import FailureTracker
-from tierd.tiering.options import TopicState
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import TopicState
 
 REFUSAL = RequestRefused("key", "XServerCode", "the server's reason")
 

@@ -7,8 +7,8 @@ import pytest
 
 from tierd.config.model import RemoteSettings
 from tierd.config.prices import Prices, Storage
-from tierd.config.topic import DAY_MS, GIB, HOUR_MS, MIB, TopicSettings
-from tierd.tiering.forecast import Assumptions, PartitionSizes, count_upload_requests, forecast_costs
+from tierd.config.topic_settings import DAY_MS, GIB, HOUR_MS, MIB, TopicSettings
+from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, count_upload_requests, forecast_costs
 
 REMOTE = RemoteSettings()
 PRICES = Prices(write_requests=1, read_requests=0, delete_requests=0, egress=2, storage=Storage(standard=1))

@@ -12,22 +12,22 @@ from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, no_report, who
 from kit.verifying import told
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
-from tierd.remote.heads import Gap, read_head
-from tierd.remote.open import Bucket
+from tierd.remote.metadata.heads import Gap, read_head
+from tierd.remote.store_factory import Bucket
 from tierd.storage.view import LogSlice, PartitionView
-from tierd.tiering.accepted import AcceptedGaps
-from tierd.tiering.gaps import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
-from tierd.tiering.lifecycle import CopyState
+from tierd.tiering.catalog.gap_records import AcceptedGaps
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.integrity.gap_manager import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
+from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.reader import RemoteReader
-from tierd.tiering.reader.fetch import SegmentGone
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verbs import Outcome
-from tierd.tiering.verify.run import Verifier, VerifyReport
-from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import VerifyCheckpoint
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.tiering.reader.range_fetcher import SegmentGone
+from tierd.tiering.verify.checkpoint import VerifyCheckpoint
+from tierd.tiering.verify.findings import Verdict
+from tierd.tiering.verify.request_budget import Budget
+from tierd.tiering.verify.verifier import Verifier, VerifyReport
 
 
 def spans(missing: list[MissingRange]) -> list[tuple[int, int]]:

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from tierd.base.errors import RemoteUnavailable
-from tierd.tiering.heartbeat import Heartbeat, HeartbeatTimeouts
-from tierd.tiering.messages import Health
+from tierd.tiering.service.heartbeat import Heartbeat, HeartbeatTimeouts
+from tierd.tiering.service.messages import Health
 
 QUICK = HeartbeatTimeouts(
     interval_ms=1,

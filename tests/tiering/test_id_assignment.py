@@ -11,17 +11,17 @@ from kit.watch_logs import make_batch, make_v1_message, recreate, write_segments
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.keys import Keys, TopicIdsKey
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.remote.topic_ids import list_topic_ids, read_topic_ids
-from tierd.storage import names
-from tierd.storage.batch import encode_batch
-from tierd.storage.directory_identity import identify_directory
-from tierd.storage.records import Record
-from tierd.tiering.continuity import MAX_BATCHES
-from tierd.tiering.fingerprints import FingerprintReader
-from tierd.tiering.id_assignment import resolve_topic_id
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.topic_ids import list_topic_ids, read_topic_ids
+from tierd.remote.object_keys import Keys, TopicIdsKey
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.storage.fs.directory_identity import identify_directory
+from tierd.tiering.topic_ids.assignment import resolve_topic_id
+from tierd.tiering.topic_ids.continuity import MAX_BATCHES
+from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 
 KAFKA_ID, OTHER_KAFKA_ID = Uuid(b"k" * 16), Uuid(b"o" * 16)
 
@@ -112,7 +112,7 @@ def test_leader_election_does_not_start_a_history(resolve, write):
 
 def test_compaction_does_not_start_a_history(resolve, write):
     directory = write("a/t-0", [0, 0])
-    segment = directory / names.log_file(0)
+    segment = directory / file_names.log_file(0)
     segment.write_bytes(make_batch(0, records=3))
     old = resolve(directory)
     segment.write_bytes(encode_batch([Record(1, 5, None, b"a1")], base_offset=0, last_offset_delta=2))
@@ -219,10 +219,10 @@ def test_evidence_is_bounded(bucket, resolve, write):
 @pytest.mark.parametrize("index_error_bytes", [0, 7])
 def test_fingerprints_are_found_in_preallocated_files(write, index_error_bytes):
     directory = write("t-0", [100, 120])
-    with (directory / names.log_file(100)).open("ab") as file:
+    with (directory / file_names.log_file(100)).open("ab") as file:
         file.write(bytes(4096))
     entries = [struct.pack(">II", n, n * len(make_batch(100)) + index_error_bytes) for n in (5, 10)]
-    (directory / names.index_file(100)).write_bytes(b"".join(entries) + bytes(800))
+    (directory / file_names.index_file(100)).write_bytes(b"".join(entries) + bytes(800))
     reader = FingerprintReader(directory)
     assert [reader.find(offset).last_offset for offset in range(100, 120)] == list(range(100, 120))
     assert reader.find(99) is reader.find(120) is None

@@ -9,15 +9,15 @@ import pytest
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, copied, who
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.config.topic import DAY_MS
-from tierd.remote.archive_id import read_archive
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
-from tierd.remote.memory import MemoryStore
-from tierd.remote.view import ClaimState
-from tierd.storage.names import log_file
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.options import OpenRequest
-from tierd.tiering.verbs import Outcome
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.status.views import ClaimState
+from tierd.storage.format.file_names import log_file
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import OpenRequest
 
 
 def test_a_look_that_was_cut_off_lets_nobody_think_that_the_bucket_has_nothing(tmp_path: Path) -> None:

@@ -9,13 +9,13 @@ import pytest
 
 from kit.tierer_bench import SETTINGS, Bench, drive, no_report, who
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
 from tierd.storage.view import PartitionView
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import LostSegments
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.catalog.lost_segments import LostSegments
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
 
 
 async def _copied(bench: Bench) -> tuple[PartitionView, RemoteSegment]:

@@ -12,13 +12,13 @@ from kit.remote_log import bare_segment
 from kit.tierer_bench import Bench, no_report, who
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.choice import OverlapCriteria, resolve_overlaps
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, resolve_overlaps
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
 
 Lose = Callable[[Bench, RemoteSegment], None]
 

@@ -10,12 +10,12 @@ from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, copied, who
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import Uuid
-from tierd.remote.memory import MemoryStore
-from tierd.remote.owner import read_newest_claim
-from tierd.remote.topics import TopicFile, put_topic
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.claims import read_newest_claim
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.storage.view import PartitionView
-from tierd.tiering.options import OpenReport
-from tierd.tiering.whose import ALIVE_MS
+from tierd.tiering.model.options import OpenReport
+from tierd.tiering.startup.owner_check import ALIVE_MS
 
 Work = Callable[[Path, MemoryStore, FakeClock, PartitionView], Coroutine[None, None, None]]
 

@@ -16,16 +16,16 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRef
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.encryption import Encryption
 from tierd.config.model import S3, RemoteSettings
-from tierd.config.topic import TopicSettings
-from tierd.ipc.calls import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
+from tierd.config.topic_settings import TopicSettings
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, socket_pair
 from tierd.ipc.codec import BadMessage, decode, encode
-from tierd.remote.failures import Failure, Operation
-from tierd.remote.keys import Series
-from tierd.remote.manifest import EpochStart
-from tierd.remote.nodes import NodeReport
-from tierd.remote.owner import ClaimHolder
-from tierd.remote.view import (
+from tierd.ipc.rpc import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
+from tierd.remote.metadata.claims import ClaimHolder
+from tierd.remote.metadata.node_reports import NodeReport
+from tierd.remote.object_keys import Series
+from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.views import (
     ArchivedPartition,
     ArchivedTopic,
     Claim,
@@ -37,17 +37,17 @@ from tierd.remote.view import (
 )
 from tierd.storage.retention import RetainedSegment, RetentionRule
 from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, SegmentView, TimestampOffset
-from tierd.tiering import messages as m
-from tierd.tiering.gaps import GapRow
-from tierd.tiering.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
-from tierd.tiering.outlook import PreviewRow, RetentionPreview
-from tierd.tiering.pausing import Pause, PauseResult
-from tierd.tiering.refusals import RefusedDelete
-from tierd.tiering.sweep import SweepResult, SweptRow
-from tierd.tiering.usage import StoredRow, UsageRow
-from tierd.tiering.verbs import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
-from tierd.tiering.watching.values import EndOffsets
-from tierd.tiering.why import Explanation
+from tierd.tiering.admin.why import Explanation
+from tierd.tiering.catalog.refused_deletes import RefusedDelete
+from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
+from tierd.tiering.core.upload_pause import Pause, PauseResult
+from tierd.tiering.gc.sweeper import SweepResult, SweptRow
+from tierd.tiering.integrity.gap_manager import GapRow
+from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
+from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
+from tierd.tiering.retention.preview import PreviewRow, RetentionPreview
+from tierd.tiering.service import messages as m
+from tierd.tiering.watch.replicas import EndOffsets
 
 NODE = NodeReport(
     node=1,

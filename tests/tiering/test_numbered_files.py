@@ -2,11 +2,17 @@
 
 from kit.clock import FakeClock
 from tierd.remote import crc
-from tierd.remote.groups import GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.keys import Keys, Series
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.tiering.numbered_files import BackupFile, BackupWriter, list_files, read_groups_backup, select_obsolete
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.object_keys import Keys, Series
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.metadata.group_and_acl_backups import (
+    BackupFile,
+    BackupWriter,
+    list_files,
+    read_groups_backup,
+    select_obsolete,
+)
 
 GROUPS = Series.GROUPS
 HOUR_MS, MINUTE_MS = 3_600_000, 60_000

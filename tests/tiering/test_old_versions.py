@@ -3,10 +3,10 @@
 import pytest
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.keys import Keys, ObjectKind, SegmentName, Series
-from tierd.remote.versions import ObjectVersion
-from tierd.tiering.old_versions import OldVersions, classify_versions
-from tierd.tiering.orphans import AgeGuard, PartitionInventory
+from tierd.remote.features.versioning import ObjectVersion
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, Series
+from tierd.tiering.gc.old_versions import OldVersions, classify_versions
+from tierd.tiering.gc.orphans import AgeGuard, PartitionInventory
 
 KEYS = Keys("p/")
 TOPIC, SEGMENT = Uuid(b"t" * 16), Uuid(b"s" * 16)

@@ -6,10 +6,10 @@ import pytest
 
 from kit.remote_log import PART
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic import DAY_MS
-from tierd.remote.keys import PROBE_PREFIX, Keys, ObjectKind, SegmentName, Series
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.object_keys import PROBE_PREFIX, Keys, ObjectKind, SegmentName, Series
 from tierd.remote.store import ObjectInfo, UploadInfo
-from tierd.tiering.orphans import (
+from tierd.tiering.gc.orphans import (
     AgeGuard,
     Leftover,
     LeftoverKind,

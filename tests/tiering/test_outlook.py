@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kit.tierer_bench import SETTINGS, Bench, drive, who
-from tierd.config.topic import DAY_MS, TopicSettings
+from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.storage.retention import RetentionRule, plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView
-from tierd.tiering.outlook import LOCAL, REMOTE, PreviewRow, RetentionPreview, preview_untiered
-from tierd.tiering.plan import local_start_target, log_start_target
+from tierd.tiering.core.tiering_policy import local_start_target, log_start_target
+from tierd.tiering.retention.preview import LOCAL, REMOTE, PreviewRow, RetentionPreview, preview_untiered
 from tiering.test_plan import NOW_MS, partitions, ranges, settings, view
 
 

@@ -15,19 +15,19 @@ from kit.lent_store import lent
 from kit.tierer_bench import KEYS, SETTINGS, Bench, who
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
-from tierd.config.topic import DAY_MS
-from tierd.remote.keyring import NO_KEYS
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.remote.owner import read_newest_claim
-from tierd.remote.view import ClaimState
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.ownership import COMMIT_WITHIN_MS
-from tierd.tiering.verbs import Outcome
-from tierd.tiering.verify.run import Verifier
-from tierd.tiering.verify.spending import Budget
-from tierd.tiering.verify.standing import VerifyCheckpoint
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.claims import read_newest_claim
+from tierd.remote.segment.keyring import NO_KEYS
+from tierd.remote.status.views import ClaimState
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.verify.checkpoint import VerifyCheckpoint
+from tierd.tiering.verify.findings import Verdict
+from tierd.tiering.verify.request_budget import Budget
+from tierd.tiering.verify.verifier import Verifier
 
 _CHANGES = ("put", "put_part", "complete", "delete")
 _A_REQUEST_MS = 400

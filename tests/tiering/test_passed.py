@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kit.tierer_bench import SETTINGS, Bench, drive, who
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
-from tierd.tiering.passed import may_have_expired
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.upload.scheduler import may_have_expired
 
 
 def _bytes_behind(view: PartitionView, number: int) -> int:

@@ -11,11 +11,11 @@ from kit.clock import FakeClock
 from kit.model_disk import ModelDisk
 from kit.tierer_bench import Bench, drive, who
 from tierd.config.state_files import PAUSED
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.pausing import Pause, read_pause, save_pause
-from tierd.tiering.verbs import Outcome
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.core.upload_pause import Pause, read_pause, save_pause
+from tierd.tiering.model.command_results import Outcome
 
 PAUSE = Pause(since_ms=1_700_000_000_000, why="the line is needed")
 

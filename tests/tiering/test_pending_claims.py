@@ -9,13 +9,13 @@ import pytest
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, SETTINGS, Bench, who
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.topic import DAY_MS
-from tierd.remote import owner
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RequestRefused
-from tierd.remote.heads import read_head
-from tierd.remote.memory import MemoryStore
-from tierd.remote.view import ClaimState
-from tierd.tiering.verbs import Outcome
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.status.views import ClaimState
+from tierd.tiering.model.command_results import Outcome
 
 NO_DELAY = replace(SETTINGS, tierd_delete_delay_ms=0)
 
@@ -153,9 +153,11 @@ def test_full_bucket_is_not_freed_when_unsafe(tmp_path, obstacle):
             fill(bench.store)
             epoch = (await bench.open(who())).claim.epoch
             if obstacle == "other owner":
-                other = replace(owner.read_newest_claim(bench.store, KEYS), epoch=epoch + 1, holder=who("other").holder)
+                other = replace(
+                    claims.read_newest_claim(bench.store, KEYS), epoch=epoch + 1, holder=who("other").holder
+                )
                 scratch = MemoryStore(bench.clock)
-                owner.put_claim(scratch, KEYS, other)
+                claims.put_claim(scratch, KEYS, other)
                 raw = scratch.get(KEYS.owner(other.epoch))
                 bench.store.keep(KEYS.owner(other.epoch), raw, None)
             if obstacle == "clock jump":

@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.config.topic import TopicSettings
-from tierd.remote.view import ClaimState
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import ClaimState
 from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.plan import (
+from tierd.tiering.core.tiering_policy import (
     UploadInputs,
     local_start_target,
     log_start_target,

@@ -18,16 +18,16 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.model import S3, RemoteSettings
-from tierd.config.topic import TopicSettings
-from tierd.remote.owner import ClaimHolder
-from tierd.remote.view import ClaimState, RemotePartition
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.metadata.claims import ClaimHolder
+from tierd.remote.status.views import ClaimState, RemotePartition
 from tierd.storage.view import LogSlice, PartitionView
-from tierd.tiering import messages as m
-from tierd.tiering.heartbeat import HeartbeatTimeouts
-from tierd.tiering.link import TiererClient
-from tierd.tiering.options import OpenRequest, RunIdentity, TiererOptions
-from tierd.tiering.own_session import OwnSession
-from tierd.tiering.verbs import CommandProgress, Outcome
+from tierd.tiering.model.command_results import CommandProgress, Outcome
+from tierd.tiering.model.options import OpenRequest, RunIdentity, TiererOptions
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.client import TiererClient
+from tierd.tiering.service.heartbeat import HeartbeatTimeouts
+from tierd.tiering.service.own_session import OwnSession
 
 pytestmark = pytest.mark.slow
 

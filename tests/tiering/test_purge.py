@@ -11,10 +11,10 @@ from kit.clock import FakeClock
 from kit.tierer_bench import SETTINGS, Bench, who
 from kit.weed import Weed
 from tierd.base.clock import SystemClock
-from tierd.remote.memory import MemoryStore
-from tierd.remote.s3 import S3Store
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.verbs import Outcome
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.s3.store import S3Store
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
 
 
 @pytest.mark.s3

@@ -6,15 +6,15 @@ from pathlib import Path
 
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, no_report, who
-from tierd.remote.manifest import parse_manifest
-from tierd.remote.memory import MemoryStore
-from tierd.remote.owner import CLAIM, OwnerClaim
-from tierd.remote.view import ClaimState
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.claims import CLAIM, OwnerClaim
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.status.views import ClaimState
 from tierd.storage.view import PartitionView
-from tierd.tiering.losses import describe_missing
-from tierd.tiering.recommit import lacks_only_manifest
-from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.catalog.lost_segments import describe_missing
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.integrity.checker import lacks_only_manifest
+from tierd.tiering.model.command_results import Outcome
 
 
 async def _bare(bench: Bench) -> tuple[PartitionView, CatalogSegment, bytes]:

@@ -9,13 +9,13 @@ from kit.clock import FakeClock
 from kit.tierer_bench import SETTINGS, Bench, who
 from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote import crc
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import DeleteOutcome
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.refusals import RefusedDeletes
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.catalog.refused_deletes import RefusedDeletes
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
 
 UNTIL_MS = 1_800_000_000_000
 

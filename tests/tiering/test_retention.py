@@ -7,10 +7,10 @@ from pathlib import Path
 
 from kit.tierer_bench import KEYS, SETTINGS, Bench, drive, no_report, who
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.topic import DAY_MS
-from tierd.remote.heads import read_head
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.verbs import Outcome
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.metadata.heads import read_head
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
 
 
 def test_local_retention_drops_only_what_a_list_confirms(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ import pytest
 
 from kit.clock import FakeClock
 from kit.tierer_bench import Bench, drive, who
-from tierd.storage.reserve import is_low_on_space
+from tierd.storage.fs.disk_reserve import is_low_on_space
 from tierd.storage.view import SegmentView
-from tierd.tiering.room import DiskSpaceMonitor
-from tierd.tiering.status import status_notes
+from tierd.tiering.admin.status import status_notes
+from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
 
 LIMIT = 8000
 A, B = Path("/a"), Path("/b")

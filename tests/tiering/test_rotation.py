@@ -16,14 +16,14 @@ from kit.folder_tier import view_of
 from kit.tierer_bench import KEYS, REMOTE, SETTINGS, Bench, no_report, who
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.remote.crc import crc32c
-from tierd.remote.heads import read_head
-from tierd.remote.keyring import KeyRing
-from tierd.remote.memory import MemoryStore
-from tierd.remote.view import Claim, ClaimState
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.segment.keyring import KeyRing
+from tierd.remote.status.views import Claim, ClaimState
 from tierd.storage.view import PartitionView
-from tierd.tiering.losses import fetch_faults
-from tierd.tiering.rotation import KeyRotation
-from tierd.tiering.verbs import CommandProgress, Outcome
+from tierd.tiering.admin.key_rotation import KeyRotation
+from tierd.tiering.catalog.lost_segments import fetch_faults
+from tierd.tiering.model.command_results import CommandProgress, Outcome
 
 
 @cache

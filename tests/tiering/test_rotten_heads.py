@@ -9,10 +9,10 @@ import pytest
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, who
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.config.topic import DAY_MS
-from tierd.remote.heads import Head, read_head
-from tierd.remote.memory import MemoryStore
-from tierd.remote.view import ClaimState
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import Head, read_head
+from tierd.remote.status.views import ClaimState
 from tierd.storage.view import PartitionView
 
 _ROTTEN = b'{"version":1,"topic":"codec-no'

@@ -8,9 +8,9 @@ import pytest
 
 from kit.tierer_bench import Bench, drive, who
 from tierd.remote.crc import crc32c
-from tierd.remote.memory import MemoryStore
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.snapshot import parse_snapshot
+from tierd.remote.memory_store import MemoryStore
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.snapshot_file import parse_snapshot
 
 
 def _delete(store: MemoryStore, key: str) -> None:

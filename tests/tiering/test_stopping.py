@@ -11,10 +11,10 @@ import pytest
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, who
 from tierd.base.ids import PartitionId
-from tierd.remote.heads import read_head
-from tierd.remote.memory import MemoryStore
-from tierd.remote.topics import read_topic
-from tierd.tiering.options import TopicState
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.tiering.model.options import TopicState
 
 
 def test_a_job_that_waits_for_the_bucket_is_left_without_a_word(

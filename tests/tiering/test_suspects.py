@@ -7,12 +7,12 @@ import pytest
 
 from kit.tierer_bench import Bench, drive, no_report, who
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.losses import LostSegments
-from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.catalog.lost_segments import LostSegments
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
 
 
 def _flip(bench: Bench, key: str) -> bytes:

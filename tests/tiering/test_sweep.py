@@ -13,16 +13,16 @@ from kit.weed import Weed
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote import crc
-from tierd.remote.keys import ObjectKind
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome, ObjectStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.options import TopicState
-from tierd.tiering.orphans import LeftoverKind
-from tierd.tiering.sweep import SweepResult
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.gc.orphans import LeftoverKind
+from tierd.tiering.gc.sweeper import SweepResult
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import TopicState
 
 LOG, INDEXES, MANIFEST = (kind.value for kind in ObjectKind)
 
@@ -267,7 +267,7 @@ def test_on_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequ
 
 
 def test_a_page_goes_once_its_head_has_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tierd.remote.pages.MAX_PAGE_ENTRIES", 2)
+    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 2)
 
     async def work(bench: Bench) -> None:
         view = await _copied(bench)

@@ -1,10 +1,10 @@
 """What changes while no tierer is open is told to the next one, in the opening or right behind it."""
 
 from tierd.base.ids import Uuid
-from tierd.ipc.calls import Notification
-from tierd.tiering import messages as m
-from tierd.tiering.options import TopicState
-from tierd.tiering.told import LocalStateCache
+from tierd.ipc.rpc import Notification
+from tierd.tiering.model.options import TopicState
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.local_state_cache import LocalStateCache
 
 KEPT, GONE = Uuid(b"k" * 16), Uuid(b"g" * 16)
 

@@ -10,13 +10,13 @@ import pytest
 from kit.clock import FakeClock
 from kit.tierer_bench import KEYS, Bench, drive, who
 from tierd.base.ids import Uuid
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
-from tierd.remote.heads import read_head
-from tierd.remote.memory import MemoryStore
-from tierd.remote.topics import read_topic
-from tierd.remote.view import ClaimState
-from tierd.tiering.options import TopicState
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.status.views import ClaimState
+from tierd.tiering.model.options import TopicState
 
 
 def test_a_deleted_topic_goes_from_the_bucket_after_its_tombstone_and_delay(tmp_path: Path) -> None:

@@ -16,23 +16,23 @@ from kit.remote_log import FAR, content
 from kit.tierer_bench import KEYS, REMOTE, SETTINGS, Bench, drive, who
 from tierd.base.errors import CorruptFile
 from tierd.config.model import RemoteSettings
-from tierd.config.topic import KIB, MIB
+from tierd.config.topic_settings import KIB, MIB
 from tierd.remote.crc import crc32c
-from tierd.remote.extras import from_metadata
-from tierd.remote.keyring import KeyRing
-from tierd.remote.manifest import parse_manifest
-from tierd.storage import names
-from tierd.storage.batch import encode_batch
-from tierd.storage.compression import Codec
-from tierd.storage.index import IndexEntry, encode_index
-from tierd.storage.records import Record
+from tierd.remote.segment.keyring import KeyRing
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.segment.user_metadata import from_metadata
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.offset_index import IndexEntry, encode_index
+from tierd.storage.format.records import Record
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.buffers import PartBuffers
-from tierd.tiering.copier import SegmentUploader, WriterIdentity
-from tierd.tiering.intake import list_segments, load_row, to_head_entry
-from tierd.tiering.losses import fetch_faults
+from tierd.tiering.catalog.lost_segments import fetch_faults
+from tierd.tiering.catalog.segment_loader import list_segments, load_row, to_head_entry
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.storing import is_worth_compressing
+from tierd.tiering.upload.log_object import is_worth_compressing
+from tierd.tiering.upload.multipart import PartBuffers
+from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
 
 ZSTD = RemoteSettings(url="file:/memory", compression="zstd", chunk_bytes=64 * KIB, part_bytes=5 * MIB)
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
@@ -61,7 +61,7 @@ async def read_back(bench: Bench, view: PartitionView, directory: Path) -> bytes
 
 
 def logs(view: PartitionView) -> list[bytes]:
-    return [(view.directory / names.log_file(one.base)).read_bytes() for one in view.closed]
+    return [(view.directory / file_names.log_file(one.base)).read_bytes() for one in view.closed]
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -89,8 +89,8 @@ def test_compressed_segments_are_smaller_and_come_back_byte_for_byte(tmp_path: P
             remote, base = row.remote, segment.base
             found = decoded(bench, remote.stem)
             assert found.manifest["compression"] is True
-            assert found.log == (view.directory / names.log_file(base)).read_bytes()
-            assert found.indexes["offset"] == (view.directory / names.index_file(base)).read_bytes()
+            assert found.log == (view.directory / file_names.log_file(base)).read_bytes()
+            assert found.indexes["offset"] == (view.directory / file_names.index_file(base)).read_bytes()
             assert remote.size_bytes == segment.size_bytes
             assert remote.stored_bytes is not None
             assert remote.stored_bytes < remote.size_bytes
@@ -116,7 +116,8 @@ def test_what_producers_compressed_is_stored_as_it_is(tmp_path: Path, name: str)
         for row in bench.catalog.segments(view.id):
             assert row.remote.stored_bytes is None
             assert (
-                bench.store.get(row.remote.log_key) == (view.directory / names.log_file(row.remote.base)).read_bytes()
+                bench.store.get(row.remote.log_key)
+                == (view.directory / file_names.log_file(row.remote.base)).read_bytes()
             )
             assert decoded(bench, row.remote.stem).manifest["compression"] is False
 
@@ -141,9 +142,9 @@ def test_encrypted_segments_come_back_byte_for_byte_to_who_has_the_key(
                 bench.store.get(stem + ".indexes"),
             )
             found = aiven_decoder.decode(*raw, {"k": KEY})
-            assert found.log == (view.directory / names.log_file(row.remote.base)).read_bytes()
+            assert found.log == (view.directory / file_names.log_file(row.remote.base)).read_bytes()
             assert found.manifest["compression"] is (remote is ZSTD and name == "txn-0")
-            snapshot = view.directory / names.snapshot_file(row.remote.next_base)
+            snapshot = view.directory / file_names.snapshot_file(row.remote.next_base)
             assert found.indexes["producerSnapshot"] == snapshot.read_bytes()
             assert (row.remote.key_id, row.remote.stored_bytes) == ("k", len(raw[1]))
             assert from_metadata(bench.store.head(row.remote.manifest_key).metadata).log_crc == crc32c(raw[1])
@@ -151,7 +152,7 @@ def test_encrypted_segments_come_back_byte_for_byte_to_who_has_the_key(
         assert all(len(set(column)) == len(view.closed) for column in zip(*seen, strict=True))
         assert await read_back(bench, view, tmp_path / "cache") == b"".join(logs(view))
         seed = await bench.tierer.seed(view.id)
-        assert seed.snapshot == (view.directory / names.snapshot_file(view.active_base)).read_bytes()
+        assert seed.snapshot == (view.directory / file_names.snapshot_file(view.active_base)).read_bytes()
 
     drive(tmp_path, work, remote, KeyRing({"k": KEY}, "k"))
 
@@ -175,9 +176,9 @@ def made(directory: Path, sizes: list[tuple[int, Codec]], *, indexed: bool = Tru
         entries.append(IndexEntry(offset, len(raw)))
         text = (b"%d words " % offset) * (value_bytes // 8)
         raw += encode_batch([Record(offset, 1000 + offset, b"k", text + os.urandom(value_bytes // 4))], codec=codec)
-    (directory / names.log_file(0)).write_bytes(raw)
+    (directory / file_names.log_file(0)).write_bytes(raw)
     if indexed:
-        (directory / names.index_file(0)).write_bytes(encode_index(entries[1:], 0))
+        (directory / file_names.index_file(0)).write_bytes(encode_index(entries[1:], 0))
     (directory / "leader-epoch-checkpoint").write_text("0\n1\n0 0\n")
     segment = replace(view.closed[0], base=0, next_base=len(sizes), size_bytes=len(raw))
     return replace(view, directory=directory, closed=(segment,), active_base=len(sizes), log_end=len(sizes)), segment
@@ -195,7 +196,7 @@ def test_the_batches_decide_not_the_first_one(tmp_path: Path, indexed: bool) -> 
     for number, (sizes, worth) in enumerate(cases.items()):
         view, segment = made(tmp_path / str(number), list(sizes), indexed=indexed)
         assert is_worth_compressing(view.directory, segment) is worth
-    index = view.directory / names.index_file(0)
+    index = view.directory / file_names.index_file(0)
     index.write_bytes(b"\0\0\0\1\0\0\0\3")  # leads nowhere
     assert is_worth_compressing(view.directory, segment)
 
@@ -218,7 +219,7 @@ def test_parts_are_cut_wherever_they_are_full(tmp_path: Path) -> None:
             assert 3 * 100_000 < remote.stored_bytes < segment.size_bytes
             stored = bench.store.get(remote.log_key)
             assert (len(stored), crc32c(stored)) == (remote.stored_bytes, remote.log_crc)
-            assert decoded(bench, remote.stem).log == (view.directory / names.log_file(0)).read_bytes()
+            assert decoded(bench, remote.stem).log == (view.directory / file_names.log_file(0)).read_bytes()
             manifest = parse_manifest(bench.store.get(remote.manifest_key), "m")
             assert manifest.chunks.count == -(-segment.size_bytes // (64 * KIB))
 
@@ -227,7 +228,7 @@ def test_parts_are_cut_wherever_they_are_full(tmp_path: Path) -> None:
 
 def test_a_rotten_segment_is_not_committed(tmp_path: Path) -> None:
     view, segment = made(tmp_path / "t-0", [(10 * KIB, Codec.NONE)] * 30)
-    path = view.directory / names.log_file(0)
+    path = view.directory / file_names.log_file(0)
     raw = bytearray(path.read_bytes())
     raw[-5] ^= 1
     path.write_bytes(raw)

@@ -7,10 +7,10 @@ import pytest
 
 from kit.clock import FakeClock
 from tierd.config.prices import Prices, Storage
-from tierd.remote.meter import RequestUsage
-from tierd.storage import ballast
-from tierd.tiering.costs import cost_document
-from tierd.tiering.usage import StoredRow, UsageDatabase, UsageRow, UsageTracker
+from tierd.remote.wrappers.metering import RequestUsage
+from tierd.storage.fs import ballast
+from tierd.tiering.admin.cost_report import cost_document
+from tierd.tiering.core.bucket_usage import StoredRow, UsageDatabase, UsageRow, UsageTracker
 
 MONTH_MS = 31 * 86_400_000
 NOVEMBER, DECEMBER = "2023-11", "2023-12"

@@ -10,11 +10,11 @@ import pytest
 from kit.tierer_bench import KEYS, SETTINGS, Bench, drive, no_report, who
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote.heads import read_head
-from tierd.remote.topics import read_topic
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.options import TopicState
-from tierd.tiering.verbs import Outcome
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import TopicState
 
 
 def test_copy_names_what_an_open_transaction_pins(tmp_path: Path) -> None:

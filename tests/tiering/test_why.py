@@ -8,12 +8,12 @@ import pytest
 from kit.tierer_bench import SETTINGS, Bench, drive, who
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic import DAY_MS
-from tierd.remote.view import ClaimState, Waiting
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.status.views import ClaimState, Waiting
 from tierd.storage.view import PartitionView
-from tierd.tiering.plan import why_waiting
-from tierd.tiering.verb_answers import explain_partition
-from tierd.tiering.why import Explanation, explain_local_segment, explain_upload
+from tierd.tiering.admin.why import Explanation, explain_local_segment, explain_upload
+from tierd.tiering.core.tiering_policy import why_waiting
+from tierd.tiering.service.admin_handlers import explain_partition
 from tiering.test_plan import HELD, NOW_MS, settings, view
 
 ALL = [(0, 1000)]

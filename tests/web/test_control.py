@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.web.control import MAX_REQUEST_BYTES, ControlServer, Handler, Progress, Request, Response
+from tierd.web.control_socket import MAX_REQUEST_BYTES, ControlServer, Handler, Progress, Request, Response
 
 
 @asynccontextmanager

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tierd.web.health import Health, HealthState, HttpServer
+from tierd.web.http_server import Health, HealthState, HttpServer
 from tierd.web.metrics import METRICS, MetricType, Sample, broker_samples, partition_samples, render
 
 ROW = {

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tierd.web.notify import SystemdNotifier
+from tierd.web.systemd_notify import SystemdNotifier
 
 
 def test_each_event_is_one_datagram(tmp_path: Path) -> None:

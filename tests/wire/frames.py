@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kit.golden import golden
-from tierd.wire.api import API
+from tierd.wire.api_versions import API
 
 
 class Recorded(NamedTuple):

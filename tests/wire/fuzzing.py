@@ -14,10 +14,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from tierd.wire.api import ApiKey, is_served
-from tierd.wire.control import decode_control
+from tierd.wire.api_versions import ApiKey, is_served
 from tierd.wire.errors import BadFrame
 from tierd.wire.fetch import decode_fetch
+from tierd.wire.generic_codec import decode_control
 from tierd.wire.header import parse_request_header
 from tierd.wire.produce import decode_produce
 from wire.frames import recorded

@@ -6,11 +6,11 @@ import pytest
 from kio.index import load_request_schema
 from kio.serial import entity_reader
 
-from tierd.wire.api import API, ApiKey, Versions
-from tierd.wire.control import decode_control, encode_control, make_response
+from tierd.wire.api_versions import API, ApiKey, Versions
 from tierd.wire.errors import BadFrame, ErrorCode
+from tierd.wire.generic_codec import decode_control, encode_control, make_response
 from tierd.wire.header import parse_request_header
-from tierd.wire.schema import MAX_ELEMENTS, DecodeCursor, field_specs, get_reader
+from tierd.wire.schema_decoder import MAX_ELEMENTS, DecodeCursor, field_specs, get_reader
 from wire.frames import Recorded, recorded
 
 OWN = {ApiKey.PRODUCE, ApiKey.FETCH}

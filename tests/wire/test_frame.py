@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.wire.errors import FrameTooLarge
-from tierd.wire.frame import INITIAL_CAPACITY_BYTES, STEADY_CAPACITY_BYTES, FrameBuffer
+from tierd.wire.frame_buffer import INITIAL_CAPACITY_BYTES, STEADY_CAPACITY_BYTES, FrameBuffer
 
 LIMIT = 1 << 20
 

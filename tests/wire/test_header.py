@@ -6,9 +6,9 @@ import pytest
 from kio.index import load_request_schema, load_response_schema
 from kio.serial import entity_reader, entity_writer
 
-from tierd.wire.api import API, has_flexible_header, is_flexible, is_served
-from tierd.wire.control import decode_control
+from tierd.wire.api_versions import API, has_flexible_header, is_flexible, is_served
 from tierd.wire.errors import BadFrame
+from tierd.wire.generic_codec import decode_control
 from tierd.wire.header import RequestHeader, framed, parse_request_header, response_header
 from tierd.wire.primitives import uvarint
 from wire.frames import Recorded, recorded

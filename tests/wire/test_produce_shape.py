@@ -10,7 +10,7 @@ from tierd.wire.errors import BadFrame
 from tierd.wire.header import parse_request_header
 from tierd.wire.primitives import I32, compact_string, string, uvarint
 from tierd.wire.produce import PartitionProduced, decode_produce, encode_produce_response
-from tierd.wire.produce_shape import ProduceTemplateCache
+from tierd.wire.produce_fast_path import ProduceTemplateCache
 
 ID = bytes(range(16))
 NAMES = {ID: "t"}

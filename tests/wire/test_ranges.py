@@ -6,7 +6,7 @@ import pytest
 from kio.index import load_response_schema
 from kio.serial import entity_reader
 
-from tierd.wire.api import API, ApiKey
+from tierd.wire.api_versions import API, ApiKey
 from wire.frames import recorded
 
 

@@ -15,17 +15,17 @@ from kit.keyed import History
 from kit.logs import Place
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, DiskFull, WorkerGone
-from tierd.ipc.calls import pack, unpack
 from tierd.ipc.codec import decode, encode
-from tierd.storage.batch import encode_batch
+from tierd.ipc.rpc import pack, unpack
 from tierd.storage.compaction.job import CleanedGroup, CleanJob
-from tierd.storage.compression import Codec
-from tierd.storage.directory import LogDirectory
-from tierd.storage.log import Log
-from tierd.storage.look import RecordChecks, validate_batch_bytes
-from tierd.storage.records import Record
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record
+from tierd.storage.log.log import Log
+from tierd.storage.log.record_validation import RecordChecks, validate_batch_bytes
+from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.worker import messages as m
-from tierd.worker.link import WorkerClient
+from tierd.worker.client import WorkerClient
 
 
 @pytest.fixture

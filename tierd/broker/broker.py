@@ -5,19 +5,19 @@ from pathlib import Path
 from typing import Protocol
 
 from tierd.base.clock import Clock
-from tierd.broker.apis import build_handlers
-from tierd.broker.dispatch import RequestDispatcher
-from tierd.broker.homes import DataDir, NoDirectoryLeft
-from tierd.broker.listeners import Listeners
-from tierd.broker.listings import LargeResponseLimiter
-from tierd.broker.partitions import PartitionManager
-from tierd.broker.parts import BrokerComponents, MetadataBackupTier
-from tierd.broker.ports import BatchValidator, RemoteTier, Worker
-from tierd.broker.registry import Registry
-from tierd.broker.security.throttle import RequestThrottler
-from tierd.broker.sending import ReadFailed
-from tierd.broker.server import Server
-from tierd.broker.status import build_status
+from tierd.broker.api.dispatcher import RequestDispatcher
+from tierd.broker.api.large_response_limiter import LargeResponseLimiter
+from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
+from tierd.broker.components import BrokerComponents, MetadataBackupTier
+from tierd.broker.handler_table import build_handlers
+from tierd.broker.monitoring.status import build_status
+from tierd.broker.network.listeners import Listeners
+from tierd.broker.network.sender import ReadFailed
+from tierd.broker.network.server import Server
+from tierd.broker.partitions.data_dirs import DataDir, NoDirectoryLeft
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.quotas.throttling import RequestThrottler
 from tierd.config.model import Settings
 
 STOP_GRACE_S = 5.0

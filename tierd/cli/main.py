@@ -14,8 +14,8 @@ import click
 
 from tierd import __version__
 from tierd.base.errors import TierdError
-from tierd.base.exits import Exit, exit_code_for
-from tierd.cli.client import RequestFailed
+from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.cli.common.control_client import RequestFailed
 
 COMMANDS = {
     "serve": "Run the daemon.",

@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from tierd.base.errors import StartRefused
-from tierd.broker.registry import Registry
+from tierd.broker.partitions.registry import Registry
 from tierd.config.model import ARCHIVE as ARCHIVE_MODE
 from tierd.config.model import WATCH, RemoteSettings, Settings
-from tierd.config.problem import without_credentials
+from tierd.config.problems import without_credentials
 from tierd.config.state_files import CATALOG, COPIES, REGISTRY
-from tierd.daemon import state
-from tierd.storage.database import DatabaseDamaged, quarantine_database
-from tierd.tiering.catalog import ARCHIVE_ID, HELD_EPOCH, Catalog
+from tierd.daemon import registry_state
+from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
+from tierd.tiering.catalog.catalog import ARCHIVE_ID, HELD_EPOCH, Catalog
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ def with_stored_remote(settings: Settings) -> Settings:
     if not path.exists():
         return settings
     with closing(Registry.open(path)) as registry:
-        url, connection = state.stored_remote(registry), json.loads(registry.get(_CONNECTION) or "{}")
+        url, connection = registry_state.stored_remote(registry), json.loads(registry.get(_CONNECTION) or "{}")
     if url is None:
         return settings
     if connection.get("url") != url:  # an older version has recorded another URL since
@@ -84,7 +84,7 @@ def check_remote(registry: Registry, settings: Settings) -> None:
 
     If the recorded bucket was never claimed, discard what the catalog has read from it.
     """
-    known, url, state_dir = state.stored_remote(registry), settings.remote.url, settings.state_dir
+    known, url, state_dir = registry_state.stored_remote(registry), settings.remote.url, settings.state_dir
     if known is None or known == url:
         return
     if is_bound(registry, settings):
@@ -96,14 +96,14 @@ def check_remote(registry: Registry, settings: Settings) -> None:
     log.warning("replacing a bucket URL that was never claimed", extra={"old": known, "new": url or "none"})
     if _catalog_has(state_dir / CATALOG, ARCHIVE_ID):
         quarantine_database(state_dir / CATALOG, "before")
-    state.record_url(registry, None)
+    registry_state.record_url(registry, None)
 
 
 def is_bound(registry: Registry, settings: Settings) -> bool:
     """Whether the recorded bucket may ever have been claimed. A missing or corrupt catalog counts as yes."""
-    if settings.mode == ARCHIVE_MODE or state.archive_id(registry) is not None:
+    if settings.mode == ARCHIVE_MODE or registry_state.archive_id(registry) is not None:
         return True
-    if registry.get(_CLAIMED) == state.stored_remote(registry):
+    if registry.get(_CLAIMED) == registry_state.stored_remote(registry):
         return True
     file, key = (COPIES, ARCHIVE_ID) if settings.mode == WATCH else (CATALOG, HELD_EPOCH)
     return _catalog_has(settings.state_dir / file, key) is not False
@@ -128,7 +128,7 @@ def store_remote(registry: Registry, remote: RemoteSettings) -> None:
         elif (value := _from_environment(name)) is not None:
             inherited[name] = os.path.abspath(value) if name == "ca_bundle" else without_credentials(value)
     connection = {"url": remote.url, "configured": configured, "inherited": inherited}
-    state.record_url(registry, remote.url)
+    registry_state.record_url(registry, remote.url)
     _put(registry, _CONNECTION, json.dumps(connection))
 
 

@@ -8,27 +8,27 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
-from tierd.base import descriptors
+from tierd.base import fd_limits
 from tierd.base.errors import TierdError
-from tierd.base.exits import Exit
+from tierd.base.exit_codes import Exit
 from tierd.broker.broker import Broker
-from tierd.config.explain import explain_adopted
 from tierd.config.model import OWN, Settings
-from tierd.daemon.directories import with_adopted_node_id
-from tierd.daemon.monitor import HealthMonitor
-from tierd.daemon.parts import LocalStorage, assemble_own_mode, assemble_read_only
-from tierd.daemon.reload import ConfigReloader, SettingsLoader
+from tierd.config.summary import explain_adopted
+from tierd.daemon.commands.status_copy_evict import ControlCommands
+from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
+from tierd.daemon.health_monitor import HealthMonitor
 from tierd.daemon.remote_binding import record_remote
-from tierd.daemon.standstill import EventLoopStallDetector
-from tierd.daemon.starting import StartupProgress
-from tierd.daemon.verbs import ControlCommands
-from tierd.remote.view import ClaimState
-from tierd.storage import ballast
-from tierd.storage.progress import LoadCancelled
-from tierd.tiering.link import TiererClient
-from tierd.web.control import ControlServer
-from tierd.web.health import HttpServer
-from tierd.web.notify import SystemdNotifier
+from tierd.daemon.stall_detector import EventLoopStallDetector
+from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
+from tierd.daemon.startup.data_directories import with_adopted_node_id
+from tierd.daemon.startup.progress import StartupProgress
+from tierd.remote.status.views import ClaimState
+from tierd.storage.fs import ballast
+from tierd.storage.segment.load_progress import LoadCancelled
+from tierd.tiering.service.client import TiererClient
+from tierd.web.control_socket import ControlServer
+from tierd.web.http_server import HttpServer
+from tierd.web.systemd_notify import SystemdNotifier
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ def run(
 
     Raise StartRefused, or the error of a background task that failed, so that the service manager restarts tierd.
     """
-    descriptors.raise_limit()
+    fd_limits.raise_limit()
     settings = with_adopted_node_id(settings)
     return asyncio.run(_Daemon(settings, lambda: with_adopted_node_id(read()), take_over, recover, lost).main())
 

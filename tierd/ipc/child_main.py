@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from tierd.base.errors import RemoteUnavailable
-from tierd.ipc.calls import RpcPeer
 from tierd.ipc.channel import Channel
+from tierd.ipc.rpc import RpcPeer
 
 log = logging.getLogger(__name__)
 

@@ -1,9 +1,9 @@
 """Entry point of the tierer process. The broker runs it as `python -m tierd.tiering --fd N`."""
 
-from tierd.base.logs import configure_logging
+from tierd.base.log_output import configure_logging
 from tierd.ipc.child_main import child_arguments
-from tierd.tiering.modes import assemble_archive_mode, assemble_own_mode, assemble_watch_mode
-from tierd.tiering.process import main
+from tierd.tiering.service.modes import assemble_archive_mode, assemble_own_mode, assemble_watch_mode
+from tierd.tiering.service.process import main
 
 if __name__ == "__main__":
     parser = child_arguments("tierd.tiering")

@@ -1,0 +1,1 @@
+"""The daemon's administrative interfaces: control socket, /health, /metrics and systemd notifications."""

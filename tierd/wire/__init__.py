@@ -1,0 +1,1 @@
+"""Encoding and decoding of the Kafka wire protocol. This package does no I/O."""

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
-from tierd.wire.api import API, ApiKey
+from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import BadFrame
 from tierd.wire.header import LENGTH_BYTES, response_header
 from tierd.wire.primitives import (

@@ -4,7 +4,7 @@ import struct
 from typing import Final, NamedTuple
 
 from tierd.base.session import NO_SESSION, Session
-from tierd.wire.api import API, has_flexible_header
+from tierd.wire.api_versions import API, has_flexible_header
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I32, skip_tags
 

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from tierd.wire.api import API, ApiKey
+from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import BadFrame, ErrorCode
 from tierd.wire.header import LENGTH_BYTES, response_header
 from tierd.wire.primitives import (

@@ -2,10 +2,10 @@
 
 import os
 
-from tierd.base.logs import configure_logging
+from tierd.base.log_output import configure_logging
 from tierd.ipc.child_main import child_arguments, run_child
-from tierd.storage.disk import PosixDisk
-from tierd.worker.process import WorkerHandlers
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.worker.handlers import WorkerHandlers
 
 if __name__ == "__main__":
     parser = child_arguments("tierd.worker")

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
-from tierd.ipc.calls import Request, StreamingRequest
+from tierd.ipc.rpc import Request, StreamingRequest
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
-from tierd.storage.look import RecordChecks, ValidationResult
+from tierd.storage.log.record_validation import RecordChecks, ValidationResult
 
 
 @dataclass(frozen=True)

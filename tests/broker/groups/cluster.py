@@ -2,8 +2,8 @@
 
 import itertools
 
-from tierd.broker.groups.machine import ClassicGroup
-from tierd.broker.groups.model import (
+from tierd.broker.groups.classic.group import ClassicGroup
+from tierd.broker.groups.classic.model import (
     Action,
     GroupLimits,
     JoinRequest,

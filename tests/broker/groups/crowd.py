@@ -5,7 +5,7 @@ import json
 from collections.abc import Iterable
 from typing import Any, Final
 
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 from .rig import Rig, join, ms, request, sync

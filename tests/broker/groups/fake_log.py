@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.ids import Uuid
-from tierd.broker.groups.ports import TopicLayout
-from tierd.storage.batch import assign_offset_and_epoch, iter_batches
+from tierd.broker.common.coordinator_ports import TopicLayout
+from tierd.storage.format.batch import assign_offset_and_epoch, iter_batches
 
 
 class FakeLog:

@@ -10,17 +10,17 @@ from typing import Any
 from kio.index import load_request_schema
 
 from kit.clock import FakeClock
-from tierd.broker.groups.admin import GroupAdminHandlers
-from tierd.broker.groups.consumer.groups import ConsumerGroupManager
-from tierd.broker.groups.consumer.handlers import ConsumerGroupHandlers
-from tierd.broker.groups.consumer.mixed import ClassicMemberAdapter
+from tierd.broker.groups.admin_handlers import GroupAdminHandlers
+from tierd.broker.groups.classic.model import GroupLimits
+from tierd.broker.groups.classic_member_adapter import ClassicMemberAdapter
+from tierd.broker.groups.consumer_group_handlers import ConsumerGroupHandlers
+from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
 from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.handlers import GroupHandlers
-from tierd.broker.groups.model import GroupLimits
+from tierd.broker.groups.membership_handlers import GroupHandlers
 from tierd.broker.transactions.ports import TransactionVerifier
-from tierd.wire.api import ApiKey
-from tierd.wire.control import make_response
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
+from tierd.wire.generic_codec import make_response
 from tierd.wire.header import RequestHeader
 
 from .fake_log import FakeLog, FakeNodes, FakeTopics

@@ -8,9 +8,9 @@ import pytest
 from kio.index import load_response_schema
 from kio.serial import entity_reader
 
-from tierd.wire.api import API, ApiKey
-from tierd.wire.control import decode_control
+from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import ErrorCode
+from tierd.wire.generic_codec import decode_control
 from tierd.wire.header import parse_request_header
 from wire.frames import recorded
 

@@ -9,7 +9,9 @@ from hypothesis import strategies as st
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.broker.groups.codec import (
+from tierd.broker.groups.classic.model import GroupRecord, MemberRecord
+from tierd.broker.groups.log_replay import GroupReplay
+from tierd.broker.groups.record_codec import (
     CommitKey,
     OffsetCommit,
     decode_commit,
@@ -20,11 +22,9 @@ from tierd.broker.groups.codec import (
     encode_group,
     encode_group_key,
 )
-from tierd.broker.groups.model import GroupRecord, MemberRecord
-from tierd.broker.groups.replay import GroupReplay
-from tierd.broker.key_hash import partition_of
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, iter_batches
-from tierd.storage.records import Record, iter_records
+from tierd.broker.topics.key_partitioner import partition_of
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
+from tierd.storage.format.records import Record, iter_records
 
 TRANSACTIONAL = 0x10
 

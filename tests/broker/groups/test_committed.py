@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.broker.groups.model import GroupLimits
+from tierd.broker.groups.classic.model import GroupLimits
 from tierd.wire.errors import ErrorCode
 
 from .rig import Rig, commit, error_of_commit, fetched, lonely_member, ms, run

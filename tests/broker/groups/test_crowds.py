@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tierd.broker.groups.model import GroupLimits
+from tierd.broker.groups.classic.model import GroupLimits
 from tierd.wire.errors import ErrorCode
 
 from .consumer.member import Consumer

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from tierd.broker.groups.codec import CommitKey, OffsetCommit
-from tierd.broker.groups.expiry import OffsetExpiration
-from tierd.wire.api import ApiKey
+from tierd.broker.groups.offset_expiration import OffsetExpiration
+from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 from .rig import Rig, commit, error_of_commit, fetched, join, lonely_member, ms, request, run, sync

@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.broker.groups.export import OffsetBackup, RestoreCounts, restore
-from tierd.remote.groups import GroupFile, GroupOffset, GroupOffsets, parse_groups
-from tierd.remote.view import Claim, ClaimState
+from tierd.broker.groups.offset_backup import OffsetBackup, RestoreCounts, restore
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups
+from tierd.remote.status.views import Claim, ClaimState
 
 from .rig import Rig, commit, error_of_commit, fetched, run
 

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tierd.broker.groups.model import GroupLimits
-from tierd.wire.api import ApiKey
+from tierd.broker.groups.classic.model import GroupLimits
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 from .rig import Rig, commit, error_of_commit, fetched, join, lonely_member, ms, request, run, sync

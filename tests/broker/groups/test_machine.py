@@ -1,9 +1,6 @@
 """The state machine: what each request is answered, in each state."""
 
-from tierd.broker.groups.model import (
-    Protocols,
-    State,
-)
+from tierd.broker.groups.classic.model import Protocols, State
 from tierd.wire.errors import ErrorCode
 
 from .cluster import SESSION, Cluster

@@ -1,11 +1,11 @@
 """Offsets of open transactions: what a marker makes of them, read from the log."""
 
-from tierd.broker.groups.codec import CommitKey, OffsetCommit, encode_commit, encode_commit_key
-from tierd.broker.groups.pending import PendingOffsets
-from tierd.broker.groups.replay import GroupReplay
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.records import Record
+from tierd.broker.groups.log_replay import GroupReplay
+from tierd.broker.groups.pending_offsets import PendingOffsets
+from tierd.broker.groups.record_codec import CommitKey, OffsetCommit, encode_commit, encode_commit_key
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.records import Record
 
 A, B = CommitKey("g", "t", 0), CommitKey("g", "t", 1)
 

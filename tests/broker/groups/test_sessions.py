@@ -4,10 +4,7 @@ import random
 
 import pytest
 
-from tierd.broker.groups.model import (
-    GroupLimits,
-    State,
-)
+from tierd.broker.groups.classic.model import GroupLimits, State
 from tierd.wire.errors import ErrorCode
 
 from .cluster import REBALANCE, SESSION, Cluster

@@ -2,9 +2,7 @@
 
 import pytest
 
-from tierd.broker.groups.model import (
-    State,
-)
+from tierd.broker.groups.classic.model import State
 from tierd.wire.errors import ErrorCode
 
 from .cluster import SESSION, Cluster

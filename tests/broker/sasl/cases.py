@@ -11,7 +11,7 @@ from typing import Any
 
 from broker.client import Client
 from broker.sasl.rig import AUTHENTICATE, HANDSHAKE, Scram
-from tierd.broker.sasl.scram import Mechanism, salt_password
+from tierd.broker.network.sasl.scram import Mechanism, salt_password
 
 RECORDING = Path(__file__).with_name("kafka-users.json")
 DESCRIBE, ALTER, METADATA, VERSIONS = 50, 51, 3, 18

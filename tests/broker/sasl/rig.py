@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from broker.client import Client
 from broker.running import Running, settings
 from kit.clock import FakeClock
-from tierd.broker.sasl.scram import Mechanism, new_credential
-from tierd.config.access import AccessSettings
+from tierd.broker.network.sasl.scram import Mechanism, new_credential
+from tierd.config.authorization import AccessSettings
 from tierd.config.listeners import MECHANISMS, Listener, OAuth, Sasl
-from tierd.config.places import HostPort
+from tierd.config.location_types import HostPort
 
 PASSWORD = "open sesame, ünïcode"
 USERS = {

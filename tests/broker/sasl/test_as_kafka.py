@@ -11,9 +11,9 @@ from broker.client import Client
 from broker.running import Running, settings
 from broker.sasl import cases
 from kit.clock import FakeClock
-from tierd.broker.sasl.scram import Mechanism
+from tierd.broker.network.sasl.scram import Mechanism
 from tierd.config.listeners import MECHANISMS, Endpoint, Sasl
-from tierd.config.places import HostPort
+from tierd.config.location_types import HostPort
 
 RECORDED: dict[str, Any] = json.loads(cases.RECORDING.read_text())
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tierd.broker.registry import Registry
-from tierd.broker.sasl.decoys import CredentialProfile, DecoyCredentials
-from tierd.broker.sasl.scram import Credential, Mechanism, new_credential
-from tierd.broker.sasl.users import CredentialStore, write_credentials
+from tierd.broker.network.sasl.credential_store import CredentialStore, write_credentials
+from tierd.broker.network.sasl.decoy_credentials import CredentialProfile, DecoyCredentials
+from tierd.broker.network.sasl.scram import Credential, Mechanism, new_credential
+from tierd.broker.partitions.registry import Registry
 
 SHA_256, SHA_512 = Mechanism
 KAFKAS = Credential(b"1k3x0q9zq8v7h2m4n5b6c7d8e9", 8192, b"s", b"k")  # as kafka-configs makes them

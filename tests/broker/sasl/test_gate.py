@@ -9,8 +9,8 @@ from broker.client import Client
 from broker.running import Running
 from broker.sasl.rig import PASSWORD, Pair, Scram, asking, authenticate, bearer, handshake, log_in
 from kit.clock import FakeClock
-from tierd.broker.sasl.scram import Mechanism
-from tierd.broker.server import AUTHENTICATION_TIMEOUT_MS
+from tierd.broker.network.sasl.scram import Mechanism
+from tierd.broker.network.server import AUTHENTICATION_TIMEOUT_MS
 
 METADATA, VERSIONS = 3, 18
 

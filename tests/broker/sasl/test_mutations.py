@@ -8,8 +8,8 @@ import pytest
 
 from broker.client import Client, request_frame
 from broker.sasl.rig import PASSWORD, Scram, asking, bearer, log_in
-from tierd.broker.sasl.exchange import AuthenticationFailed
-from tierd.broker.sasl.tokens import OAuthBearerExchange
+from tierd.broker.network.sasl.exchange import AuthenticationFailed
+from tierd.broker.network.sasl.oauthbearer import OAuthBearerExchange
 
 TRIES = 400
 _FIRST = Scram("alice", PASSWORD, "sha256").first()

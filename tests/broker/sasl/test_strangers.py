@@ -12,9 +12,9 @@ from broker.client import Client
 from broker.sasl.rig import PASSWORD, Pair, Scram, asking, authenticate, bearer, handshake, log_in
 from kit.clock import FakeClock
 from kit.tiers import until
-from tierd.broker.sasl.scram import Mechanism, new_credential
-from tierd.broker.sasl.users import CredentialStore
-from tierd.broker.security import audit
+from tierd.broker.common import audit_log
+from tierd.broker.network.sasl.credential_store import CredentialStore
+from tierd.broker.network.sasl.scram import Mechanism, new_credential
 
 
 def test_the_first_token_counts_and_what_it_costs_grows_with_its_length(rig: Pair) -> None:
@@ -88,7 +88,7 @@ def test_who_is_removed_is_closed_though_the_remover_has_left(rig: Pair, client:
 def test_who_tries_one_name_after_the_other_fills_no_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit, "_MAX_LINES", 3)
+    monkeypatch.setattr(audit_log, "_MAX_LINES", 3)
     clock = FakeClock()
     with asking(tmp_path, clock) as (broker, _):
         for number in range(10):

@@ -8,9 +8,9 @@ import pytest
 
 from broker.running import Running, running
 from kit import access
-from tierd.broker.apis import build_guards
-from tierd.config.access import AccessSettings
-from tierd.wire.api import API, ApiKey
+from tierd.broker.handler_table import build_guards
+from tierd.config.authorization import AccessSettings
+from tierd.wire.api_versions import API, ApiKey
 
 BESIDE = {ApiKey.PRODUCE, ApiKey.FETCH}
 """Guarded inside their handlers."""

@@ -8,13 +8,14 @@ import pytest
 from broker.serving import run
 from kit.clock import FakeClock
 from tierd.base.session import Principal, Session
-from tierd.broker.operations import Operation
-from tierd.broker.registry import Registry
-from tierd.broker.security import asking, authorizer, quotas
-from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.common.acl_operations import Operation
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.quotas import manager
+from tierd.broker.quotas.entities import QuotaType
+from tierd.broker.quotas.manager import ClientQuotaManager, TooManyQuotas
+from tierd.broker.security import authorizer, permissions
+from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
-from tierd.broker.security.quota_entities import QuotaType
-from tierd.broker.security.quotas import ClientQuotaManager, TooManyQuotas
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def session(number: int) -> Session:
 
 def test_uses_of_quotas(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        monkeypatch.setattr(quotas, "_MAX_CLIENTS", 10)
+        monkeypatch.setattr(manager, "_MAX_CLIENTS", 10)
         held = ClientQuotaManager(registry, FakeClock(), windows=11, window_s=1)
         limits = dict.fromkeys(("producer_byte_rate", "controller_mutation_rate"), 100.0)
         await held.change([((("user", None),), limits)])
@@ -46,7 +47,7 @@ def test_uses_of_quotas(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> 
 def test_rights(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(authorizer, "_MAX_CLIENTS", 10)
-        monkeypatch.setattr(asking, "_MAX_DECISIONS", 10)
+        monkeypatch.setattr(permissions, "_MAX_DECISIONS", 10)
         held = Authorizer(registry, super_users=(), allow_without=True)
         for number in range(100):
             rights = held.permissions(session(number))
@@ -73,7 +74,7 @@ def test_names_that_no_topic_has_are_not_kept(registry: Registry) -> None:
 def test_rules_and_limits(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(authorizer, "MAX_ACLS", 3)
-        monkeypatch.setattr(quotas, "MAX_ENTITIES", 3)
+        monkeypatch.setattr(manager, "MAX_ENTITIES", 3)
         held = Authorizer(registry, super_users=(), allow_without=True)
         acls = [
             AclBinding(

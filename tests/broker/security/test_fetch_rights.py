@@ -5,9 +5,16 @@ from typing import Any
 
 from broker.client import Client, batch
 from broker.running import Running, running
-from tierd.broker.operations import Operation
-from tierd.broker.security.acls import CLUSTER_NAME, AclBinding, AclFilter, PatternType, PermissionType, ResourceType
-from tierd.config.access import AccessSettings
+from tierd.broker.common.acl_operations import Operation
+from tierd.broker.security.acl_binding import (
+    CLUSTER_NAME,
+    AclBinding,
+    AclFilter,
+    PatternType,
+    PermissionType,
+    ResourceType,
+)
+from tierd.config.authorization import AccessSettings
 from tierd.wire.errors import ErrorCode
 
 DENIED = AclBinding(

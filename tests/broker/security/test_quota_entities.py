@@ -2,7 +2,7 @@
 
 import pytest
 
-from tierd.broker.security.quota_entities import (
+from tierd.broker.quotas.entities import (
     ClientQuota,
     Entity,
     QuotaType,

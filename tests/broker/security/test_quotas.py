@@ -9,8 +9,8 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import Running, running
-from tierd.config.access import AccessSettings
-from tierd.wire.api import ApiKey
+from tierd.config.authorization import AccessSettings
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 USER, CLIENT = ("user", "ANONYMOUS"), ("client-id", "test")

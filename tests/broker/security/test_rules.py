@@ -9,12 +9,12 @@ import pytest
 from broker.client import Client, batch
 from broker.running import Running, running
 from tierd.base.session import Principal
-from tierd.broker.operations import CLUSTER_OPERATIONS, TOPIC_OPERATIONS, Operation
-from tierd.broker.security.acls import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.common.acl_operations import CLUSTER_OPERATIONS, TOPIC_OPERATIONS, Operation
+from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
 from tierd.broker.security.authorizer import Authorizer
-from tierd.config.access import AccessSettings
-from tierd.storage.header import TRANSACTIONAL
-from tierd.wire.api import ApiKey
+from tierd.config.authorization import AccessSettings
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 ANYBODY, HOST = "User:ANONYMOUS", "127.0.0.1"

@@ -5,12 +5,12 @@ import dataclasses
 import pytest
 from kio.index import load_response_schema
 
-from tierd.broker.security.throttle import with_throttle_time
-from tierd.wire.api import API, ApiKey, has_flexible_header
-from tierd.wire.control import encode_control, make_response
+from tierd.broker.quotas.throttling import with_throttle_time
+from tierd.wire.api_versions import API, ApiKey, has_flexible_header
 from tierd.wire.fetch import encode_fetch_response
+from tierd.wire.generic_codec import encode_control, make_response
 from tierd.wire.produce import PartitionProduced, encode_produce_response
-from tierd.wire.schema import DecodeCursor, field_specs, get_reader
+from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
 
 EVERY = [
     (key, version)

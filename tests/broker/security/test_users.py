@@ -6,8 +6,8 @@ from pathlib import Path
 from broker.client import Client, batch
 from broker.sasl.rig import PASSWORD, asking, authenticate, handshake, log_in
 from tierd.base.session import Principal
-from tierd.config.access import AccessSettings
-from tierd.wire.api import ApiKey
+from tierd.config.authorization import AccessSettings
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 BOSS = "bob,="

@@ -12,9 +12,9 @@ import pytest
 from broker.serving import READERS, Handler, limited
 from kit.certificates import Signed
 from kit.clock import FakeClock
-from tierd.broker.entrances import ListenerSecurity
-from tierd.broker.server import Server
-from tierd.broker.tls.contexts import TlsListenerConfig
+from tierd.broker.network.acceptor import ListenerSecurity
+from tierd.broker.network.server import Server
+from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.config.listeners import Tls
 
 logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # its complaints about clients that are cut off

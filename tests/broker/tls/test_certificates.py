@@ -10,8 +10,8 @@ from broker.serving import answer_of, echo, framed, run, until
 from broker.tls.secure import refused, secured, serving, side
 from kit.certificates import Authority, Signed
 from tierd.base.errors import StartRefused
-from tierd.broker.connection import Connection, HandlerResult
-from tierd.broker.tls.contexts import CertificateError, TlsListenerConfig
+from tierd.broker.network.connection import Connection, HandlerResult
+from tierd.broker.network.tls.certificates import CertificateError, TlsListenerConfig
 from tierd.config.listeners import Tls
 
 

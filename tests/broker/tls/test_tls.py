@@ -14,11 +14,11 @@ from broker.serving import READERS, answer_of, client, echo, framed, limited, ru
 from broker.tls.secure import refused, secured, serving, side
 from kit.certificates import Authority, Signed
 from kit.clock import FakeClock
-from tierd.broker import server
-from tierd.broker.connection import Connection, HandlerResult
-from tierd.broker.sending import Reply
-from tierd.broker.server import Server
-from tierd.broker.tls.handshakes import HANDSHAKE_TIMEOUT_MS
+from tierd.broker.network import server
+from tierd.broker.network.connection import Connection, HandlerResult
+from tierd.broker.network.sender import Reply
+from tierd.broker.network.server import Server
+from tierd.broker.network.tls.handshakes import HANDSHAKE_TIMEOUT_MS
 from tierd.storage.view import FileSpan, LogSlice
 
 MIB = 1024 * 1024

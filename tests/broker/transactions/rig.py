@@ -10,13 +10,13 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.base.ids import TopicPartition
-from tierd.broker.transactions.codec import decode_key, decode_transaction
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
-from tierd.broker.transactions.machine import TV2, Producer, TransactionError
-from tierd.broker.transactions.model import State, TransactionMetadata
+from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.broker.transactions.ports import Marker
-from tierd.storage.batch import assign_offset_and_epoch, iter_batches
-from tierd.storage.records import iter_records
+from tierd.broker.transactions.record_codec import decode_key, decode_transaction
+from tierd.broker.transactions.state_machine import TV2, Producer, TransactionError
+from tierd.storage.format.batch import assign_offset_and_epoch, iter_batches
+from tierd.storage.format.records import iter_records
 from tierd.wire.errors import ErrorCode
 
 PARTITIONS = 2

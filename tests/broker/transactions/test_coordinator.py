@@ -6,9 +6,9 @@ import itertools
 import pytest
 
 from tierd.base.errors import DiskFull
-from tierd.broker.transactions.machine import TV2, Producer
-from tierd.broker.transactions.model import State
+from tierd.broker.transactions.metadata import State
 from tierd.broker.transactions.ports import VerificationQuery
+from tierd.broker.transactions.state_machine import TV2, Producer
 from tierd.wire.errors import ErrorCode
 
 from .rig import PARTITIONS, TIMEOUT_MS, A, B, Cut, Rig, S, Steps, begin, refusal, run

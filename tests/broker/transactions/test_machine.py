@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.transactions import machine
-from tierd.broker.transactions.codec import decode_transaction, encode_transaction
-from tierd.broker.transactions.machine import LAST_EPOCH, MAX_EPOCH, TV2, Producer, TransactionError
-from tierd.broker.transactions.model import State, TransactionMetadata, is_valid_transition
+from tierd.broker.transactions import state_machine
+from tierd.broker.transactions.metadata import State, TransactionMetadata, is_valid_transition
+from tierd.broker.transactions.record_codec import decode_transaction, encode_transaction
+from tierd.broker.transactions.state_machine import LAST_EPOCH, MAX_EPOCH, TV2, Producer, TransactionError
 from tierd.wire.errors import ErrorCode
 
 T, TV1 = 1000, 0
@@ -42,7 +42,9 @@ def fresh() -> int:
 def end(
     old: TransactionMetadata | None, epoch: int, commit: bool, version: int = TV2, producer_id: int = 7
 ) -> TransactionMetadata:
-    return machine.end(old, Producer(producer_id, epoch), commit=commit, version=version, fresh_id=fresh, now_ms=T + 9)
+    return state_machine.end(
+        old, Producer(producer_id, epoch), commit=commit, version=version, fresh_id=fresh, now_ms=T + 9
+    )
 
 
 def code(old: TransactionMetadata | None, epoch: int, commit: bool, version: int = TV2) -> ErrorCode | str:
@@ -122,7 +124,7 @@ def test_an_id_that_is_not_known() -> None:
         end(transaction(S.ONGOING), 5, True, producer_id=8)
     assert refused.value.code is mapping
     with pytest.raises(TransactionError) as refused:
-        machine.add(None, Producer(7, 5), [A], TV2, T)
+        state_machine.add(None, Producer(7, 5), [A], TV2, T)
     assert refused.value.code is mapping
 
 
@@ -132,17 +134,17 @@ def test_when_epochs_run_out_the_end_switches_to_another_producer_id() -> None:
     assert (prepared.producer_id, prepared.producer_epoch) == (7, MAX_EPOCH)  # Markers carry it.
     assert prepared.client_identity == (99, 0)
     assert code(prepared, LAST_EPOCH, True) == BUSY
-    done = machine.complete(prepared, T)
+    done = state_machine.complete(prepared, T)
     assert done.client_identity == (done.producer_id, done.producer_epoch) == (99, 0)
     assert done.next_producer_id is None
     assert end(done, LAST_EPOCH, True) is done
     assert code(done, LAST_EPOCH, False) == ITS
-    again = machine.add(done, Producer(99, 0), [A], TV2, T)
+    again = state_machine.add(done, Producer(99, 0), [A], TV2, T)
     assert code(again, LAST_EPOCH, True) == ErrorCode.INVALID_PRODUCER_ID_MAPPING
 
 
 def test_a_first_init() -> None:
-    made = machine.init(None, Producer(3, 3), 60_000, fresh, T)
+    made = state_machine.init(None, Producer(3, 3), 60_000, fresh, T)
     assert (made.client_identity, made.state, made.timeout_ms) == ((99, 0), S.EMPTY, 60_000)
 
 
@@ -150,7 +152,7 @@ def test_a_first_init() -> None:
 def test_init_raises_the_epoch(state: State) -> None:
     old = transaction(state, last_epoch=4)
     for given in (None, Producer(7, 5)):
-        made = machine.init(old, given, 10, fresh, T + 1)
+        made = state_machine.init(old, given, 10, fresh, T + 1)
         assert (made.client_identity, made.state, made.timeout_ms, made.partitions) == (
             (7, 6),
             S.EMPTY,
@@ -160,113 +162,113 @@ def test_init_raises_the_epoch(state: State) -> None:
         assert is_valid_transition(old.state, made.state)
         # The same request once more: only who went on may have the same epoch again.
         if given is None:
-            assert machine.init(made, None, 10, fresh, T).client_identity == (7, 7)
+            assert state_machine.init(made, None, 10, fresh, T).client_identity == (7, 7)
             with pytest.raises(TransactionError, match="epoch 5"):
-                machine.init(made, Producer(7, 5), 10, fresh, T)
+                state_machine.init(made, Producer(7, 5), 10, fresh, T)
         else:
-            assert machine.init(made, given, 10, fresh, T).client_identity == (7, 6)
-    assert machine.init(old, Producer(7, 4), 10, fresh, T).client_identity == (7, 5)
+            assert state_machine.init(made, given, 10, fresh, T).client_identity == (7, 6)
+    assert state_machine.init(old, Producer(7, 4), 10, fresh, T).client_identity == (7, 5)
 
 
 @pytest.mark.parametrize("given", [Producer(7, 3), Producer(7, 6), Producer(8, 5), Producer(8, LAST_EPOCH)])
 def test_init_shuts_out_who_is_not_the_newest(given: Producer) -> None:
     with pytest.raises(TransactionError) as refused:
-        machine.init(transaction(last_epoch=4), given, 10, fresh, T)
+        state_machine.init(transaction(last_epoch=4), given, 10, fresh, T)
     assert refused.value.code is PF
 
 
 @pytest.mark.parametrize("given", [None, Producer(7, LAST_EPOCH)])
 def test_init_with_no_epoch_left(given: Producer | None) -> None:
-    made = machine.init(transaction(epoch=LAST_EPOCH), given, 10, fresh, T)
+    made = state_machine.init(transaction(epoch=LAST_EPOCH), given, 10, fresh, T)
     assert made.client_identity == (99, 0)
     retried = Producer(7, LAST_EPOCH)
     if given is None:
         with pytest.raises(TransactionError):
-            machine.init(made, retried, 10, fresh, T)
+            state_machine.init(made, retried, 10, fresh, T)
     else:
-        assert machine.init(made, retried, 10, fresh, T).client_identity == (99, 0)
+        assert state_machine.init(made, retried, 10, fresh, T).client_identity == (99, 0)
 
 
 @pytest.mark.parametrize("version", [TV1, TV2])
 def test_init_aborts_what_goes_on(version: int) -> None:
     ongoing = transaction(S.ONGOING, version=version)
-    aborting = machine.init(ongoing, None, 10, fresh, T)
+    aborting = state_machine.init(ongoing, None, 10, fresh, T)
     assert (aborting.state, aborting.producer_epoch, aborting.partitions) == (S.PREPARE_ABORT, 6, frozenset({A}))
     for given in (None, Producer(7, 5), Producer(7, 6)):
         with pytest.raises(TransactionError) as refused:
-            machine.init(aborting, given, 10, fresh, T)
+            state_machine.init(aborting, given, 10, fresh, T)
         assert refused.value.code is BUSY
-    done = machine.complete(aborting, T)
+    done = state_machine.complete(aborting, T)
     with pytest.raises(TransactionError) as refused:
-        machine.add(done, Producer(7, 5), [A], version, T)
+        state_machine.add(done, Producer(7, 5), [A], version, T)
     assert refused.value.code is PF
     assert code(done, 5, True, version) == (ITS if version == TV2 else PF)
     # The one whose transaction it was may go on, until another one has a newer epoch.
-    assert machine.init(done, Producer(7, 5), 10, fresh, T).client_identity == (7, 6)
-    newer = machine.init(done, None, 10, fresh, T)
+    assert state_machine.init(done, Producer(7, 5), 10, fresh, T).client_identity == (7, 6)
+    newer = state_machine.init(done, None, 10, fresh, T)
     assert newer.client_identity == (7, 7)
     for epoch in (5, 6):
         with pytest.raises(TransactionError):
-            machine.init(newer, Producer(7, epoch), 10, fresh, T)
+            state_machine.init(newer, Producer(7, epoch), 10, fresh, T)
 
 
 @pytest.mark.parametrize("epoch", [LAST_EPOCH, MAX_EPOCH])
 def test_fencing_stops_at_the_last_epoch(epoch: int) -> None:
-    done = machine.complete(machine.fence(transaction(S.ONGOING, epoch), T), T)
+    done = state_machine.complete(state_machine.fence(transaction(S.ONGOING, epoch), T), T)
     assert (done.producer_id, done.producer_epoch) == (7, MAX_EPOCH)
-    assert machine.init(done, None, 10, fresh, T).client_identity == (99, 0)
+    assert state_machine.init(done, None, 10, fresh, T).client_identity == (99, 0)
 
 
 def test_add() -> None:
     owner = Producer(7, 5)
-    begun = machine.add(transaction(), owner, [A], TV2, T + 1)
+    begun = state_machine.add(transaction(), owner, [A], TV2, T + 1)
     assert (begun.state, begun.partitions, begun.started_ms) == (S.ONGOING, frozenset({A}), T + 1)
-    assert machine.add(begun, owner, [A], TV2, T + 2) is begun
-    more = machine.add(begun, owner, [A, B], TV2, T + 2)
+    assert state_machine.add(begun, owner, [A], TV2, T + 2) is begun
+    more = state_machine.add(begun, owner, [A, B], TV2, T + 2)
     assert (more.partitions, more.started_ms, more.changed_ms) == (frozenset({A, B}), T + 1, T + 2)
-    done = machine.complete(end(more, 5, True), T + 3)
-    assert machine.add(done, Producer(7, 6), [B], TV2, T + 4).started_ms == T + 4
+    done = state_machine.complete(end(more, 5, True), T + 3)
+    assert state_machine.add(done, Producer(7, 6), [B], TV2, T + 4).started_ms == T + 4
     for state in (S.PREPARE_ABORT, S.PREPARE_COMMIT):
         with pytest.raises(TransactionError) as refused:
-            machine.add(transaction(state), owner, [A], TV2, T)
+            state_machine.add(transaction(state), owner, [A], TV2, T)
         assert refused.value.code is BUSY
 
 
 def test_verify() -> None:
     ongoing = transaction(S.ONGOING)
-    assert machine.verify(ongoing, Producer(7, 5), [A, B]) == {B}
-    assert machine.verify(transaction(), Producer(7, 5), [A]) == {A}
+    assert state_machine.verify(ongoing, Producer(7, 5), [A, B]) == {B}
+    assert state_machine.verify(transaction(), Producer(7, 5), [A]) == {A}
     for old, given, why in [
         (ongoing, Producer(7, 4), PF),
         (ongoing, Producer(8, 5), ErrorCode.INVALID_PRODUCER_ID_MAPPING),
         (transaction(S.PREPARE_COMMIT), Producer(7, 5), BUSY),
     ]:
         with pytest.raises(TransactionError) as refused:
-            machine.verify(old, given, [A])
+            state_machine.verify(old, given, [A])
         assert refused.value.code is why
 
 
 def test_time() -> None:
     ongoing = transaction(S.ONGOING)
-    assert not machine.is_timed_out(ongoing, T + 60_000)
-    assert machine.is_timed_out(ongoing, T + 60_001)
-    assert machine.is_timed_out(transaction(S.ONGOING, started_ms=None), T + 60_001)
-    assert not machine.is_timed_out(transaction(S.PREPARE_ABORT), T + 99_999)
-    assert not machine.is_expired(ongoing, T + 10**9, 100)
-    assert not machine.is_expired(transaction(S.PREPARE_COMMIT), T + 10**9, 100)
+    assert not state_machine.is_timed_out(ongoing, T + 60_000)
+    assert state_machine.is_timed_out(ongoing, T + 60_001)
+    assert state_machine.is_timed_out(transaction(S.ONGOING, started_ms=None), T + 60_001)
+    assert not state_machine.is_timed_out(transaction(S.PREPARE_ABORT), T + 99_999)
+    assert not state_machine.is_expired(ongoing, T + 10**9, 100)
+    assert not state_machine.is_expired(transaction(S.PREPARE_COMMIT), T + 10**9, 100)
     for state in (S.EMPTY, S.COMPLETE_ABORT, S.COMPLETE_COMMIT):
-        assert not machine.is_expired(transaction(state), T + 99, 100)
-        assert machine.is_expired(transaction(state), T + 100, 100)
+        assert not state_machine.is_expired(transaction(state), T + 99, 100)
+        assert state_machine.is_expired(transaction(state), T + 100, 100)
 
 
 def test_a_fence_that_took_the_last_epoch_leaves_another_id_to_go_on_with() -> None:
-    fenced = machine.complete(machine.fence(transaction(S.ONGOING, LAST_EPOCH), T), T)
+    fenced = state_machine.complete(state_machine.fence(transaction(S.ONGOING, LAST_EPOCH), T), T)
     assert fenced.producer_epoch == MAX_EPOCH
     assert code(fenced, LAST_EPOCH, False) == PF
-    made = machine.init(fenced, Producer(7, LAST_EPOCH), 10, fresh, T)
+    made = state_machine.init(fenced, Producer(7, LAST_EPOCH), 10, fresh, T)
     assert made.client_identity[1] == 0
     assert made.client_identity[0] != 7
-    assert machine.init(made, Producer(7, LAST_EPOCH), 10, fresh, T).client_identity == made.client_identity, (
+    assert state_machine.init(made, Producer(7, LAST_EPOCH), 10, fresh, T).client_identity == made.client_identity, (
         "a retry of the same request"
     )
 
@@ -287,7 +289,7 @@ class Sequences(RuleBasedStateMachine):
     @rule(epoch=st.sampled_from([0, LAST_EPOCH - 3, LAST_EPOCH - 1, LAST_EPOCH]))
     @precondition(lambda self: self.value is None)
     def begin(self, epoch: int) -> None:
-        first = machine.init(None, None, 60_000, self.fresh, self.now_ms)
+        first = state_machine.init(None, None, 60_000, self.fresh, self.now_ms)
         self.value = replace(first, producer_epoch=epoch)
         self.give(0, self.value.client_identity)
 
@@ -312,7 +314,7 @@ class Sequences(RuleBasedStateMachine):
     def init(self, client: int, new: bool, lost: bool) -> None:
         given = None if new or client not in self.has else Producer(*self.has[client])
         try:
-            value = machine.init(self.value, given, 60_000, self.fresh, self.now_ms)
+            value = state_machine.init(self.value, given, 60_000, self.fresh, self.now_ms)
         except TransactionError:
             return
         self.take(value)
@@ -326,7 +328,7 @@ class Sequences(RuleBasedStateMachine):
     def add(self, client: int, partition: TopicPartition, version: int) -> None:
         if client in self.has:
             try:
-                self.take(machine.add(self.value, Producer(*self.has[client]), [partition], version, self.now_ms))
+                self.take(state_machine.add(self.value, Producer(*self.has[client]), [partition], version, self.now_ms))
             except TransactionError:
                 return
             assert self.value is not None
@@ -339,7 +341,7 @@ class Sequences(RuleBasedStateMachine):
             return
         given = Producer(*self.has[client])
         try:
-            value = machine.end(
+            value = state_machine.end(
                 self.value, given, commit=commit, version=version, fresh_id=self.fresh, now_ms=self.now_ms
             )
         except TransactionError:
@@ -353,13 +355,13 @@ class Sequences(RuleBasedStateMachine):
     @precondition(lambda self: self.value is not None and self.value.is_prepared)
     def complete(self) -> None:
         assert self.value is not None
-        self.take(machine.complete(self.value, self.now_ms))
+        self.take(state_machine.complete(self.value, self.now_ms))
 
     @rule()
     @precondition(lambda self: self.value is not None and self.value.state is S.ONGOING)
     def time_out(self) -> None:
         assert self.value is not None
-        self.take(machine.fence(self.value, self.now_ms))
+        self.take(state_machine.fence(self.value, self.now_ms))
 
     @rule()
     @precondition(lambda self: self.value is not None)

@@ -16,15 +16,15 @@ from broker.client import Client, batch
 from broker.running import Running, running
 from kit.clock import FakeClock
 from kit.golden import golden
-from tierd.broker.transactions.codec import decode_key, decode_transaction
-from tierd.broker.transactions.model import State, TransactionMetadata
+from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.broker.transactions.ports import STATE_TOPIC
-from tierd.config.coordination import TransactionSettings
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.records import iter_records
-from tierd.wire.api import API, ApiKey
+from tierd.broker.transactions.record_codec import decode_key, decode_transaction
+from tierd.config.coordinators import TransactionSettings
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.records import iter_records
+from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import ErrorCode
-from tierd.wire.schema import DecodeCursor, get_reader
+from tierd.wire.schema_decoder import DecodeCursor, get_reader
 
 INIT, ADD, OFFSETS, END, DESCRIBE, LIST = 22, 24, 25, 26, 65, 66
 NONE = ErrorCode.NONE

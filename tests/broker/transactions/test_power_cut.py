@@ -16,11 +16,11 @@ from broker.running import Running, settings
 from kit.machine import hang_up
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.clock import SystemClock
-from tierd.config.coordination import TransactionSettings
-from tierd.storage.batch import ControlType, parse_control
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.records import iter_records
-from tierd.wire.api import ApiKey
+from tierd.config.coordinators import TransactionSettings
+from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.records import iter_records
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.slow

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from tierd.broker.transactions.machine import TV2, Producer, TransactionError
 from tierd.broker.transactions.ports import VerificationQuery
+from tierd.broker.transactions.state_machine import TV2, Producer, TransactionError
 from tierd.wire.errors import ErrorCode
 
 from .rig import TIMEOUT_MS, A, B, Rig, S, run

@@ -7,8 +7,8 @@ import pytest
 from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.coordinator import EXPIRY_MS
-from tierd.broker.transactions.machine import LAST_EPOCH, TV2, Producer
 from tierd.broker.transactions.ports import VerificationQuery
+from tierd.broker.transactions.state_machine import LAST_EPOCH, TV2, Producer
 from tierd.storage.errors import StorageFailed
 from tierd.wire.errors import ErrorCode
 

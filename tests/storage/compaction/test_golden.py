@@ -9,11 +9,11 @@ from kit.compaction import clean, markers, records
 from kit.golden import golden
 from kit.logs import T0, Place, golden_settings
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch
-from tierd.storage.compression import Codec
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.log import Log
-from tierd.storage.records import Record
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record
+from tierd.storage.log.log import Log
 
 ID = Uuid(bytes(range(16)))
 LATER = T0 + 1000 * 86_400_000

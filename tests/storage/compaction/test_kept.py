@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from kit.formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.kept import RetainedRecords, locate_retained_records
-from tierd.storage.compaction.raw import parse_raw_records
-from tierd.storage.records import Record, encode_records
+from tierd.storage.compaction.raw_records import parse_raw_records
+from tierd.storage.compaction.retained_records import RetainedRecords, locate_retained_records
+from tierd.storage.format.records import Record, encode_records
 
 T0 = 1_700_000_000_000
 

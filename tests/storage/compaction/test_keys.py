@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from kit.formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.compaction.keys import extract_keys
-from tierd.storage.compaction.raw import parse_raw_records, records_at
-from tierd.storage.records import Record, encode_records
+from tierd.storage.compaction.key_extraction import extract_keys
+from tierd.storage.compaction.raw_records import parse_raw_records, records_at
+from tierd.storage.format.records import Record, encode_records
 
 T0 = 1_700_000_000_000
 

@@ -6,7 +6,7 @@ from kit import compaction
 from kit.legacy import GZIP, LZ4, NONE, SNAPPY, message, message_set, numbered, write_partition
 from kit.logs import T0, TOPIC_ID, TP, Place, batch
 from tierd.base.errors import CorruptFile
-from tierd.config.topic import DAY_MS
+from tierd.config.topic_settings import DAY_MS
 
 
 def opened(tmp_path, raw):

@@ -7,8 +7,8 @@ from typing import Any
 from kit.compaction import COMPACTED
 from kit.logs import T0, TOPIC_ID, TP
 from tierd.base.ids import PartitionId
-from tierd.config.topic import TopicSettings
-from tierd.storage.compaction.plan import CleanPlan, plan_clean
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.compaction.planner import CleanPlan, plan_clean
 from tierd.storage.view import PartitionView, SegmentView
 
 HOUR_MS = 3_600_000

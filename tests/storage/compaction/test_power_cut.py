@@ -12,12 +12,12 @@ from kit.compaction import COMPACTED, clean, flush
 from kit.keyed import History
 from kit.logs import TP, Place, by_time
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.storage.batch import iter_batches
-from tierd.storage.index import parse_index
-from tierd.storage.log import Log
-from tierd.storage.records import iter_records
-from tierd.storage.timeindex import parse_time_index
-from tierd.storage.txnindex import parse_txn_index
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.offset_index import parse_index
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.time_index import parse_time_index
+from tierd.storage.format.txn_index import parse_txn_index
+from tierd.storage.log.log import Log
 
 pytestmark = pytest.mark.slow
 

@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 
 from kit.formats import mutations
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.compaction.kept import RetainedRecords
-from tierd.storage.compaction.raw import decompress_payload, parse_raw_records
-from tierd.storage.compression import Codec
-from tierd.storage.header import HEADER_BYTES
-from tierd.storage.records import Record, encode_records, iter_records
+from tierd.storage.compaction.raw_records import decompress_payload, parse_raw_records
+from tierd.storage.compaction.retained_records import RetainedRecords
+from tierd.storage.format.batch import encode_batch, parse_header
+from tierd.storage.format.batch_header import HEADER_BYTES
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record, encode_records, iter_records
 
 FIELDS = st.none() | st.binary(max_size=300)
 HEADERS = st.lists(st.tuples(st.text(max_size=5), st.none() | st.binary(max_size=5)), max_size=3).map(tuple)

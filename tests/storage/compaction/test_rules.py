@@ -13,16 +13,16 @@ from kit.compaction import COMPACTED, batches, clean, markers, plan, records
 from kit.keyed import History
 from kit.logs import T0, TP, Place
 from tierd.base.errors import CorruptFile, DiskFull
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.compaction.cleaner import Cleaner, CleaningStopped
 from tierd.storage.compaction.offset_map import ENTRY_BYTES
-from tierd.storage.compression import Codec
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.log import Log
-from tierd.storage.records import Record
-from tierd.storage.setaside import TXN_INVENTORY_DIRECTORY
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.state.quarantine import TXN_INVENTORY_DIRECTORY
 
 DAY_MS = 86_400_000
 Row = tuple[str | None, str | None]

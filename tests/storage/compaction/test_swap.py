@@ -10,11 +10,11 @@ import pytest
 from kit.compaction import COMPACTED, clean, plan, run_job
 from kit.keyed import History
 from kit.logs import TP, Place, by_time, log_bytes, slice_bytes
-from tierd.storage.batch import iter_batches
 from tierd.storage.compaction.job import CleanedGroup, CleanReport
-from tierd.storage.directory import LogDirectory
 from tierd.storage.errors import StorageFailed
-from tierd.storage.log import Log
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
 
 SETTINGS = replace(COMPACTED, internal_segment_bytes=2000)
 

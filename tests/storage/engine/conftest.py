@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.logs import Opened, Place
-from tierd.storage.log import Log
+from tierd.storage.log.log import Log
 
 
 @pytest.fixture

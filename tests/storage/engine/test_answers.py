@@ -16,11 +16,11 @@ import pytest
 from kit.golden import golden
 from kit.logs import Place, by_time, largest_timestamp, log_bytes, slice_bytes
 from tierd.base.ids import TopicPartition
-from tierd.storage.batch import iter_batches
-from tierd.storage.directory import LogDirectory
 from tierd.storage.errors import OffsetOutOfRange
-from tierd.storage.log import Log
-from tierd.storage.txnindex import ENTRY_BYTES
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.txn_index import ENTRY_BYTES
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
 
 Row = dict[str, Any]
 

@@ -10,7 +10,7 @@ from kit.failing_disk import FailingDisk
 from kit.logs import SMALL, T0, Place, batch, fill
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import StorageFailed
-from tierd.storage.log import Log
+from tierd.storage.log.log import Log
 from tierd.storage.view import AbortedTxn
 
 

@@ -10,8 +10,8 @@ import pytest
 from kit.compaction import flush
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, copy_recording, log_bytes
 from tierd.base.errors import StartRefused
-from tierd.storage.dirlock import DirectoryLock
-from tierd.storage.progress import LoadProgress
+from tierd.storage.fs.directory_lock import DirectoryLock
+from tierd.storage.segment.load_progress import LoadProgress
 
 
 def test_one_process_at_a_time(tmp_path: Path) -> None:
@@ -19,7 +19,7 @@ def test_one_process_at_a_time(tmp_path: Path) -> None:
     directory = place.open()
     code = (
         "import sys; from pathlib import Path; from tierd.base.errors import StartRefused\n"
-        "from tierd.storage.dirlock import DirectoryLock\n"
+        "from tierd.storage.fs.directory_lock import DirectoryLock\n"
         "try: DirectoryLock(Path(sys.argv[1]))\n"
         "except StartRefused as error: sys.exit(str(error))"
     )

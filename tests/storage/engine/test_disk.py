@@ -10,10 +10,10 @@ from kit.clock import FakeClock
 from kit.logs import TP
 from tierd.base.disk import write_atomically
 from tierd.base.errors import DiskFull
-from tierd.storage.disk import PosixDisk
-from tierd.storage.fdcache import FdCache
-from tierd.storage.reserve import DiskReserve
-from tierd.storage.setaside import Quarantine
+from tierd.storage.fs.disk_reserve import DiskReserve
+from tierd.storage.fs.fd_cache import FdCache
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.state.quarantine import Quarantine
 
 DISK = PosixDisk()
 

@@ -12,14 +12,14 @@ from kit.followed import Beside
 from kit.logs import T0, Opened, Place, batch, by_time, fill, largest_timestamp, slice_bytes
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.base.spans import PendingGap
-from tierd.storage.batch import iter_batches
+from tierd.base.offset_ranges import PendingGap
 from tierd.storage.errors import OffsetOutOfRange, ReadFailed, ReadOnly
-from tierd.storage.followed import RemoteLogState
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.log import Log
-from tierd.storage.metadata import encode_partition_metadata
-from tierd.storage.names import PARTITION_METADATA
+from tierd.storage.external.followed_log import RemoteLogState
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.file_names import PARTITION_METADATA
+from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.storage.log.log import Log
 from tierd.storage.view import EMPTY_SLICE
 
 

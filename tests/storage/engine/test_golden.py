@@ -7,9 +7,9 @@ import pytest
 from kit.golden import golden
 from kit.logs import Place, golden_batches, golden_settings
 from tierd.base.ids import TopicPartition
-from tierd.storage.batch import parse_header
-from tierd.storage.metadata import parse_partition_metadata
-from tierd.storage.snapshot import ProducerEntry, parse_snapshot
+from tierd.storage.format.batch import parse_header
+from tierd.storage.format.metadata_files import parse_partition_metadata
+from tierd.storage.format.snapshot_file import ProducerEntry, parse_snapshot
 
 LOG_APPEND = {"logappend", "logappend-plain"}
 WRITTEN = [

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, log_bytes
-from tierd.storage.directory import LogDirectory
-from tierd.storage.epochs import encode_epochs
-from tierd.storage.log import Log
-from tierd.storage.names import LEADER_EPOCH_CHECKPOINT, Suffix, segment_file
-from tierd.storage.snapshot import ProducerEntry, encode_snapshot, parse_snapshot
+from tierd.storage.format.checkpoint_files import encode_epochs
+from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, Suffix, segment_file
+from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.view import LogSeed
 
 TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)

@@ -9,8 +9,8 @@ from kit.failing_disk import FailingDisk
 from kit.logs import T0, TP, Place, batch
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import StorageFailed
-from tierd.storage.health import DirectoryHealth
-from tierd.storage.log import Log
+from tierd.storage.fs.disk_failure import DirectoryHealth
+from tierd.storage.log.log import Log
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EROFS, errno.ENODEV, errno.EACCES, errno.EUCLEAN])

@@ -9,10 +9,10 @@ import pytest
 from kit.golden import golden
 from kit.legacy import GZIP, NONE, message_set, numbered, write_partition
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, by_time, log_bytes, slice_bytes
-from tierd.storage.batch import iter_batches
 from tierd.storage.dump import dump_file
-from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT
-from tierd.storage.records import iter_records
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT
+from tierd.storage.format.records import iter_records
 
 
 @pytest.mark.parametrize("removed", [(), (CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT), ("*/*index", "*/*.snapshot")])

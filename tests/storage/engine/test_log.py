@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from kit.logs import SMALL, T0, Opened, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
-from tierd.storage.batch import parse_header
 from tierd.storage.errors import InvalidTimestamp, OffsetOutOfRange
-from tierd.storage.log import Log
+from tierd.storage.format.batch import parse_header
+from tierd.storage.log.log import Log
 
 
 def test_what_goes_in_comes_out(log: Log) -> None:

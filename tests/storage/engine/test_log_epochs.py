@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Opened, Place, batch, fill, log_bytes, slice_bytes
-from tierd.storage.batch import parse_header
 from tierd.storage.errors import EpochRefused, StorageFailed
-from tierd.storage.log import Log
-from tierd.storage.snapshot import encode_snapshot
+from tierd.storage.format.batch import parse_header
+from tierd.storage.format.snapshot_file import encode_snapshot
+from tierd.storage.log.log import Log
 from tierd.storage.view import LogSeed
 
 

@@ -5,8 +5,8 @@ import os
 import pytest
 
 from kit.logs import T0, TP, Place, batch, fill
-from tierd.storage.batch import iter_batches
-from tierd.storage.snapshot import encode_snapshot
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.view import LogSeed
 
 SEED = LogSeed(encode_snapshot([]), b"0\n1\n0 0\n")

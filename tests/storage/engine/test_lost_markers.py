@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, slice_bytes
-from tierd.storage.batch import ControlType, iter_batches, parse_control
-from tierd.storage.log import Log
-from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
-from tierd.storage.records import iter_records
+from tierd.storage.format.batch import ControlType, iter_batches, parse_control
+from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.format.records import iter_records
+from tierd.storage.log.log import Log
 
 PID = 7
 

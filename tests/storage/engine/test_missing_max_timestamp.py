@@ -11,11 +11,11 @@ from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, by_time, largest_tim
 from kit.made_bucket import MadePartition, bucket_of
 from kit.remote_log import FAR, PART, RemoteLog, indexed, reader_of, run
 from kit.restoring import Restoring
-from tierd.config.topic import DAY_MS
-from tierd.storage import hidden_timestamps
-from tierd.storage.batch import check_crc, encode_batch, iter_batches, parse_header
+from tierd.config.topic_settings import DAY_MS
 from tierd.storage.errors import InvalidTimestamp
-from tierd.storage.records import Record
+from tierd.storage.format.batch import check_crc, encode_batch, iter_batches, parse_header
+from tierd.storage.format.records import Record
+from tierd.storage.log import hidden_timestamps
 
 BATCH_RECORDS, SEGMENT_RECORDS, RECORDS = 3, 12, 48
 BASES = range(0, RECORDS, SEGMENT_RECORDS)

@@ -10,8 +10,8 @@ from hypothesis.stateful import precondition, rule
 from kit.log_machine import BOUNDED, PART, CompactedModel, LogModel, until_the_power_goes
 from kit.log_model import client_batch
 from kit.logs import T0, slice_bytes
-from tierd.storage.batch import ControlType, encode_control_batch, iter_batches, parse_control
-from tierd.storage.records import Record, iter_records
+from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches, parse_control
+from tierd.storage.format.records import Record, iter_records
 from tierd.storage.view import AbortedTxn
 
 WRITERS = st.integers(6, 8)

@@ -8,11 +8,11 @@ import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, log_bytes, slice_bytes
 from tierd.base.errors import CorruptFile, DiskFull
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk, PosixFile
-from tierd.storage.folder_copy import CopyStopped, PartitionCopy
-from tierd.storage.health import DirectoryHealth
-from tierd.storage.log import Log
+from tierd.storage.fs.disk_failure import DirectoryHealth
+from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.logdir.partition_copy import CopyStopped, PartitionCopy
 
 
 @pytest.fixture

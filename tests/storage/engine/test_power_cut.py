@@ -13,9 +13,9 @@ import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, log_bytes
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.storage.batch import iter_batches, parse_header
-from tierd.storage.log import Log
-from tierd.storage.snapshot import encode_snapshot
+from tierd.storage.format.batch import iter_batches, parse_header
+from tierd.storage.format.snapshot_file import encode_snapshot
+from tierd.storage.log.log import Log
 from tierd.storage.view import LogSeed
 
 pytestmark = pytest.mark.slow

@@ -12,9 +12,7 @@ from crc32c import crc32c
 from kit.golden import golden
 from kit.logs import Place
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.config.topic import TopicSettings
-from tierd.storage.appending import AppendResult
-from tierd.storage.batch import encode_batch
+from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import (
     AppendRefused,
     BatchTooLarge,
@@ -25,7 +23,9 @@ from tierd.storage.errors import (
     ProducerFenced,
     TransactionRefused,
 )
-from tierd.storage.records import Record
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.storage.log.append import AppendResult
 
 FULL = TopicSettings(tierd_validate_records="full", remote_storage_enable=False)
 TOPICS = {

@@ -3,10 +3,9 @@
 import pytest
 
 from kit.logs import T0, batch
-from tierd.storage.batch import BatchHeader, ControlType, encode_control_batch, parse_header
 from tierd.storage.errors import OutOfOrderSequence, ProducerFenced
-from tierd.storage.producers import ProducerStateManager
-from tierd.storage.replay import apply_batch
+from tierd.storage.format.batch import BatchHeader, ControlType, encode_control_batch, parse_header
+from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 
 MAX_SEQUENCE = 2**31 - 1
 

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from kit.logs import T0, TP, Place, batch
-from tierd.storage import recall
 from tierd.storage.errors import OutOfOrderSequence
-from tierd.storage.log import Log
+from tierd.storage.log.log import Log
+from tierd.storage.recovery import producer_history
 
 COUNT = 3
 
@@ -62,7 +62,7 @@ def test_the_look_back_goes_over_several_segments_and_starts(tmp_path: Path) -> 
 
 
 def test_the_look_back_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recall, "TAIL_BYTES", 1000)
+    monkeypatch.setattr(producer_history, "TAIL_BYTES", 1000)
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)

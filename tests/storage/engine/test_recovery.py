@@ -7,11 +7,11 @@ import pytest
 from kit.golden import golden, partitions
 from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, by_time, copy_recording, log_bytes, slice_bytes
 from tierd.base.ids import TopicPartition
-from tierd.storage.epochs import parse_epochs
 from tierd.storage.errors import ProducerFenced, ReadOnly
-from tierd.storage.log import Log
-from tierd.storage.names import Suffix, segment_file
-from tierd.storage.snapshot import parse_snapshot
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.file_names import Suffix, segment_file
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.log.log import Log
 
 RECOVERED = ["codec-none", "compacted", "hanging", "idempotent", "txn"]
 

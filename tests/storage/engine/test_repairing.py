@@ -14,13 +14,13 @@ import pytest
 from kit.logs import SMALL, T0, TP, Place, batch, fill, log_bytes, slice_bytes
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.errors import CorruptFile, DiskFull
-from tierd.storage.batch import iter_batches
-from tierd.storage.directory import LogDirectory
-from tierd.storage.disk import PosixDisk
 from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
-from tierd.storage.log import Log
-from tierd.storage.names import TMP, Suffix, segment_file
-from tierd.storage.repairs import RepairTask
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import TMP, Suffix, segment_file
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.segment.repair_queue import RepairTask
 
 SETTINGS = replace(SMALL, file_delete_delay_ms=0)
 

@@ -13,9 +13,9 @@ import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, fill, log_bytes, slice_bytes
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.storage.batch import iter_batches
-from tierd.storage.disk import PosixDisk
-from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.fs.posix_disk import PosixDisk
 
 TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 

@@ -1,7 +1,7 @@
 """Transactions in one log: what holds back the last stable offset, and what is remembered of aborted ones."""
 
 from kit.logs import T0, Opened, batch, by_time, fill, slice_bytes
-from tierd.storage.batch import ControlType, encode_control_batch
+from tierd.storage.format.batch import ControlType, encode_control_batch
 from tierd.storage.view import AbortedTxn
 
 

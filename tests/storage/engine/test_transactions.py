@@ -7,9 +7,9 @@ import pytest
 
 from kit.logs import T0, Place, batch
 from tierd.base.errors import DiskFull
-from tierd.storage.disk import PosixDisk
 from tierd.storage.errors import CoordinatorFenced, InTransaction, ProducerFenced, TransactionRefused
-from tierd.storage.log import Log
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log.log import Log
 from tierd.storage.view import AbortedTxn
 
 

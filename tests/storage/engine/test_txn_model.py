@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from kit.logs import SMALL, T0, TP, Place, batch
 from kit.model_disk import ModelDisk, PowerCut
-from tierd.storage.log import Log
+from tierd.storage.log.log import Log
 from tierd.storage.view import AbortedTxn
 
 PRODUCERS = st.integers(3, 5)

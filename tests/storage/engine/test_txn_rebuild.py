@@ -11,10 +11,10 @@ import pytest
 from kit.compaction import flush
 from kit.logs import T0, TP, Opened, batch, slice_bytes
 from tierd.base.errors import CorruptFile
-from tierd.storage.log import Log
-from tierd.storage.setaside import TXN_INVENTORY_DIRECTORY
-from tierd.storage.txn_rebuild import find_aborted
-from tierd.storage.txnindex import ENTRY_BYTES, parse_txn_index
+from tierd.storage.format.txn_index import ENTRY_BYTES, parse_txn_index
+from tierd.storage.log.log import Log
+from tierd.storage.recovery.txn_index_rebuild import find_aborted
+from tierd.storage.state.quarantine import TXN_INVENTORY_DIRECTORY
 from tierd.storage.view import AbortedTxn
 
 

@@ -4,9 +4,9 @@ import pytest
 
 from kit.logs import TP, Place, fill, slice_bytes
 from tierd.base.errors import StartRefused
-from tierd.storage.batch import iter_batches
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT
 
 
 def stopped_log(tmp_path, batches):

@@ -8,11 +8,11 @@ import pytest
 
 from kit.logs import SMALL, T0, TP, Place, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import iter_batches
 from tierd.storage.errors import RepairInProgress
-from tierd.storage.log import Log
-from tierd.storage.names import Suffix, segment_file
-from tierd.storage.repairs import RepairTask
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import Suffix, segment_file
+from tierd.storage.log.log import Log
+from tierd.storage.segment.repair_queue import RepairTask
 
 _ENTRY = struct.Struct(">ii")
 

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from kit.golden import golden
-from tierd.storage.batch import BatchHeader, parse_control
-from tierd.storage.compression import Codec
-from tierd.storage.index import parse_index
-from tierd.storage.names import Suffix, parse_segment_file
-from tierd.storage.records import Record, iter_records
-from tierd.storage.scan import scan_segment
-from tierd.storage.snapshot import parse_snapshot
-from tierd.storage.timeindex import parse_time_index
-from tierd.storage.txnindex import parse_txn_index
+from tierd.storage.format.batch import BatchHeader, parse_control
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.file_names import Suffix, parse_segment_file
+from tierd.storage.format.offset_index import parse_index
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.format.segment_scan import scan_segment
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.format.time_index import parse_time_index
+from tierd.storage.format.txn_index import parse_txn_index
 
 CLEAN = golden("kafka") / "clean"
 PARTITIONS = sorted(path.name for path in CLEAN.iterdir() if path.is_dir())

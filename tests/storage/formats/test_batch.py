@@ -7,7 +7,7 @@ import pytest
 
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import (
+from tierd.storage.format.batch import (
     HEADER_BYTES,
     BatchHeader,
     ControlType,
@@ -22,9 +22,9 @@ from tierd.storage.batch import (
     parse_header,
     set_log_append_time,
 )
-from tierd.storage.compression import Codec
-from tierd.storage.header import CODEC_MASK, LOG_APPEND_TIME
-from tierd.storage.records import Record, iter_records
+from tierd.storage.format.batch_header import CODEC_MASK, LOG_APPEND_TIME
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record, iter_records
 
 CLEAN = golden("kafka") / "clean"
 

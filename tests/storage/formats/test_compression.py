@@ -8,7 +8,7 @@ import pytest
 import zstandard
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.compression import CHUNK_BYTES, Codec, compress, decompress, decompress_chunks
+from tierd.storage.format.compression import CHUNK_BYTES, Codec, compress, decompress, decompress_chunks
 
 PLAIN = b"".join(b"%d:some words " % i for i in range(50_000))
 COMPRESSED = [codec for codec in Codec if codec is not Codec.NONE]

@@ -9,11 +9,11 @@ from crc32c import crc32c
 from kit.formats import FORMATS, Format, mutations
 from kit.golden import golden
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
-from tierd.storage.compression import Codec
-from tierd.storage.header import LOG_APPEND_TIME
-from tierd.storage.records import Record, iter_records
-from tierd.storage.scan import scan_segment
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
+from tierd.storage.format.batch_header import LOG_APPEND_TIME
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.format.segment_scan import scan_segment
 
 MUTATIONS = 10_000
 BASE = 15

@@ -7,13 +7,13 @@ import pytest
 from kit import legacy
 from kit.legacy import GZIP, LZ4, NONE, SNAPPY, T0_MS, message, message_set, numbered
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import check_crc, encode_batch, iter_batches, parse_header
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.log_read import iter_batch_positions
-from tierd.storage.records import Record, iter_records
-from tierd.storage.scan import WINDOW_BYTES, read_header, scan_segment
-from tierd.tiering.reader.table import BatchTableBuilder
-from tierd.tiering.walk import BatchValidator
+from tierd.storage.format.batch import check_crc, encode_batch, iter_batches, parse_header
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.format.segment_scan import WINDOW_BYTES, read_header, scan_segment
+from tierd.storage.segment.log_reader import iter_batch_positions
+from tierd.tiering.reader.batch_table import BatchTableBuilder
+from tierd.tiering.upload.batch_validator import BatchValidator
 
 every_format = pytest.mark.parametrize(("magic", "codec"), [(m, c) for m in (0, 1) for c in (NONE, GZIP, SNAPPY, LZ4)])
 

@@ -12,13 +12,13 @@ from kit import legacy
 from kit.formats import mutations
 from kit.legacy import GZIP, LZ4, NONE, SNAPPY, T0_MS, message, message_set, numbered
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import encode_batch, iter_batches
-from tierd.storage.compression import LIMIT_BYTES
-from tierd.storage.log_read import iter_batch_positions
-from tierd.storage.records import Record, iter_records
-from tierd.storage.scan import scan_segment
-from tierd.tiering.reader.table import BatchTableBuilder
-from tierd.tiering.walk import BatchValidator
+from tierd.storage.format.batch import encode_batch, iter_batches
+from tierd.storage.format.compression import LIMIT_BYTES
+from tierd.storage.format.records import Record, iter_records
+from tierd.storage.format.segment_scan import scan_segment
+from tierd.storage.segment.log_reader import iter_batch_positions
+from tierd.tiering.reader.batch_table import BatchTableBuilder
+from tierd.tiering.upload.batch_validator import BatchValidator
 
 MIB = 1 << 20
 CEILING = 2**31

@@ -6,10 +6,10 @@ import tracemalloc
 import pytest
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.batch import encode_batch, parse_header
-from tierd.storage.compression import CHUNK_BYTES, Codec
-from tierd.storage.header import DELETE_HORIZON
-from tierd.storage.records import Record, iter_records
+from tierd.storage.format.batch import encode_batch, parse_header
+from tierd.storage.format.batch_header import DELETE_HORIZON
+from tierd.storage.format.compression import CHUNK_BYTES, Codec
+from tierd.storage.format.records import Record, iter_records
 
 COMPRESSED = [codec for codec in Codec if codec is not Codec.NONE]
 MIB = 1024 * 1024

@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.base.properties import parse_properties
-from tierd.storage import varint
-from tierd.storage.batch import (
+from tierd.base.java_properties import parse_properties
+from tierd.storage.format import varint
+from tierd.storage.format.batch import (
     assign_offset_and_epoch,
     check_crc,
     encode_batch,
@@ -14,11 +14,15 @@ from tierd.storage.batch import (
     iter_batches,
     parse_header,
 )
-from tierd.storage.checkpoints import encode_checkpoint, parse_checkpoint
-from tierd.storage.compression import Codec, compress, decompress
-from tierd.storage.epochs import EpochEntry, encode_epochs, parse_epochs
-from tierd.storage.index import IndexEntry, encode_index, parse_index
-from tierd.storage.metadata import (
+from tierd.storage.format.checkpoint_files import (
+    EpochEntry,
+    encode_checkpoint,
+    encode_epochs,
+    parse_checkpoint,
+    parse_epochs,
+)
+from tierd.storage.format.compression import Codec, compress, decompress
+from tierd.storage.format.metadata_files import (
     MetaProperties,
     encode_clean_shutdown,
     encode_meta_properties,
@@ -28,10 +32,11 @@ from tierd.storage.metadata import (
     parse_meta_properties,
     parse_partition_metadata,
 )
-from tierd.storage.records import Record, encode_records, iter_records
-from tierd.storage.snapshot import ProducerEntry, encode_snapshot, parse_snapshot
-from tierd.storage.timeindex import TimeEntry, encode_time_index, parse_time_index
-from tierd.storage.txnindex import AbortedEntry, encode_txn_index, parse_txn_index
+from tierd.storage.format.offset_index import IndexEntry, encode_index, parse_index
+from tierd.storage.format.records import Record, encode_records, iter_records
+from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
+from tierd.storage.format.time_index import TimeEntry, encode_time_index, parse_time_index
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
 
 I16, I31, I63 = st.integers(0, 2**15 - 1), st.integers(0, 2**31 - 1), st.integers(0, 2**63 - 1)
 TIMES = st.integers(0, 2**53)

@@ -13,10 +13,10 @@ from kit.clock import FakeClock
 from kit.looking import KEYS, PLAIN, Looking, head_of
 from kit.made_bucket import MadePartition, bucket_of
 from tierd.remote.crc import crc32c
-from tierd.remote.heads import HEAD
+from tierd.remote.metadata.heads import HEAD
 from tierd.storage.view import AbortedTxn
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.catalog import Catalog
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.reader import RemoteReader
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from kit.clock import FakeClock
 from kit.golden import golden
 from kit.remote_log import FAR, PART, SMALL, RemoteLog, content, indexed
-from tierd.storage.txnindex import AbortedEntry, encode_txn_index, parse_txn_index
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.lifecycle import CopyState
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.reader import RemoteReader
-from tierd.tiering.rows import CatalogSegment
 
 BASES, END = (0, 72, 144), 216
 

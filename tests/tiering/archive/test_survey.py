@@ -12,20 +12,20 @@ from kit.looking import END, KEYS, PART, PLAIN, Looking, head_of
 from kit.tiers import until
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic import MAX_PARTITIONS
+from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote import crc
-from tierd.remote.archive_id import Archive, create_archive
 from tierd.remote.errors import WrongBucket
-from tierd.remote.extras import SegmentExtras, to_metadata
-from tierd.remote.heads import HEAD, Head, update_head
-from tierd.remote.manifest import EpochStart
-from tierd.remote.open import Bucket
-from tierd.remote.readonly import ReadOnlyStore, WriteRefused
-from tierd.remote.topics import TOPIC, TopicFile, put_topic
-from tierd.storage.snapshot import encode_snapshot, parse_snapshot
-from tierd.tiering.archive.keeper import PendingTopicChanges
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.catalog import Catalog
+from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.metadata.heads import HEAD, Head, update_head
+from tierd.remote.metadata.topic_files import TOPIC, TopicFile, put_topic
+from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.read_only import ReadOnlyStore, WriteRefused
+from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.bucket_poller import PendingTopicChanges
 
 
 @pytest.fixture

@@ -7,14 +7,14 @@ import pytest
 
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3, RemoteSettings
-from tierd.remote.open import open_store
-from tierd.remote.readonly import ReadOnlyStore
-from tierd.remote.s3 import S3Store
-from tierd.remote.watched import MonitoredStore
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.archive.keeper import BucketPoller
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.catalog import Catalog
+from tierd.remote.s3.store import S3Store
+from tierd.remote.store_factory import open_store
+from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.bucket_poller import BucketPoller
 
 
 def test_a_rule_that_deletes_is_told_and_one_that_only_an_owner_lacks_is_not(

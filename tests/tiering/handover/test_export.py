@@ -3,9 +3,9 @@
 from pathlib import Path
 
 from kit.archived import aiven_bucket
-from tierd.cli.surveying import scan_bucket
+from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.config.load import CommandLineOptions, load
-from tierd.storage.batch import iter_batches
+from tierd.storage.format.batch import iter_batches
 from tierd.tiering.handover.export import encode_batches, encode_values, plan_export
 
 

@@ -5,10 +5,10 @@ import pytest
 from kit.aiven import VARIANTS, manifests
 from kit.golden import golden
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.manifest import parse_manifest
-from tierd.storage.batch import iter_batches
-from tierd.storage.records import iter_records
-from tierd.tiering.handover.records import metadata_partition, segment_copied
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
+from tierd.tiering.handover.remote_log_metadata import metadata_partition, segment_copied
 
 # What Kafka's RemoteLogMetadataTopicPartitioner 4.3.1 says for 1, 3, 50 and 2^31 - 1 partitions.
 PARTITIONS = {

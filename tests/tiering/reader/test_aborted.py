@@ -6,11 +6,11 @@ import pytest
 
 from kit.golden import golden, partitions
 from kit.remote_log import FAR, PART, RemoteLog, content, indexed, reader_of, recorded, run
-from tierd.remote.indexes import IndexFiles
-from tierd.storage.batch import ControlType, encode_batch, encode_control_batch
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.records import Record
-from tierd.storage.txnindex import AbortedEntry, encode_txn_index, parse_txn_index
+from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.records import Record
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
 
 TRANSACTIONAL_PARTITIONS = [path for path in partitions("kafka", "final") if list(path.glob("*.txnindex"))]
 

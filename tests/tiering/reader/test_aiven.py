@@ -13,18 +13,18 @@ from kit.remote_log import FAR, Rows, content, run
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.remote import crc
 from tierd.remote.errors import KeyMissing
-from tierd.remote.keyring import NO_KEYS, KeyRing
-from tierd.remote.manifest import parse_manifest
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage.batch import iter_batches
-from tierd.storage.txnindex import parse_txn_index
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.intake import list_segments, load_row, to_head_entry
-from tierd.tiering.keys import require_key_ids
-from tierd.tiering.losses import fetch_faults
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.txn_index import parse_txn_index
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.lost_segments import fetch_faults
+from tierd.tiering.catalog.segment_loader import list_segments, load_row, to_head_entry
+from tierd.tiering.inventory.producer_state import load_seed
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.seeds import load_seed
+from tierd.tiering.startup.encryption_key_check import require_key_ids
 
 OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, read_ahead=3)
 

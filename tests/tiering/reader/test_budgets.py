@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kit.remote_log import FAR, PART, SMALL, RemoteLog, content, reader_of, run, synthetic
-from tierd.tiering.reader.permits import Ticket
-from tierd.tiering.reader.reader import RemoteReader
+from tierd.tiering.reader.download_permits import Ticket
+from tierd.tiering.reader.remote_reader import RemoteReader
 
 RANGE = SMALL.first_bytes
 

@@ -11,7 +11,7 @@ import pytest
 
 from kit.remote_log import run
 from tierd.base.errors import DiskFull
-from tierd.tiering.reader.cache import CacheFile, DiskCache
+from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def test_a_full_disk_leaves_no_half_file(
 
     cache = DiskCache(tmp_path, 100, 9, threads)
     with monkeypatch.context() as patch:
-        patch.setattr("tierd.tiering.reader.cache.os.write", full)
+        patch.setattr("tierd.tiering.reader.disk_cache.os.write", full)
         with pytest.raises(OSError if code == errno.EIO else DiskFull):
             cache.write("a", iter([b"x"]))
     assert not os.listdir(tmp_path)

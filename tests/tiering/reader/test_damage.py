@@ -20,7 +20,7 @@ from kit.remote_log import (
     synthetic,
 )
 from tierd.base.errors import CorruptFile, RemoteUnavailable
-from tierd.remote.indexes import IndexFiles
+from tierd.remote.segment.index_bundle import IndexFiles
 
 
 @pytest.mark.parametrize("damage", ["none", "stray", "falling", "beyond"])

@@ -5,7 +5,7 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.errors import Archived
 from tierd.remote.errors import ObjectArchived
-from tierd.tiering.reader.frozen import BACKOFF, GlacierBackoff
+from tierd.tiering.reader.glacier_backoff import BACKOFF, GlacierBackoff
 
 KEY = "t/0/0.log"
 

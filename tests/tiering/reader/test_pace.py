@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from kit.clock import FakeClock
 from kit.remote_log import FAR, PART, SMALL, RemoteLog, content, run, synthetic
 from tierd.tiering.reader.options import ReaderOptions
-from tierd.tiering.reader.pace import ReadHistory, size_read_ahead, smallest_range
-from tierd.tiering.reader.reader import RemoteReader
+from tierd.tiering.reader.read_ahead import ReadHistory, size_read_ahead, smallest_range
+from tierd.tiering.reader.remote_reader import RemoteReader
 
 MIB = 1024 * 1024
 LARGEST = ReaderOptions().range_bytes

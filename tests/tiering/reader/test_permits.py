@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kit.remote_log import run
-from tierd.tiering.reader.permits import DownloadPermits, Ticket
+from tierd.tiering.reader.download_permits import DownloadPermits, Ticket
 
 
 class Load:

@@ -11,10 +11,13 @@ from hypothesis import strategies as st
 from kit.remote_log import PART, synthetic
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.ranges import ByteRange
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
-from tierd.tiering.reader.ahead import (
+from tierd.remote.byte_range import ByteRange
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.tiering.reader.batch_table import BatchTable, BatchTableBuilder, build_batch_table
+from tierd.tiering.reader.extent_slots import ExtentName
+from tierd.tiering.reader.extents import BatchBoundaries, Extent, ExtentMap, next_extent
+from tierd.tiering.reader.read_ahead import (
     FetchExtent,
     LoadIndex,
     ReadStream,
@@ -23,9 +26,6 @@ from tierd.tiering.reader.ahead import (
     plan_read_ahead,
     window_bytes,
 )
-from tierd.tiering.reader.extents import BatchBoundaries, Extent, ExtentMap, next_extent
-from tierd.tiering.reader.slots import ExtentName
-from tierd.tiering.reader.table import BatchTable, BatchTableBuilder, build_batch_table
 
 
 @dataclass(frozen=True)

@@ -24,11 +24,11 @@ from kit.remote_log import (
     run,
     synthetic,
 )
-from tierd.remote.indexes import IndexFiles
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
-from tierd.tiering.reader.ahead import MAX_PLANNED_SEGMENTS
-from tierd.tiering.reader.reader import RemoteReader
+from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.tiering.reader.read_ahead import MAX_PLANNED_SEGMENTS
+from tierd.tiering.reader.remote_reader import RemoteReader
 
 
 @pytest.mark.parametrize("max_bytes", [1, 700, 5000, 1 << 20])

@@ -10,7 +10,7 @@ import pytest
 
 from kit.remote_log import FAR, PART, SMALL, RemoteLog, content, reader_of, run, synthetic
 from tierd.base.errors import CorruptFile, RemoteUnavailable
-from tierd.tiering.reader.reader import RemoteReader
+from tierd.tiering.reader.remote_reader import RemoteReader
 
 TIGHT = replace(
     SMALL, cache_bytes=24_000, memory_bytes=20_000, threads=3, table_bytes=600, index_bytes=500, open_files=6

@@ -6,9 +6,9 @@ import pytest
 
 from kit.golden import partitions
 from kit.remote_log import FAR, PART, RemoteLog, indexed, reader_of, recorded, run, synthetic
-from tierd.remote.indexes import IndexFiles
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
+from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
 from tierd.storage.view import TimestampOffset
 
 RECORDED = partitions("kafka", "final")

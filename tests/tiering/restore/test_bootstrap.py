@@ -4,10 +4,10 @@ import pytest
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.storage.batch import iter_batches
-from tierd.storage.header import check_crc
-from tierd.storage.records import iter_records
-from tierd.tiering.restore.bootstrap import BootstrapTopic, with_topics
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import check_crc
+from tierd.storage.format.records import iter_records
+from tierd.tiering.restore.kraft_bootstrap import BootstrapTopic, with_topics
 
 FORMATTED = bytes.fromhex(
     "000000000000000000000047000000000208ff05c9002000000000000001a22f86327e000001a22f86327effffffffffffff"

@@ -15,18 +15,16 @@ from kit.made_bucket import EPOCH, MadePartition, bucket_of
 from kit.restoring import Restoring
 from kit.verifying import flip, replaced
 from tierd.base.ids import TopicPartition
-from tierd.remote.open import Bucket
-from tierd.storage import names
-from tierd.storage.batch import BatchHeader, iter_batches
-from tierd.storage.checkpoints import parse_checkpoint
-from tierd.storage.epochs import EpochEntry, parse_epochs
-from tierd.storage.log import Log
-from tierd.storage.producers import ProducerStateManager
-from tierd.storage.replay import apply_batch
-from tierd.storage.snapshot import parse_snapshot
-from tierd.storage.txn_rebuild import find_aborted
-from tierd.storage.txnindex import parse_txn_index
-from tierd.tiering.restore.cutting import CutPointUnreadable
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import BatchHeader, iter_batches
+from tierd.storage.format.checkpoint_files import EpochEntry, parse_checkpoint, parse_epochs
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.format.txn_index import parse_txn_index
+from tierd.storage.log.log import Log
+from tierd.storage.recovery.txn_index_rebuild import find_aborted
+from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
+from tierd.tiering.restore.point_in_time import CutPointUnreadable
 
 
 def recorded(root: Path, variant: str) -> Restoring:
@@ -63,7 +61,7 @@ def logs_of(folder: Path) -> bytes:
 def check_folder(folder: Path, cut: int) -> None:
     """Snapshot, transaction indexes and epochs are as the log has them."""
     log = logs_of(folder)
-    snapshot = folder / names.snapshot_file(cut)
+    snapshot = folder / file_names.snapshot_file(cut)
     if snapshot.exists():
         told = sorted(parse_snapshot(snapshot.read_bytes()), key=lambda one: one.producer_id)
         assert told == sorted(producers_of(log).entries(), key=lambda one: one.producer_id)
@@ -72,7 +70,9 @@ def check_folder(folder: Path, cut: int) -> None:
         index = path.with_suffix(".txnindex")
         listed = parse_txn_index(index.read_bytes()) if index.exists() else []
         assert listed == find_aborted(folder, int(path.stem), path.stat().st_size)
-    assert all(one.start_offset < cut for one in parse_epochs((folder / names.LEADER_EPOCH_CHECKPOINT).read_bytes()))
+    assert all(
+        one.start_offset < cut for one in parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+    )
 
 
 @contextmanager
@@ -103,7 +103,7 @@ def test_any_offset_of_a_log_with_transactions(tmp_path: Path, variant: str) -> 
         assert (restored.log_end, restored.lost) == (expected, ()), offset
         assert logs_of(folder) == b"".join(raw for header, raw in log if header.next_offset <= expected)
         check_folder(folder, expected)
-        end = parse_checkpoint((restoring.to / names.RECOVERY_POINT_CHECKPOINT).read_bytes())
+        end = parse_checkpoint((restoring.to / file_names.RECOVERY_POINT_CHECKPOINT).read_bytes())
         assert end == {plan.name: expected}
 
 
@@ -119,7 +119,7 @@ def test_a_time(tmp_path: Path) -> None:
     (restored,) = Restoring(bucket, tmp_path)(until_ms=301)
     assert (restored.log_start, restored.log_end) == (0, 12)
     assert logs_of(tmp_path / "restored" / "t-0") == part.log(0, 12)
-    epochs = parse_epochs((tmp_path / "restored" / "t-0" / names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+    epochs = parse_epochs((tmp_path / "restored" / "t-0" / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
     assert epochs == [EpochEntry(EPOCH, 0)]
 
 
@@ -224,7 +224,7 @@ def test_replicas_that_closed_their_segments_at_other_offsets(tmp_path: Path) ->
     assert sorted(int(path.stem) for path in folder.glob("*.log")) == [0, 10, 19, 31]
     check_folder(folder, part.end)
     for base in (10, 19):
-        told = parse_snapshot((folder / names.snapshot_file(base)).read_bytes())
+        told = parse_snapshot((folder / file_names.snapshot_file(base)).read_bytes())
         assert [one.producer_id for one in told] == [3]
     with opened(restoring, "t-0") as log:
         assert log.log_end == part.end

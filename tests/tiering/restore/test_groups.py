@@ -10,16 +10,16 @@ from kit.made_bucket import MadePartition, bucket_of
 from kit.restoring import Restoring
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote import crc
-from tierd.remote.documents import NewerFormat
-from tierd.remote.groups import GroupFile, GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.keys import Series
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage.batch import encode_batch
-from tierd.storage.disk import PosixDisk
-from tierd.storage.records import Record
-from tierd.tiering.restore.fresh import make_partition
-from tierd.tiering.restore.groups import clamp_offsets, find_offsets_backup
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import Series
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.restore.generated_partition import make_partition
+from tierd.tiering.restore.group_offsets import clamp_offsets, find_offsets_backup
 
 ONE = GroupOffset("t", None, 0, 3, 1, "why", 1_000)
 NEW = Uuid(b"\x09" * 16)

@@ -11,12 +11,12 @@ from kit.model_disk import ModelDisk, PowerCut
 from kit.restoring import Restoring, files
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.remote.open import Bucket
-from tierd.storage import names
-from tierd.storage.batch import encode_batch
-from tierd.storage.disk import PosixDisk
-from tierd.storage.records import Record
-from tierd.tiering.restore.fresh import make_partition
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.restore.generated_partition import make_partition
 from tierd.tiering.restore.plan import RestorePlan
 
 GROUPS = TopicPartition("__consumer_offsets", 7)
@@ -50,7 +50,7 @@ def test_at_any_step(tmp_path: Path, power: bool, stride: int) -> None:
             if power:
                 disk.lose_unsynced(dice if dice.random() < 0.7 else None)
         for folder in restoring.to.iterdir():
-            if folder.is_dir() and names.parse_marked_directory(folder.name) is None:
+            if folder.is_dir() and file_names.parse_marked_directory(folder.name) is None:
                 prefix = f"{folder.name}/"
                 expected = {name: raw for name, raw in whole.items() if name.startswith(prefix)}
                 assert {f"{prefix}{name}": raw for name, raw in files(folder).items()} == expected

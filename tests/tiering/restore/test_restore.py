@@ -19,22 +19,21 @@ from kit.verifying import flip, replaced
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, UsageError
 from tierd.base.ids import TopicPartition
 from tierd.remote.errors import KeyMissing
-from tierd.remote.keyring import NO_KEYS, KeyRing
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage import names
-from tierd.storage.checkpoints import parse_checkpoint
-from tierd.storage.disk import PosixDisk
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.metadata import parse_partition_metadata
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import parse_checkpoint, parse_epochs
+from tierd.storage.format.metadata_files import parse_partition_metadata
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
-from tierd.tiering.restore.partition import LostRange
+from tierd.tiering.restore.partition_directory import LostRange
 
 CHECKPOINTS = {
-    names.CLEAN_SHUTDOWN,
-    names.LOG_START_CHECKPOINT,
-    names.RECOVERY_POINT_CHECKPOINT,
-    names.REPLICATION_CHECKPOINT,
+    file_names.CLEAN_SHUTDOWN,
+    file_names.LOG_START_CHECKPOINT,
+    file_names.RECOVERY_POINT_CHECKPOINT,
+    file_names.REPLICATION_CHECKPOINT,
 }
 PLAIN = TopicPartition("plain", 0)
 
@@ -58,7 +57,7 @@ def test_every_file_is_as_the_broker_had_it(tmp_path: Path, variant: str) -> Non
     (plan,) = restoring.plan().partitions
     folder = restoring.to / f"{plan.name}"
     source = golden("aiven") / f"local-{variant}" / f"{plan.name}"
-    made = {name for name in files(folder) if names.parse_segment_file(name)}
+    made = {name for name in files(folder) if file_names.parse_segment_file(name)}
     for name in made:
         if (source / name).exists():
             assert (folder / name).read_bytes() == (source / name).read_bytes(), name
@@ -67,14 +66,14 @@ def test_every_file_is_as_the_broker_had_it(tmp_path: Path, variant: str) -> Non
     had |= {f"{one.next_base:020d}.snapshot" for one in plan.segments}
     assert made == {name for name in had if (source / name).exists() or name in made}
     assert {f"{base:020d}{suffix}" for base in bases for suffix in (".log", ".index", ".timeindex")} <= made
-    epochs = parse_epochs((folder / names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+    epochs = parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
     assert epochs == [
         one
-        for one in parse_epochs((source / names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+        for one in parse_epochs((source / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
         if one.start_offset < plan.log_end
     ]
     assert (restored.log_start, restored.log_end, restored.lost) == (0, plan.log_end, ())
-    topic_id = parse_partition_metadata((folder / names.PARTITION_METADATA).read_bytes())
+    topic_id = parse_partition_metadata((folder / file_names.PARTITION_METADATA).read_bytes())
     assert topic_id == restored.topic_id != plan.source.topic_id
     assert {path.name for path in restoring.to.iterdir()} == CHECKPOINTS | {folder.name}
     assert {info.key: info.etag for info in store.list("")} == before
@@ -117,8 +116,8 @@ def test_offsets_are_not_given_out_again(tmp_path: Path) -> None:
     (restored,) = restoring()
     assert restored.log_end == 240
     assert restored.lost == (LostRange(180, 240, "no segment has these offsets"),)
-    assert (restoring.to / "plain-0" / names.log_file(240)).read_bytes() == b""
-    assert checkpoint(restoring, names.RECOVERY_POINT_CHECKPOINT) == {PLAIN: 240}
+    assert (restoring.to / "plain-0" / file_names.log_file(240)).read_bytes() == b""
+    assert checkpoint(restoring, file_names.RECOVERY_POINT_CHECKPOINT) == {PLAIN: 240}
 
 
 def test_what_is_whole_is_not_fetched_again(tmp_path: Path) -> None:
@@ -134,9 +133,9 @@ def test_what_is_whole_is_not_fetched_again(tmp_path: Path) -> None:
     with pytest.raises(RemoteUnavailable):
         restoring()
     (half,) = (path.name for path in restoring.to.iterdir())
-    marked = names.parse_marked_directory(half)
+    marked = file_names.parse_marked_directory(half)
     assert marked is not None
-    assert marked.mark is names.DirectoryMark.DELETE, "no broker serves it"
+    assert marked.mark is file_names.DirectoryMark.DELETE, "no broker serves it"
     store.before = lambda operation, key: gets.append(key) if operation == "get" and key.endswith(".log") else None
     (restored,) = restoring()
     assert gets == [last]
@@ -244,10 +243,10 @@ def test_what_tierd_wrote(tmp_path: Path) -> None:
         assert (lost.start, lost.stop, lost.accepted) == (gone.base, gone.next_base, True)
         made = files(restoring.to / str(name))
         assert {one for one in made if one.endswith(".log")} == {
-            names.log_file(one.base) for one in rows if one not in (rows[0], gone)
+            file_names.log_file(one.base) for one in rows if one not in (rows[0], gone)
         }
-        segments = {one for one in made if names.parse_segment_file(one) and not one.endswith(".snapshot")}
+        segments = {one for one in made if file_names.parse_segment_file(one) and not one.endswith(".snapshot")}
         assert all(made[one] == source[one] for one in segments)
-        assert checkpoint(restoring, names.LOG_START_CHECKPOINT) == {name: start}
+        assert checkpoint(restoring, file_names.LOG_START_CHECKPOINT) == {name: start}
 
     drive(tmp_path, work)

@@ -14,13 +14,13 @@ from kit.verifying import DEEP, FRESH, Looked, flip, reasons, replaced, told, to
 from kit.weed import Weed
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
-from tierd.remote.file import FileStore
-from tierd.remote.keys import Keys
-from tierd.remote.open import Bucket
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.standing import PartitionReport
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.remote.file.store import FileStore
+from tierd.remote.object_keys import Keys
+from tierd.remote.store_factory import Bucket
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.verify.checkpoint import PartitionReport
+from tierd.tiering.verify.findings import Verdict
 
 
 def _recorded(tmp_path: Path, variant: str) -> Looked:

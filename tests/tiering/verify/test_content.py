@@ -10,16 +10,16 @@ import pytest
 from kit.golden import golden, partitions
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.indexes import IndexFiles
-from tierd.remote.manifest import EpochStart
-from tierd.storage.batch import iter_batches
-from tierd.storage.epochs import parse_epochs
-from tierd.storage.header import BatchHeader
-from tierd.storage.index import ENTRY_BYTES
-from tierd.storage.snapshot import HEAD_BYTES
-from tierd.storage.timeindex import ENTRY_BYTES as TIME_BYTES
-from tierd.tiering.verify.content import ExpectedSegment, ForwardReader, check_content
-from tierd.tiering.verify.verdicts import Finding, Verdict
+from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.offset_index import ENTRY_BYTES
+from tierd.storage.format.snapshot_file import HEAD_BYTES
+from tierd.storage.format.time_index import ENTRY_BYTES as TIME_BYTES
+from tierd.tiering.verify.content_check import ExpectedSegment, ForwardReader, check_content
+from tierd.tiering.verify.findings import Finding, Verdict
 
 RECORDED = partitions("kafka", "clean")
 CHUNK = 5_000

@@ -9,14 +9,14 @@ from kit.tierer_bench import Bench
 from kit.verifying import DEEP, Looked, flip, replaced, told, with_copy
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.errors import RequestRefused
-from tierd.remote.keys import Keys
-from tierd.remote.open import Bucket
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.run import EmptyBucket
-from tierd.tiering.verify.spending import Budget, CountedStore
-from tierd.tiering.verify.standing import load_checkpoint, save_checkpoint
-from tierd.tiering.verify.verdicts import Verdict, is_in_sample
+from tierd.remote.object_keys import Keys
+from tierd.remote.store_factory import Bucket
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.verify.checkpoint import load_checkpoint, save_checkpoint
+from tierd.tiering.verify.findings import Verdict, is_in_sample
+from tierd.tiering.verify.request_budget import Budget, CountedStore
+from tierd.tiering.verify.verifier import EmptyBucket
 
 
 def test_a_budget_ends_a_run_and_the_next_ones_finish_it(tmp_path: Path) -> None:

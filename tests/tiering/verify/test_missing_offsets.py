@@ -18,13 +18,13 @@ from kit.verifying import DEEP, FRESH, Looked, reasons, told, topic_of
 from tierd.base.errors import UsageError
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.heads import ALL_OFFSETS, HEAD, read_head
-from tierd.remote.open import Bucket
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
+from tierd.remote.metadata.heads import ALL_OFFSETS, HEAD, read_head
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.tiering.integrity.content_check import find_corruption
 from tierd.tiering.reader import ReaderOptions, RemoteReader
-from tierd.tiering.suspects import find_corruption
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.tiering.verify.findings import Verdict
 
 OK, WARNING, FAILURE = Verdict
 COMPACT = replace(SETTINGS, cleanup_policy=frozenset({"compact"}), tierd_archive_max_age_ms=0)

@@ -8,7 +8,7 @@ import pytest
 from kit.cli import tierd
 from kit.tierer_bench import KEYS, drive, who
 from kit.verifying import topic_of
-from tierd.remote.topics import TOPIC, read_topic
+from tierd.remote.metadata.topic_files import TOPIC, read_topic
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,16 @@ import pytest
 
 from kit.remote_log import PART
 from tierd.base.ids import Uuid
-from tierd.remote.heads import Gap, Head
-from tierd.remote.keys import Keys, ObjectKind, SegmentName
-from tierd.remote.manifest import EpochStart
-from tierd.remote.pages import HeadEntry
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
+from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store import ObjectInfo
-from tierd.tiering.choice import RunStart
-from tierd.tiering.intake import row_from_head
-from tierd.tiering.verify.facts import (
+from tierd.tiering.catalog.overlap_resolution import RunStart
+from tierd.tiering.catalog.segment_loader import row_from_head
+from tierd.tiering.verify.checkpoint import Cursor, VerifyCheckpoint, starting_checkpoint
+from tierd.tiering.verify.findings import Finding, RangeVerdict, Verdict, is_in_sample, range_verdicts, worst_verdict
+from tierd.tiering.verify.partition_check import (
     CorruptManifest,
     PartitionCheck,
     PartitionListing,
@@ -22,9 +24,7 @@ from tierd.tiering.verify.facts import (
     check_partition,
     confirmed_findings,
 )
-from tierd.tiering.verify.spending import Budget, Cost
-from tierd.tiering.verify.standing import Cursor, VerifyCheckpoint, starting_checkpoint
-from tierd.tiering.verify.verdicts import Finding, RangeVerdict, Verdict, is_in_sample, range_verdicts, worst_verdict
+from tierd.tiering.verify.request_budget import Budget, Cost
 
 OK, WARNING, FAILURE = Verdict
 KEYS = Keys("p/")

@@ -8,11 +8,11 @@ import pytest
 from kit.tierer_bench import KEYS, Bench
 from kit.verifying import DEEP, FRESH, Looked, flip, reasons, replaced, told, with_copy
 from tierd.remote import crc
-from tierd.remote.heads import HEAD, Gap, read_head
-from tierd.remote.manifest import encode_manifest, parse_manifest
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.standing import VerifyCheckpoint
-from tierd.tiering.verify.verdicts import Verdict
+from tierd.remote.metadata.heads import HEAD, Gap, read_head
+from tierd.remote.segment.manifest import encode_manifest, parse_manifest
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.verify.checkpoint import VerifyCheckpoint
+from tierd.tiering.verify.findings import Verdict
 
 
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])

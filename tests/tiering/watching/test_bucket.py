@@ -11,7 +11,7 @@ from kit.golden import golden
 from kit.neighbour import Neighbour
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
-from tierd.remote.memory import MemoryStore
+from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
 
 

@@ -14,9 +14,9 @@ from kit.ports import free_ports
 from kit.tiers import until
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
-from tierd.tiering.watching import cluster as asking
-from tierd.tiering.watching.cluster import ClusterUnavailable
-from tierd.tiering.watching.values import EndOffsets
+from tierd.tiering.watch import cluster_client as asking
+from tierd.tiering.watch.cluster_client import ClusterUnavailable
+from tierd.tiering.watch.replicas import EndOffsets
 
 
 @pytest.fixture(scope="module")

@@ -10,57 +10,57 @@ from kit.golden import golden
 from kit.made_bucket import MadePartition
 from kit.tierer_bench import KEYS
 from tierd.base.errors import CorruptFile
-from tierd.config.topic import TopicSettings
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.storage import names
-from tierd.storage.batch import iter_batches
-from tierd.storage.disk import PosixDisk
-from tierd.storage.snapshot import parse_snapshot
-from tierd.storage.txnindex import parse_txn_index
-from tierd.tiering.intake import list_segments, load_row
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.watching.cuts import download_valid_prefix, extract_range
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.format.txn_index import parse_txn_index
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.segment_loader import list_segments, load_row
+from tierd.tiering.watch.partial_segments import download_valid_prefix, extract_range
 
 RECORDED = golden("kafka") / "clean" / "txn-0"
 
 
 def test_the_end_of_a_segment_is_its_last_batches_with_their_aborts(tmp_path: Path) -> None:
     view = view_of(RECORDED, TopicSettings())
-    segment = next(one for one in view.closed if (RECORDED / names.txn_index_file(one.base)).exists())
-    raw = (RECORDED / names.log_file(segment.base)).read_bytes()
-    aborts = parse_txn_index((RECORDED / names.txn_index_file(segment.base)).read_bytes())
+    segment = next(one for one in view.closed if (RECORDED / file_names.txn_index_file(one.base)).exists())
+    raw = (RECORDED / file_names.log_file(segment.base)).read_bytes()
+    aborts = parse_txn_index((RECORDED / file_names.txn_index_file(segment.base)).read_bytes())
     for header in [header for _, header in iter_batches(raw)][1:]:
         start, folder = header.base_offset, tmp_path / str(header.base_offset)
         cut = extract_range(PosixDisk(), RECORDED, folder, segment, start, segment.next_base)
-        made = (folder / names.log_file(start)).read_bytes()
+        made = (folder / file_names.log_file(start)).read_bytes()
         assert (cut.base, cut.next_base, cut.size_bytes) == (start, segment.next_base, len(made))
         assert raw.endswith(made)
         assert next(found for _, found in iter_batches(made)).base_offset == start
-        path = folder / names.txn_index_file(start)
+        path = folder / file_names.txn_index_file(start)
         left = parse_txn_index(path.read_bytes()) if path.exists() else []
         assert left == [one for one in aborts if one.marker_offset >= start]
-        assert (folder / names.snapshot_file(segment.next_base)).exists()
+        assert (folder / file_names.snapshot_file(segment.next_base)).exists()
 
 
 def test_the_middle_of_a_segment_has_the_aborts_and_open_transactions_of_its_own_end(tmp_path: Path) -> None:
     closed = view_of(RECORDED, TopicSettings()).closed
-    segment = next(one for one in closed if (RECORDED / names.txn_index_file(one.base)).exists())
-    abort, *_ = parse_txn_index((RECORDED / names.txn_index_file(segment.base)).read_bytes())
-    headers = [header for _, header in iter_batches((RECORDED / names.log_file(segment.base)).read_bytes())]
+    segment = next(one for one in closed if (RECORDED / file_names.txn_index_file(one.base)).exists())
+    abort, *_ = parse_txn_index((RECORDED / file_names.txn_index_file(segment.base)).read_bytes())
+    headers = [header for _, header in iter_batches((RECORDED / file_names.log_file(segment.base)).read_bytes())]
     start, stop = headers[1].base_offset, abort.marker_offset
     extract_range(PosixDisk(), RECORDED, tmp_path, segment, start, stop)
-    made = [header for _, header in iter_batches((tmp_path / names.log_file(start)).read_bytes())]
+    made = [header for _, header in iter_batches((tmp_path / file_names.log_file(start)).read_bytes())]
     assert made == [header for header in headers[1:] if header.base_offset < stop]
-    assert not (tmp_path / names.txn_index_file(start)).exists()
-    producers = parse_snapshot((tmp_path / names.snapshot_file(stop)).read_bytes())
+    assert not (tmp_path / file_names.txn_index_file(start)).exists()
+    producers = parse_snapshot((tmp_path / file_names.snapshot_file(stop)).read_bytes())
     assert abort.first_offset in {one.txn_first_offset for one in producers}
 
 
 def test_no_batch_is_cut_through(tmp_path: Path) -> None:
     recorded = golden("kafka") / "clean" / "codec-none-0"
     segment = view_of(recorded, TopicSettings()).closed[0]
-    raw = (recorded / names.log_file(segment.base)).read_bytes()
+    raw = (recorded / file_names.log_file(segment.base)).read_bytes()
     long = next(header for _, header in iter_batches(raw) if header.next_offset - header.base_offset > 1)
     with pytest.raises(CorruptFile, match="a batch spans offset"):
         extract_range(PosixDisk(), recorded, tmp_path / "cut", segment, long.base_offset + 1, segment.next_base)
@@ -75,9 +75,9 @@ def test_the_beginning_of_a_segment_comes_out_of_the_bucket(tmp_path: Path) -> N
     made.copied(store, (0, 3), (3, 8))
     before, torn = _remotes(bucket, made)
     cut = download_valid_prefix(bucket, PosixDisk(), tmp_path / "log", tmp_path / "cut", torn, 6, before)
-    assert (tmp_path / "cut" / names.log_file(3)).read_bytes() == made.log(3, 6)
+    assert (tmp_path / "cut" / file_names.log_file(3)).read_bytes() == made.log(3, 6)
     assert (cut.base, cut.next_base, cut.size_bytes) == (3, 6, len(made.log(3, 6)))
-    assert (tmp_path / "cut" / names.snapshot_file(6)).exists()
+    assert (tmp_path / "cut" / file_names.snapshot_file(6)).exists()
 
 
 def _remotes(bucket: Bucket, made: MadePartition) -> list[RemoteSegment]:

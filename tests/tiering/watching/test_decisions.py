@@ -8,12 +8,12 @@ import pytest
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.storage.view import SegmentView
-from tierd.tiering.watching.backlog import PartitionBacklog, UploadRate, describe_backlog
-from tierd.tiering.watching.ends import EndOffsetCache
-from tierd.tiering.watching.known import BrokerState
-from tierd.tiering.watching.telling import PartitionUpdates, describe_replica
-from tierd.tiering.watching.values import ClusterTopic, EndOffsets, PinnedSegments, Placement, Replica
-from tierd.tiering.watching.views import segment_spanning, uploadable_prefix
+from tierd.tiering.watch.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.cluster_poller import EndOffsetCache
+from tierd.tiering.watch.partition_updates import PartitionUpdates, describe_replica
+from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, PinnedSegments, Placement, Replica
+from tierd.tiering.watch.upload_views import segment_spanning, uploadable_prefix
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 HERE = Path("/kafka/orders-0")

@@ -8,17 +8,17 @@ import pytest
 from kit.logs import SMALL, Place, slice_bytes
 from kit.watch_logs import START_MS, make_batch, make_v1_message, recreate, write_segments
 from tierd.base.ids import NO_ID, PartitionId, Uuid
-from tierd.storage import names
-from tierd.storage.batch import iter_batches
-from tierd.storage.disk import PosixDisk
-from tierd.storage.followed import FollowedLog, FollowedLogPool
-from tierd.storage.metadata import encode_partition_metadata
-from tierd.tiering.watching.holding import DescriptorHolder, HardLinkHolder
-from tierd.tiering.watching.known import BrokerState
-from tierd.tiering.watching.pins import PinStore
-from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
-from tierd.tiering.watching.telling import describe_replica
-from tierd.tiering.watching.values import ClusterTopic, EndOffsets, Placement
+from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.tiering.watch.partition_updates import describe_replica
+from tierd.tiering.watch.pin_directory import DescriptorHolder, HardLinkHolder
+from tierd.tiering.watch.pin_store import PinStore
+from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
 
 ASSIGNED, KAFKA_ID = Uuid(b"a" * 16), Uuid(b"k" * 16)
 BOUNDS = [0, 10, 20, 30, 35]
@@ -28,7 +28,7 @@ ENDS = EndOffsets(high_watermark=35, last_stable=35, leader_epoch=0)
 @pytest.fixture
 def directory(tmp_path):
     directory = write_segments(tmp_path / "data" / "t-0", BOUNDS)
-    (directory.parent / names.META_PROPERTIES).touch()
+    (directory.parent / file_names.META_PROPERTIES).touch()
     return directory
 
 
@@ -75,7 +75,9 @@ def encode(start, stop, encode_one=make_batch):
 
 
 def read_pins(stock):
-    return b"".join((stock.directory / names.log_file(one.base)).read_bytes()[: one.size_bytes] for one in stock.closed)
+    return b"".join(
+        (stock.directory / file_names.log_file(one.base)).read_bytes()[: one.size_bytes] for one in stock.closed
+    )
 
 
 def test_assigned_id_follows_the_directory(directory):
@@ -84,7 +86,7 @@ def test_assigned_id_follows_the_directory(directory):
     assert provisional.is_provisional
     assert not scan_replica(directory, assigned_ids).is_provisional
 
-    (directory / names.PARTITION_METADATA).write_bytes(encode_partition_metadata(KAFKA_ID))
+    (directory / file_names.PARTITION_METADATA).write_bytes(encode_partition_metadata(KAFKA_ID))
     upgraded = scan_replica(directory, assigned_ids)
     assert (upgraded.id, upgraded.kafka_topic_id) == (PartitionId(ASSIGNED, 0), KAFKA_ID)
 
@@ -109,8 +111,8 @@ def test_provisional_pins_move_to_the_assigned_id(directory, pins, holder):
     pins.holder = holder(pins.disk)
     provisional = scan_replica(directory)
     pins.pin(provisional)
-    inode = (directory / names.log_file(0)).stat().st_ino
-    (directory / names.log_file(0)).unlink()
+    inode = (directory / file_names.log_file(0)).stat().st_ino
+    (directory / file_names.log_file(0)).unlink()
     replica = scan_assigned(directory)
     pins.transfer(provisional.id, replica)
     pins.pin(replica, stable_to=35)
@@ -119,7 +121,7 @@ def test_provisional_pins_move_to_the_assigned_id(directory, pins, holder):
     assert read_pins(stock) == encode(0, 30)
     assert [path.name for path in stock.directory.parent.iterdir()] == [str(replica.id)]
     if holder is HardLinkHolder:
-        assert (stock.directory / names.log_file(0)).stat().st_ino == inode
+        assert (stock.directory / file_names.log_file(0)).stat().st_ino == inode
     pins.unpin(replica.id, [(0, 30)])
 
 
@@ -133,17 +135,17 @@ def test_recreated_directory_is_neither_pinned_nor_served_under_the_old_id(direc
 
 
 def leave_last_rename(directory):
-    (directory / names.log_file(10)).rename(directory / f"{names.log_file(10)}.swap")
+    (directory / file_names.log_file(10)).rename(directory / f"{file_names.log_file(10)}.swap")
 
 
 def leave_replaced_segments(directory):
-    (directory / f"{names.log_file(0)}.swap").write_bytes(encode(0, 20))
-    (directory / names.log_file(0)).rename(directory / f"{names.log_file(0)}.deleted")
+    (directory / f"{file_names.log_file(0)}.swap").write_bytes(encode(0, 20))
+    (directory / file_names.log_file(0)).rename(directory / f"{file_names.log_file(0)}.deleted")
 
 
 def preallocate(directory):
     for base in (10, 30):
-        with (directory / names.log_file(base)).open("ab") as file:
+        with (directory / file_names.log_file(base)).open("ab") as file:
             file.write(bytes(4096))
 
 
@@ -168,12 +170,12 @@ def test_active_segment_in_format_v1_is_served(directory, read_followed):
 )
 def test_loss_that_indexes_prove_is_recorded(directory, pins, remaining, indexed, lost):
     if indexed:
-        (directory / names.index_file(10)).touch()
-        (directory / names.time_index_file(10)).write_bytes(struct.pack(">qi", START_MS + 19, 9))
+        (directory / file_names.index_file(10)).touch()
+        (directory / file_names.time_index_file(10)).write_bytes(struct.pack(">qi", START_MS + 19, 9))
     if remaining is None:
-        (directory / names.log_file(10)).unlink()
+        (directory / file_names.log_file(10)).unlink()
     else:
-        (directory / names.log_file(10)).write_bytes(encode(10, 10 + remaining))
+        (directory / file_names.log_file(10)).write_bytes(encode(10, 10 + remaining))
     replica = scan_assigned(directory)
     pins.pin(replica, stable_to=35)
     assert pins.segments(replica.id).lost == (() if lost is None else (lost,))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tierd.tiering.watching.hints import InotifyTrigger
+from tierd.tiering.watch.inotify_trigger import InotifyTrigger
 
 FOR_EVER_S = 600
 

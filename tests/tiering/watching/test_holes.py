@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from tierd.base.ids import Uuid
-from tierd.remote.heads import Gap, Head
-from tierd.remote.manifest import EpochStart
-from tierd.remote.pages import HeadEntry
-from tierd.tiering.watching.holes import (
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.segment.manifest import EpochStart
+from tierd.tiering.watch.head_coverage import (
     divergence_start,
     is_divergent,
     missing_ranges,

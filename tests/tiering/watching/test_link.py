@@ -8,15 +8,15 @@ import pytest
 from kit.clock import FakeClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.ipc.calls import pack
 from tierd.ipc.codec import encode
-from tierd.remote.view import ArchivedTopic
+from tierd.ipc.rpc import pack
+from tierd.remote.status.views import ArchivedTopic
 from tierd.storage.view import FollowedPartition
-from tierd.tiering.link import TiererClient
-from tierd.tiering.messages import EndOffsetsChanged, ReplicaChanges
-from tierd.tiering.options import TiererOptions
-from tierd.tiering.watching.link import WatchSession
-from tierd.tiering.watching.values import EndOffsets
+from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.service.client import TiererClient
+from tierd.tiering.service.messages import EndOffsetsChanged, ReplicaChanges
+from tierd.tiering.service.watch_session import WatchSession
+from tierd.tiering.watch.replicas import EndOffsets
 
 TOPIC_ID = Uuid(bytes(range(16)))
 

@@ -9,8 +9,8 @@ from kit.failing_disk import FailingDisk
 from kit.mounts import small_disk
 from kit.watched import Watched, bases_of
 from tierd.base.errors import DiskFull
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.watching.holding import check_hard_links
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.pin_directory import check_hard_links
 
 
 def test_where_links_work_nothing_is_left(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ import pytest
 
 from kit.watched import PART, Watched, bases_of
 from tierd.base.errors import StartRefused
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.watching.log_dirs import WatchedLogDirs
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.log_dirs import WatchedLogDirs
 
 
 def disk(root: Path, cluster: str = "c") -> Watched:

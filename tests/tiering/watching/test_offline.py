@@ -10,11 +10,11 @@ import pytest
 
 from kit.golden import golden
 from tierd.base.ids import TopicPartition
-from tierd.storage import names
-from tierd.storage.checkpoints import encode_checkpoint
-from tierd.tiering.watching.offline import applicable_ends, ends_from_checkpoints
-from tierd.tiering.watching.scan import ScanResult, scan_log_dirs
-from tierd.tiering.watching.values import EndOffsets, Replica
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import encode_checkpoint
+from tierd.tiering.watch.kafka_checkpoints import applicable_ends, ends_from_checkpoints
+from tierd.tiering.watch.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.tiering.watch.replicas import EndOffsets, Replica
 
 HANGING = TopicPartition("hanging", 0)
 
@@ -35,7 +35,7 @@ def hanging(tmp_path: Path) -> Path:
     """A log directory with the one partition in which a transaction is open."""
     final = golden("kafka") / "final"
     shutil.copytree(final / str(HANGING), tmp_path / str(HANGING))
-    for name in (names.META_PROPERTIES, names.REPLICATION_CHECKPOINT, names.RECOVERY_POINT_CHECKPOINT):
+    for name in (file_names.META_PROPERTIES, file_names.REPLICATION_CHECKPOINT, file_names.RECOVERY_POINT_CHECKPOINT):
         shutil.copy(final / name, tmp_path / name)
     return tmp_path
 
@@ -54,13 +54,13 @@ def test_after_a_clean_stop_the_files_say_what_kafka_says() -> None:
     } == latest
 
 
-@pytest.mark.parametrize("name", [names.REPLICATION_CHECKPOINT, names.RECOVERY_POINT_CHECKPOINT])
+@pytest.mark.parametrize("name", [file_names.REPLICATION_CHECKPOINT, file_names.RECOVERY_POINT_CHECKPOINT])
 def test_the_lower_checkpoint_counts(hanging: Path, name: str) -> None:
     (hanging / name).write_bytes(encode_checkpoint({HANGING: 299}))
     assert _ends(hanging)[HANGING].high_watermark == 299
 
 
-@pytest.mark.parametrize("name", [names.REPLICATION_CHECKPOINT, names.RECOVERY_POINT_CHECKPOINT])
+@pytest.mark.parametrize("name", [file_names.REPLICATION_CHECKPOINT, file_names.RECOVERY_POINT_CHECKPOINT])
 @pytest.mark.parametrize("content", [None, b"", b"nonsense"])
 def test_without_a_checkpoint_nothing_may_be_copied(hanging: Path, name: str, content: bytes | None) -> None:
     if content is None:

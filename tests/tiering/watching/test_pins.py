@@ -10,12 +10,12 @@ import pytest
 
 from kit.watched import PART, Watched, bases_of, stock_of
 from tierd.base.ids import Uuid
-from tierd.storage.batch import iter_batches
-from tierd.storage.disk import PosixDisk
-from tierd.storage.metadata import encode_partition_metadata
-from tierd.storage.names import index_file, log_file, snapshot_file
-from tierd.tiering.watching.holding import DescriptorHolder, HardLinkHolder, PinHolder
-from tierd.tiering.watching.pins import oldest
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.file_names import index_file, log_file, snapshot_file
+from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.pin_directory import DescriptorHolder, HardLinkHolder, PinHolder
+from tierd.tiering.watch.pin_store import oldest
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 
 from kit.model_disk import ModelDisk, PowerCut
 from kit.watched import Watched, stock_of
-from tierd.storage.names import Suffix, log_file, segment_file
-from tierd.tiering.watching.pins import PinStore
-from tierd.tiering.watching.values import Replica
+from tierd.storage.format.file_names import Suffix, log_file, segment_file
+from tierd.tiering.watch.pin_store import PinStore
+from tierd.tiering.watch.replicas import Replica
 
 CHANCES = (None, Random(1), Random(2))
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.storage.metadata import encode_partition_metadata
-from tierd.tiering.watching.scan import Replicas, ScanResult, scan_log_dirs
+from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.tiering.watch.log_dir_scanner import Replicas, ScanResult, scan_log_dirs
 
 ONE, OTHER = Uuid(b"1" * 16), Uuid(b"2" * 16)
 

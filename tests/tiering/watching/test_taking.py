@@ -10,14 +10,14 @@ from kit.made_bucket import EPOCH, MadePartition
 from kit.tierer_bench import KEYS
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import ClaimLost
-from tierd.remote.heads import Head, update_head
-from tierd.remote.manifest import EpochStart
-from tierd.remote.memory import MemoryStore
-from tierd.remote.open import Bucket
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.intake import to_head_entry
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.watching.taking import LeaderTakeover, TakeoverResult
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import Head, update_head
+from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.catalog.segment_loader import to_head_entry
+from tierd.tiering.watch.leader_takeover import LeaderTakeover, TakeoverResult
 
 NAME = TopicPartition("orders", 0)
 

@@ -14,14 +14,23 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
-from tierd.broker.groups.alarms import TimerQueue
-from tierd.broker.groups.codec import CommitKey, encode_commit, encode_commit_key, encode_group, encode_group_key
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.groups.classic.group import ClassicGroup
+from tierd.broker.groups.classic.model import (
+    Action,
+    GroupLimits,
+    GroupRecord,
+    JoinRequest,
+    JoinResult,
+    Persist,
+    SyncResult,
+)
 from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.consumer.model import ConsumerState
 from tierd.broker.groups.consumer.records import Row, diff_records
 from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupRecordTooLarge
-from tierd.broker.groups.machine import ClassicGroup
-from tierd.broker.groups.memory import (
+from tierd.broker.groups.log_replay import GroupReplay
+from tierd.broker.groups.memory_limit import (
     Commits,
     GroupMemory,
     commit_bytes,
@@ -30,16 +39,15 @@ from tierd.broker.groups.memory import (
     offsets_bytes,
     offsets_growth_bytes,
 )
-from tierd.broker.groups.model import Action, GroupLimits, GroupRecord, JoinRequest, JoinResult, Persist, SyncResult
-from tierd.broker.groups.ports import OFFSETS_TOPIC
-from tierd.broker.groups.replay import GroupReplay
+from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key, encode_group, encode_group_key
 from tierd.broker.groups.shard import Shard
-from tierd.broker.key_hash import partition_of
-from tierd.broker.loading import LazyLoader, ReplayableLog, replay_partition
-from tierd.storage.batch import encode_batch
+from tierd.broker.groups.timer_queue import TimerQueue
+from tierd.broker.topics.internal_topic_loader import LazyLoader, ReplayableLog, replay_partition
+from tierd.broker.topics.key_partitioner import partition_of
 from tierd.storage.errors import ProducerFenced
-from tierd.storage.header import TRANSACTIONAL
-from tierd.storage.records import Record
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.records import Record
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tierd.base.ids import NO_ID
-from tierd.broker.groups.codec import CommitKey, OffsetCommit
+from tierd.broker.common.coordinator_ports import Fields, TopicLookup
+from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.consumer.model import TopicIdPartition
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge
-from tierd.broker.groups.ports import Fields, TopicLookup
+from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.broker.groups.shard import Shard
-from tierd.broker.turns import iter_yielding
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 

@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, Uuid
-from tierd.broker.groups.codec import CommitKey, OffsetCommit
+from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.consumer.group import ConsumerGroup
-from tierd.broker.groups.machine import ClassicGroup
-from tierd.broker.groups.pending import PendingOffsets
+from tierd.broker.groups.pending_offsets import PendingOffsets
+from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.wire.errors import ErrorCode
 
 

@@ -6,12 +6,12 @@ from typing import Final
 
 from tierd.base.errors import TierdError
 from tierd.base.session import Principal, Session
-from tierd.broker.ongoing import BackgroundTasks
-from tierd.broker.registry import Registry
-from tierd.broker.security.acls import AclBinding, AclFilter
-from tierd.broker.security.asking import ClientPermissions, RequestAuth
-from tierd.broker.security.audit import Denial
-from tierd.broker.security.matcher import AclIndex
+from tierd.broker.common.audit_log import Denial
+from tierd.broker.common.tasks import BackgroundTasks
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.security.acl_binding import AclBinding, AclFilter
+from tierd.broker.security.acl_index import AclIndex
+from tierd.broker.security.permissions import ClientPermissions, RequestAuth
 from tierd.wire.header import RequestHeader
 
 MAX_ACLS: Final = 100_000

@@ -13,12 +13,12 @@ from typing import Any, Final
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.ids import TopicPartition
-from tierd.base.logs import FailureLogThrottle
-from tierd.broker.transactions import machine
-from tierd.broker.transactions.machine import TV2, Producer, ProducerIdSource, TransactionError
-from tierd.broker.transactions.model import State, TransactionMetadata
+from tierd.base.log_output import FailureLogThrottle
+from tierd.broker.transactions import state_machine
+from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.broker.transactions.ports import Marker, MarkerChannel, StateLog, VerificationQuery
-from tierd.broker.transactions.store import Entry, StateLogUnavailable, TransactionStore
+from tierd.broker.transactions.state_machine import TV2, Producer, ProducerIdSource, TransactionError
+from tierd.broker.transactions.state_store import Entry, StateLogUnavailable, TransactionStore
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ class TransactionCoordinator:
     async def init(self, transactional_id: str, timeout_ms: int, producer: Producer | None) -> tuple[int, int]:
         """Handle InitProducerId and return the producer id and epoch. May raise TransactionError."""
         value = await self._store.change(
-            transactional_id, lambda old, now: machine.init(old, producer, timeout_ms, self._fresh_id, now)
+            transactional_id, lambda old, now: state_machine.init(old, producer, timeout_ms, self._fresh_id, now)
         )
         if value.is_prepared:
             raise TransactionError(
@@ -109,13 +109,17 @@ class TransactionCoordinator:
     ) -> None:
         """Add *partitions* to the transaction, starting one if none is open. May raise TransactionError."""
         requested = frozenset(partitions)
-        await self._store.change(transactional_id, lambda old, now: machine.add(old, producer, requested, version, now))
+        await self._store.change(
+            transactional_id, lambda old, now: state_machine.add(old, producer, requested, version, now)
+        )
 
     async def end(self, transactional_id: str, producer: Producer, *, commit: bool, version: int) -> tuple[int, int]:
         """Commit or abort, and return the producer id and epoch to use next. May raise TransactionError."""
 
         def decide(old: TransactionMetadata | None, now_ms: int) -> TransactionMetadata:
-            return machine.end(old, producer, commit=commit, version=version, fresh_id=self._fresh_id, now_ms=now_ms)
+            return state_machine.end(
+                old, producer, commit=commit, version=version, fresh_id=self._fresh_id, now_ms=now_ms
+            )
 
         value = await self._store.change(transactional_id, decide)
         entry = self._store.entries.get(transactional_id)
@@ -138,7 +142,7 @@ class TransactionCoordinator:
         producer, requested = Producer(producer_id, producer_epoch), frozenset(partitions)
         try:
             if not add:
-                missing = machine.verify(await self.describe(transactional_id), producer, requested)
+                missing = state_machine.verify(await self.describe(transactional_id), producer, requested)
                 return dict.fromkeys(missing, ErrorCode.TRANSACTION_ABORTABLE)
             await self.add(transactional_id, producer, requested, version=TV2)
         except TransactionError as error:
@@ -179,7 +183,7 @@ class TransactionCoordinator:
                 raise StateLogUnavailable(", ".join(f"{tp}: {results[tp].name}" for tp in sorted(remaining)))
 
         async def complete() -> None:
-            await self._store.change(transactional_id, lambda _, now_ms: machine.complete(value, now_ms))
+            await self._store.change(transactional_id, lambda _, now_ms: state_machine.complete(value, now_ms))
 
         if not remaining or await self._retry(transactional_id, write_markers):
             await self._retry(transactional_id, complete)
@@ -221,7 +225,9 @@ class TransactionCoordinator:
         """Abort timed-out transactions and remove expired transactional ids."""
         now_ms = self._clock.now_ms()
         timed_out_entries = [
-            entry for entry in self._ongoing if entry.value is not None and machine.is_timed_out(entry.value, now_ms)
+            entry
+            for entry in self._ongoing
+            if entry.value is not None and state_machine.is_timed_out(entry.value, now_ms)
         ]
         for entry in timed_out_entries:
             await self._abort_timed_out(entry.id)
@@ -232,12 +238,12 @@ class TransactionCoordinator:
     def _is_expired(self, entry: Entry, now_ms: int) -> bool:
         if entry.value is None or entry.lock.locked():
             return False
-        return machine.is_expired(entry.value, now_ms, self.limits.unused_ms)
+        return state_machine.is_expired(entry.value, now_ms, self.limits.unused_ms)
 
     async def _abort_timed_out(self, transactional_id: str) -> None:
         def decide(old: TransactionMetadata | None, now_ms: int) -> TransactionMetadata:
             assert old is not None
-            return machine.fence(old, now_ms) if machine.is_timed_out(old, now_ms) else old
+            return state_machine.fence(old, now_ms) if state_machine.is_timed_out(old, now_ms) else old
 
         try:
             value = await self._store.change(transactional_id, decide)

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from tierd.base.ids import TopicPartition
-from tierd.broker.loading import ReplayableLog
+from tierd.broker.topics.internal_topic_loader import ReplayableLog
 from tierd.wire.errors import ErrorCode
 
 STATE_TOPIC: Final = "__transaction_state"

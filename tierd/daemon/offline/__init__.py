@@ -1,1 +1,1 @@
-"""Answers to commands while no daemon runs, read from the registry, the catalog and the data directories."""
+"""Work on the files of a stopped daemon: status, why, retention preview and topic id assignment."""

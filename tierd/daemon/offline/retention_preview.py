@@ -7,15 +7,15 @@ from typing import Any
 
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.broker.retention import expired_segments
+from tierd.broker.maintenance.untiered_retention import expired_segments
 from tierd.config.model import Settings
 from tierd.daemon.offline.state_reader import StoredState, open_catalog, remote_only_view
 from tierd.storage.view import PartitionView
-from tierd.tiering import ahead
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.losses import LostSegments
-from tierd.tiering.outlook import RetentionPreview, preview_untiered
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.lost_segments import LostSegments
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.retention import preview
+from tierd.tiering.retention.preview import RetentionPreview, preview_untiered
 
 
 def preview_stored_state(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
@@ -46,13 +46,13 @@ def _previews(
         return
     losses, tiered = LostSegments(catalog), [view for view in views if view.settings.remote_storage_enable]
     for view in tiered:
-        copied = ahead.intact_copies(catalog, view, {loss.segment_id for loss in losses.of(view.id)})
-        yield ahead.preview_partition(catalog, view, copied, now_ms=now_ms, within_ms=within_ms)
+        copied = preview.intact_copies(catalog, view, {loss.segment_id for loss in losses.of(view.id)})
+        yield preview.preview_partition(catalog, view, copied, now_ms=now_ms, within_ms=within_ms)
     tiered_ids = {view.id for view in tiered}
     deleted = {topic.topic_id for topic in catalog.topics() if topic.deleted_ms is not None}
     for row in catalog.partitions():
         if row.part not in tiered_ids:
-            yield ahead.preview_released(catalog, row, deleted=row.part.topic_id in deleted)
+            yield preview.preview_released(catalog, row, deleted=row.part.topic_id in deleted)
 
 
 def preview_bucket(settings: Settings, survey: BucketInventory, within_ms: int, topic: str | None) -> dict[str, Any]:
@@ -70,7 +70,7 @@ def preview_bucket(settings: Settings, survey: BucketInventory, within_ms: int, 
             limits = defaults.resolve(archived.name, archived.config, adopted=not survey.has_owner)
             view = remote_only_view(partition_id, name, limits, partition.log_start, partition.log_end)
             survey.catalog.ensure_partition(partition_id, archived.name, limits.tierd_delete_delay_ms)
-            previews.append(ahead.preview_partition(survey.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
+            previews.append(preview.preview_partition(survey.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
     blocker = None if survey.has_owner else "tierd did not write this bucket, so it has no retention settings"
     return _document([preview for preview in previews if not preview.is_empty], now_ms, within_ms, blocker, ())
 

@@ -11,20 +11,20 @@ from pathlib import Path
 
 from tierd.base.errors import CorruptFile, TierdError, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.registry import Registry, TopicRow
+from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
-from tierd.config.topic import TopicSettings
-from tierd.daemon.state import stored_remote
-from tierd.remote.view import RemotePartition, Waiting, WaitReason
-from tierd.storage import names
-from tierd.storage.checkpoints import read_checkpoint
-from tierd.storage.database import DatabaseDamaged
-from tierd.storage.identity import read_topic_id
-from tierd.storage.inspection import SegmentFiles, list_log_directory, measure_segment, resolve_files
-from tierd.storage.timeindex import TimeIndex
+from tierd.config.topic_settings import TopicSettings
+from tierd.daemon.registry_state import stored_remote
+from tierd.remote.status.views import RemotePartition, Waiting, WaitReason
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import read_checkpoint
+from tierd.storage.format.time_index import TimeIndex
+from tierd.storage.fs.database import DatabaseDamaged
+from tierd.storage.fs.node_and_topic_ids import read_topic_id
+from tierd.storage.recovery.directory_inspection import SegmentFiles, list_log_directory, measure_segment, resolve_files
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.catalog import Catalog
+from tierd.tiering.catalog.catalog import Catalog
 
 STOPPED = Waiting(WaitReason.UNKNOWN, "tierd is not running")
 _UNKNOWN_TOPIC_ID = Uuid(bytes(16))
@@ -173,7 +173,7 @@ def data_dirs_of(settings: Settings) -> tuple[Path, ...]:
 def scan_data_directory(directory: Path) -> Iterator[tuple[TopicPartition, LocalPartition]]:
     """Yield the partitions that have segments. Raise OSError if the directory cannot be read."""
     try:
-        log_starts: Mapping[TopicPartition, int] = read_checkpoint(directory / names.LOG_START_CHECKPOINT) or {}
+        log_starts: Mapping[TopicPartition, int] = read_checkpoint(directory / file_names.LOG_START_CHECKPOINT) or {}
     except CorruptFile:
         log_starts = {}  # the daemon also ignores a corrupt checkpoint at startup
     for name, path in list_log_directory(directory).partitions.items():
@@ -217,7 +217,7 @@ def remote_only_view(
 
 def _segment_view(segment: LocalSegment, next_base: int) -> SegmentView:
     try:
-        last = TimeIndex(segment.files.path(names.Suffix.TIME_INDEX).read_bytes(), segment.base).last
+        last = TimeIndex(segment.files.path(file_names.Suffix.TIME_INDEX).read_bytes(), segment.base).last
     except (FileNotFoundError, CorruptFile):
         last = None
     return SegmentView(

@@ -9,20 +9,19 @@ from typing import Any
 from tierd import __version__
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.broker.partition_status import PartitionStatus
-from tierd.broker.problems import ProblemKind, describe_lost_offsets
-from tierd.broker.registry import TopicRow
-from tierd.broker.status import untiered
+from tierd.broker.monitoring.problems import ProblemKind, describe_lost_offsets
+from tierd.broker.monitoring.status import PartitionStatus, untiered
+from tierd.broker.partitions.registry import TopicRow
 from tierd.config.model import Settings
-from tierd.config.resolve import is_internal
 from tierd.config.state_files import ARCHIVE_DATA, SET_ASIDE
+from tierd.config.topic_precedence import is_internal
 from tierd.daemon.offline.state_reader import STOPPED, LocalPartition, StoredPartition, StoredState, open_catalog
-from tierd.storage.directory import NO_TOPIC_ID
-from tierd.storage.disk import PosixDisk
-from tierd.storage.gaps import GapFile, RecordedGaps
-from tierd.storage.identity import read_identity
-from tierd.tiering.archive.naming import NameCandidate, assign_names
-from tierd.tiering.catalog import Catalog
+from tierd.storage.fs.node_and_topic_ids import read_identity
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.logdir.log_directory import NO_TOPIC_ID
+from tierd.storage.state.offset_gaps import GapFile, RecordedGaps
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.inventory.bucket_inventory import NameCandidate, assign_names
 
 _NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/import.md)"
 

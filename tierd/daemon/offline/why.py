@@ -5,13 +5,13 @@ from typing import Any
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
-from tierd.broker.status import untiered
+from tierd.broker.monitoring.status import untiered
 from tierd.config.model import Settings
 from tierd.daemon.offline.state_reader import STOPPED, StoredState, open_catalog
-from tierd.tiering import ahead
-from tierd.tiering.losses import LostSegments
-from tierd.tiering.plan import uncopied
-from tierd.tiering.why import explain_local_segment, explain_remote_segment, explain_upload, explanation_document
+from tierd.tiering.admin.why import explain_local_segment, explain_remote_segment, explain_upload, explanation_document
+from tierd.tiering.catalog.lost_segments import LostSegments
+from tierd.tiering.core.tiering_policy import uncopied
+from tierd.tiering.retention import preview
 
 
 def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
@@ -25,8 +25,8 @@ def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
         if catalog is not None:
             rows = catalog.segments(view.id)
             lost = {loss.segment_id for loss in LostSegments(catalog).of(view.id)}
-            committed = [(segment.base, segment.next_base) for segment in ahead.intact_copies(catalog, view, lost)]
-        delay_ms = ahead.delete_delay_ms(None if catalog is None else catalog.partition(view.id))
+            committed = [(segment.base, segment.next_base) for segment in preview.intact_copies(catalog, view, lost)]
+        delay_ms = preview.delete_delay_ms(None if catalog is None else catalog.partition(view.id))
     waiting = STOPPED if view.settings.remote_storage_enable else untiered(name.topic, has_tier=True)
     segments = uncopied(view, stored.copied_to)
     is_lagging = bool(segments) or view.log_end > (stored.copied_to or 0)

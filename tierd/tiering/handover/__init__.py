@@ -1,1 +1,1 @@
-"""A bucket is handed over to a Kafka with Aiven's plugin: what its topic of remote log metadata has to hold."""
+"""Exports a bucket's segments as `__remote_log_metadata` records, so that Kafka with Aiven's plugin can take over."""

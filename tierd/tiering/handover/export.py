@@ -7,15 +7,16 @@ from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
-from tierd.config.resolve import LOCAL_ONLY_TOPICS
+from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.errors import NotFound
-from tierd.remote.manifest import Manifest, parse_manifest
-from tierd.remote.open import Bucket
-from tierd.remote.topics import TopicFile
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.handover.records import (
+from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.segment.manifest import Manifest, parse_manifest
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.handover.remote_log_metadata import (
     PartitionState,
     SegmentState,
     metadata_partition,
@@ -23,8 +24,7 @@ from tierd.tiering.handover.records import (
     segment_copied,
     segment_update,
 )
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.segments import RemoteSegment
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
 
 _BATCH_RECORDS = 1000
 """A record has at most 350 bytes, so a batch stays below half of a broker's default size limit."""

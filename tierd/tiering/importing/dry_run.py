@@ -7,13 +7,12 @@ from tempfile import TemporaryDirectory
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.open import Bucket
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.importing.plan import ArchivedLog, plan_partition, read_archived_log
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.importing.partition_plan import ArchivedLog, plan_partition, read_archived_log
 from tierd.tiering.importing.report import ImportReport
-from tierd.tiering.importing.source import Notice, SourcePartition, Sources, read_log
+from tierd.tiering.importing.source_logs import Notice, SourcePartition, Sources, group_by_topic, read_log
 from tierd.tiering.importing.staging import Workspace
-from tierd.tiering.importing.topic_ids import group_by_topic
 
 
 def plan_import(

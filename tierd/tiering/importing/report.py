@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 
 from tierd.base.ids import TopicPartition
-from tierd.tiering.importing.plan import PartitionPlan
-from tierd.tiering.importing.source import Notice, SourceLog
+from tierd.tiering.importing.partition_plan import PartitionPlan
+from tierd.tiering.importing.source_logs import Notice, SourceLog
 from tierd.tiering.importing.staging import Upload
-from tierd.tiering.verbs import Outcome
+from tierd.tiering.model.command_results import Outcome
 
 
 @dataclass(slots=True)

@@ -14,21 +14,21 @@ from typing import NamedTuple, Self
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
-from tierd.remote.open import Bucket
-from tierd.storage import names
-from tierd.storage.aborted import AbortedTransactions
-from tierd.storage.header import BatchHeader
-from tierd.storage.index import MAX_RELATIVE
-from tierd.storage.names import Suffix
-from tierd.storage.scan import scan_segment
-from tierd.storage.snapshot import open_transactions, parse_snapshot
-from tierd.storage.txnindex import AbortedEntry, encode_txn_index
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.offset_index import MAX_RELATIVE
+from tierd.storage.format.segment_scan import scan_segment
+from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
+from tierd.storage.segment.aborted_transactions import AbortedTransactions
 from tierd.storage.view import SegmentView
-from tierd.tiering.importing.source import SourceLog, SourceSegment
-from tierd.tiering.restore.pieces import whole_segment
-from tierd.tiering.restore.segment import fetch_segment
-from tierd.tiering.rows import CatalogSegment
-from tierd.tiering.snapshots import snapshot_at
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.importing.source_logs import SourceLog, SourceSegment
+from tierd.tiering.restore.segment_download import fetch_segment
+from tierd.tiering.restore.segment_prefix import whole_segment
+from tierd.tiering.upload.index_files import snapshot_at
 
 _COPY_BYTES = 4 << 20
 
@@ -102,8 +102,8 @@ class Workspace:
         if upload.merge and upload.replaces is not None:
             _recreate(self._fetched)
             fetch_segment(bucket, self._disk, self._fetched, [whole_segment(upload.replaces.remote)], 0, lambda _: None)
-            ranges = _merge(self._fetched / names.log_file(upload.start), upload)
-            aborted += _aborted(self._fetched / names.txn_index_file(upload.start))
+            ranges = _merge(self._fetched / file_names.log_file(upload.start), upload)
+            aborted += _aborted(self._fetched / file_names.txn_index_file(upload.start))
         if ranges is None:
             return None
         if _size(ranges) > MAX_RELATIVE:
@@ -111,7 +111,7 @@ class Workspace:
                 f"cannot replace the segment with offsets {upload.start} to {upload.stop - 1}: it would exceed 2 GiB;"
                 " import the topic under another prefix (--remote), with another --state"
             )
-        self._concatenate(ranges, self._staged / names.log_file(upload.start))
+        self._concatenate(ranges, self._staged / file_names.log_file(upload.start))
         self._write_sidecars(upload, aborted)
         append_ms = max(source.extent.append_ms for source in upload.sources)
         return self._staged, SegmentView(
@@ -128,20 +128,20 @@ class Workspace:
         by_marker = {entry.marker_offset: entry for entry in aborted if start <= entry.marker_offset < stop}
         if by_marker:
             entries = [by_marker[marker] for marker in sorted(by_marker)]
-            self._disk.write_new(staged / names.txn_index_file(start), encode_txn_index(entries))
+            self._disk.write_new(staged / file_names.txn_index_file(start), encode_txn_index(entries))
         if start > self._log.segments[0].base or start in self._log.files.present[Suffix.SNAPSHOT]:
-            self._disk.write_new(staged / names.snapshot_file(start), self._snapshot(start))
-        archived = self._fetched / names.snapshot_file(stop)
+            self._disk.write_new(staged / file_names.snapshot_file(start), self._snapshot(start))
+        archived = self._fetched / file_names.snapshot_file(stop)
         keep = upload.merge and upload.sources[-1].next_base < stop and archived.exists()
         self._disk.write_new(
-            staged / names.snapshot_file(stop), archived.read_bytes() if keep else self._snapshot(stop)
+            staged / file_names.snapshot_file(stop), archived.read_bytes() if keep else self._snapshot(stop)
         )
         self._link_epochs(staged)
 
     def _snapshot(self, offset: int) -> bytes:
         """The producer state at *offset*. It is kept, so that no segment is replayed again for the next one."""
         self._link_source()
-        path = self._links / names.snapshot_file(offset)
+        path = self._links / file_names.snapshot_file(offset)
         with suppress(FileNotFoundError, CorruptFile):
             parse_snapshot(raw := path.read_bytes())
             return raw
@@ -162,12 +162,12 @@ class Workspace:
         for suffix, marks in files.present.items():
             for offset, mark in marks.items():
                 if suffix is Suffix.SNAPSHOT or offset in bases:
-                    target = files.directory / names.segment_file(offset, suffix, mark)
-                    (self._links / names.segment_file(offset, suffix)).symlink_to(target)
+                    target = files.directory / file_names.segment_file(offset, suffix, mark)
+                    (self._links / file_names.segment_file(offset, suffix)).symlink_to(target)
         self._link_epochs(self._links)
 
     def _link_epochs(self, directory: Path) -> None:
-        name = names.LEADER_EPOCH_CHECKPOINT
+        name = file_names.LEADER_EPOCH_CHECKPOINT
         (directory / name).symlink_to(self._log.files.directory / name)
 
     def _concatenate(self, ranges: Iterable[ByteRange], target: Path) -> None:

@@ -8,7 +8,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from tierd.remote.ranges import ByteRange
+from tierd.remote.byte_range import ByteRange
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tierd.config.topic import MIB
+from tierd.config.topic_settings import MIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

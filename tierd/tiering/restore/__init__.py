@@ -1,1 +1,1 @@
-"""Makes partition directories again out of a bucket that is only read; needs no daemon and no claim. Blocking."""
+"""`tierd restore`: rebuilds Kafka partition directories from a bucket. It only reads the bucket and needs no daemon."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.remote.documents import DocumentCodec, Id
+from tierd.remote.metadata.json_document import DocumentCodec, Id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,17 +8,17 @@ from itertools import pairwise
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import NotFound
-from tierd.remote.manifest import EpochStart
-from tierd.remote.open import Bucket
-from tierd.remote.topics import list_topic_keys
-from tierd.remote.view import ArchivedTopic
-from tierd.storage.names import is_topic
-from tierd.tiering.archive.survey import BucketInventory
-from tierd.tiering.lifecycle import CopyState
+from tierd.remote.metadata.topic_files import list_topic_keys
+from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.status.views import ArchivedTopic
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.file_names import is_topic
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.restore.journal import EndOffset
-from tierd.tiering.restore.pieces import SegmentPrefix, prefix_below, whole_segment
-from tierd.tiering.segments import RemoteSegment
-from tierd.tiering.verify.coverage import LossEvidence
+from tierd.tiering.restore.segment_prefix import SegmentPrefix, prefix_below, whole_segment
+from tierd.tiering.verify.missing_offsets import LossEvidence
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,1 +1,1 @@
-"""Looks whether the bucket still has what it should have: reads only, writes nothing, needs no claim and no daemon."""
+"""`tierd verify`: checks that a bucket is complete and intact. It only reads the bucket and needs no daemon."""

@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tierd.base.spans import Span
-from tierd.tiering.catalog import Catalog
-from tierd.tiering.lifecycle import CopyState
-from tierd.tiering.options import TopicState
-from tierd.tiering.verify.look import BucketListing, PartitionKey
+from tierd.base.offset_ranges import Span
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.options import TopicState
+from tierd.tiering.verify.listing import BucketListing, PartitionKey
 
 
 @dataclass(frozen=True, slots=True)

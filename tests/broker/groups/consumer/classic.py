@@ -4,8 +4,8 @@ from typing import Any
 
 from broker.groups.rig import Rig, join, ms, request, sync
 from kit.mixed_group import subscription
-from tierd.broker.groups.embedded import encode_assignment, read_assignment
-from tierd.wire.api import ApiKey
+from tierd.broker.groups.classic.consumer_protocol import encode_assignment, read_assignment
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 PARTITIONS = 3

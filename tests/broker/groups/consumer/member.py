@@ -7,7 +7,7 @@ from typing import Any
 from kio.index import load_request_schema
 
 from broker.groups.rig import Rig, build, ms, request
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 BEAT, DESCRIBE = ApiKey.CONSUMER_GROUP_HEARTBEAT, ApiKey.CONSUMER_GROUP_DESCRIBE

@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.assign import assign, select_assignor
+from tierd.broker.common.coordinator_ports import TopicLayout
+from tierd.broker.groups.consumer.assignors import assign, select_assignor
 from tierd.broker.groups.consumer.model import ConsumerMember, PartitionSet
-from tierd.broker.groups.ports import TopicLayout
 
 IDS = {f"t{n}": Uuid(bytes([n + 1]) * 16) for n in range(4)}
 

@@ -10,9 +10,9 @@ from broker.groups.consumer.member import BEAT, DESCRIBE, Consumer, shown
 from broker.groups.rig import Rig, commit, error_of_commit, ms, run
 from broker.groups.test_admin import deleted, listed, response_to
 from tierd.base.ids import Uuid
-from tierd.broker.groups.model import GroupLimits
-from tierd.wire.control import decode_control
+from tierd.broker.groups.classic.model import GroupLimits
 from tierd.wire.errors import ErrorCode
+from tierd.wire.generic_codec import decode_control
 from tierd.wire.header import parse_request_header
 from wire.frames import recorded
 

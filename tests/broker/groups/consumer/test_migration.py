@@ -6,8 +6,8 @@ import pytest
 
 from broker.groups.rig import Rig, commit, error_of_commit, fetched, join, run
 from kit.mixed_group import subscription
-from tierd.broker.groups.embedded import encode_assignment
-from tierd.wire.api import ApiKey
+from tierd.broker.groups.classic.consumer_protocol import encode_assignment
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 from .classic import ClassicConsumer

@@ -6,7 +6,7 @@ from broker.groups.consumer.member import Consumer, shown
 from broker.groups.rig import Rig, commit, error_of_commit, fetched, join, lonely_member, request, run
 from broker.groups.test_admin import deleted, described, listed, offset_deleted
 from broker.groups.test_expiry import KEEP_MS, expiry
-from tierd.wire.api import ApiKey
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 

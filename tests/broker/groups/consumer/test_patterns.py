@@ -6,8 +6,8 @@ from broker.groups.consumer.member import Consumer, shown
 from broker.groups.fake_log import FakeTopics
 from broker.groups.rig import Rig, run
 from tierd.base.ids import Uuid
-from tierd.broker.groups.consumer.patterns import RegexMatchCache
-from tierd.broker.pattern import Pattern
+from tierd.broker.common.regex import Pattern
+from tierd.broker.groups.consumer.regex_subscriptions import RegexMatchCache
 from tierd.wire.errors import ErrorCode
 
 LOOK_MS = 1_000
@@ -41,7 +41,7 @@ def test_names_are_matched_once_however_many_patterns_and_looks_there_are(monkey
             matched.append(text)
             return super().matches(text)
 
-    monkeypatch.setattr("tierd.broker.groups.consumer.patterns.Pattern", Counted)
+    monkeypatch.setattr("tierd.broker.groups.consumer.regex_subscriptions.Pattern", Counted)
     topics = FakeTopics()
     patterns = RegexMatchCache(topics)
     for _ in range(3):

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from tierd.base.ids import Uuid
+from tierd.broker.common.coordinator_ports import TopicLayout
 from tierd.broker.groups.consumer.model import (
     JOINING,
     NO_PARTITIONS,
@@ -14,8 +15,7 @@ from tierd.broker.groups.consumer.model import (
     PartitionSet,
 )
 from tierd.broker.groups.consumer.records import ConsumerReplay, diff_records
-from tierd.broker.groups.consumer.rules import apply_heartbeat, apply_leave, remove_members
-from tierd.broker.groups.ports import TopicLayout
+from tierd.broker.groups.consumer.state_machine import apply_heartbeat, apply_leave, remove_members
 from tierd.wire.errors import ErrorCode
 
 TOPICS = ("t0", "t1", "t2")

@@ -12,8 +12,8 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.broker.groups.consumer.model import ConsumerMember, ConsumerState, MemberState
 from tierd.broker.groups.consumer.records import ConsumerReplay, diff_records
-from tierd.storage.batch import encode_batch
-from tierd.storage.records import Record
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
 
 T1, T2 = Uuid(b"1" * 16), Uuid(b"2" * 16)
 STATE = ConsumerState(

@@ -8,6 +8,17 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from tierd.base.ids import Uuid
+from tierd.broker.groups.classic.consumer_protocol import (
+    CONSUMER,
+    ConsumerProtocolError,
+    PartitionsByTopic,
+    encode_assignment,
+    read_assignment,
+    read_subscription,
+)
+from tierd.broker.groups.classic.group import ClassicGroup
+from tierd.broker.groups.classic.model import GroupRecord, Member, MemberRecord
+from tierd.broker.groups.classic.protocol_selection import common_protocols
 from tierd.broker.groups.consumer.model import (
     ClassicMetadata,
     ConsumerGroupError,
@@ -16,18 +27,7 @@ from tierd.broker.groups.consumer.model import (
     LayoutLookup,
     PartitionSet,
 )
-from tierd.broker.groups.consumer.rules import topics_hash
-from tierd.broker.groups.embedded import (
-    CONSUMER,
-    ConsumerProtocolError,
-    PartitionsByTopic,
-    encode_assignment,
-    read_assignment,
-    read_subscription,
-)
-from tierd.broker.groups.machine import ClassicGroup
-from tierd.broker.groups.model import GroupRecord, Member, MemberRecord
-from tierd.broker.groups.vote import common_protocols
+from tierd.broker.groups.consumer.state_machine import topics_hash
 from tierd.wire.errors import ErrorCode
 
 TopicName = Callable[[Uuid], str | None]

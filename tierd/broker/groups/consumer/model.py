@@ -10,8 +10,8 @@ from typing import Final
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
-from tierd.broker.groups.model import Protocols
-from tierd.broker.groups.ports import TopicLayout
+from tierd.broker.common.coordinator_ports import TopicLayout
+from tierd.broker.groups.classic.model import Protocols
 from tierd.wire.errors import ErrorCode
 
 TopicIdPartition = tuple[Uuid, int]

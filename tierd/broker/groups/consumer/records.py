@@ -32,7 +32,7 @@ from tierd.broker.groups.consumer.model import (
 )
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, compact_string, read_compact_string, string, uvarint
-from tierd.wire.schema import DecodeCursor
+from tierd.wire.schema_decoder import DecodeCursor
 
 Row = tuple[bytes, bytes | None]
 """A record's key and value. A value of None is a tombstone."""

@@ -1,0 +1,174 @@
+"""A minimal Kafka client: it sends prebuilt Produce v9 frames and receives Fetch v12 responses into one buffer.
+
+Its CPU cost is negligible, so the server is the bottleneck. It uses one connection and partition 0 of one topic. The
+frames follow the public protocol specification and work with any broker.
+"""
+
+import socket
+import struct
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from itertools import repeat
+
+from tierd.storage.format.batch_header import HEADER_BYTES, LENGTH_END
+
+PRODUCE, FETCH = 0, 1
+_BATCH = struct.Struct(">qi11xi")  # base offset, length, last offset delta
+_OFFSET = struct.Struct(">q")
+_IN_FLIGHT = 5
+_MAX_EMPTY_RESPONSES = 60
+"""More consecutive empty responses (500 ms each) than a slow bucket would explain."""
+
+
+def connect(address: str) -> socket.socket:
+    host, port = address.rsplit(":", 1)
+    sock = socket.create_connection((host, int(port)))
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return sock
+
+
+def uvarint(value: int) -> bytes:
+    out = bytearray()
+    while value > 0x7F:
+        out.append(value & 0x7F | 0x80)
+        value >>= 7
+    out.append(value)
+    return bytes(out)
+
+
+def compact(text: str) -> bytes:
+    return uvarint(len(text) + 1) + text.encode()
+
+
+def frame(api_key: int, version: int, body: bytes) -> bytes:
+    """Return the length prefix, a v2 request header (correlation id 7, client id "bench") and the body."""
+    header = struct.pack(">hhih", api_key, version, 7, 5) + b"bench" + b"\0"
+    return struct.pack(">i", len(header) + len(body)) + header + body
+
+
+def produce_frame(topic: str, batch: bytes) -> bytes:
+    partition = struct.pack(">i", 0) + uvarint(len(batch) + 1) + batch + b"\0"
+    topics = uvarint(2) + compact(topic) + uvarint(2) + partition + b"\0"
+    return frame(PRODUCE, 9, b"\0" + struct.pack(">hi", -1, 30_000) + topics + b"\0")
+
+
+def fetch_frame(topic: str, offset: int, max_bytes: int, wait_ms: int) -> bytes:
+    partition = struct.pack(">iiqiqi", 0, -1, offset, -1, -1, max_bytes) + b"\0"
+    topics = uvarint(2) + compact(topic) + uvarint(2) + partition + b"\0"
+    body = struct.pack(">iiiibii", -1, wait_ms, 1, max_bytes, 0, 0, -1) + topics + uvarint(1) + compact("") + b"\0"
+    return frame(FETCH, 12, body)
+
+
+def _receive(sock: socket.socket, into: memoryview) -> None:
+    while into:
+        n = sock.recv_into(into)
+        if n == 0:
+            raise ConnectionError("closed by the broker")
+        into = into[n:]
+
+
+def produce(address: str, topic: str, batch: bytes, total_bytes: int) -> int:
+    """Send the same batch until *total_bytes* are acknowledged. Raise RuntimeError on any error code."""
+    count = max(1, total_bytes // len(batch))
+    _produce(address, topic, repeat(produce_frame(topic, batch), count))
+    return count * len(batch)
+
+
+def produce_all(address: str, topic: str, batches: Iterable[bytes]) -> None:
+    """Send *batches* in order. Raise RuntimeError on any error code."""
+    _produce(address, topic, (produce_frame(topic, batch) for batch in batches))
+
+
+def _produce(address: str, topic: str, frames: Iterator[bytes]) -> None:
+    error_at = 4 + 1 + 1 + len(compact(topic)) + 1 + 4
+    response, in_flight = memoryview(bytearray(4096)), 0
+    with connect(address) as sock:
+        while True:
+            while in_flight < _IN_FLIGHT and (frame := next(frames, None)) is not None:
+                sock.sendall(frame)
+                in_flight += 1
+            if not in_flight:
+                return
+            _receive(sock, response[:4])
+            size = int.from_bytes(response[:4], "big")
+            _receive(sock, response[:size])
+            if error := struct.unpack_from(">h", response, error_at)[0]:
+                raise RuntimeError(f"produce failed with error {error}")
+            in_flight -= 1
+
+
+def wait_served(address: str, topic: str) -> None:
+    """Wait until a new topic can be fetched. It may briefly return NOT_LEADER_OR_FOLLOWER."""
+    pause = threading.Event()
+    with closing(Fetcher(address, topic, 4096, wait_ms=0)) as fetcher:
+        for _ in range(100):
+            try:
+                fetcher.fetch(0)
+            except RuntimeError:
+                pause.wait(0.1)
+            else:
+                return
+    raise RuntimeError(f"{topic} is not served")
+
+
+def next_offset(buffer: memoryview, at: int, stop: int, offset: int) -> int:
+    """Return the offset after the last complete batch in [at, stop), or *offset*. The server idles meanwhile."""
+    while at + HEADER_BYTES <= stop:
+        base, length, delta = _BATCH.unpack_from(buffer, at)
+        at += length + LENGTH_END
+        if at <= stop:
+            offset = base + delta + 1
+    return offset
+
+
+class Fetcher:
+    """Reads a partition sequentially, one fetch at a time, into one buffer."""
+
+    def __init__(self, address: str, topic: str, max_bytes: int, wait_ms: int = 500) -> None:
+        mark = 0x7E7E7E7E7E7E7E7E
+        self._frame = bytearray(fetch_frame(topic, mark, max_bytes, wait_ms))
+        self._offset_at = self._frame.index(_OFFSET.pack(mark))
+        self._sock = connect(address)
+        self._buffer = memoryview(bytearray(max_bytes + (4 << 20)))
+        self._records_at = 4 + 1 + 4 + 2 + 4 + 1 + len(compact(topic)) + 1
+
+    def fetch(self, offset: int) -> tuple[int, int]:
+        """Return (record bytes, next offset), or (0, offset) for an empty response."""
+        _OFFSET.pack_into(self._frame, self._offset_at, offset)
+        self._sock.sendall(self._frame)
+        _receive(self._sock, self._buffer[:4])
+        size = int.from_bytes(self._buffer[:4], "big")
+        _receive(self._sock, self._buffer[:size])
+        at = self._records_at
+        if error := struct.unpack_from(">h", self._buffer, at + 4)[0]:
+            raise RuntimeError(f"fetch at offset {offset} failed with error {error}")
+        at += 4 + 2 + 8 + 8 + 8
+        aborted = max(0, self._buffer[at] - 1)
+        at += 1 + aborted * 17 + 4
+        length, at = self._uvarint(at)
+        return length - 1 if length else 0, next_offset(self._buffer, at, at + max(0, length - 1), offset)
+
+    def _uvarint(self, at: int) -> tuple[int, int]:
+        value = shift = 0
+        while True:
+            byte = self._buffer[at]
+            at += 1
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return value, at
+            shift += 7
+
+    def read(self, start: int, total_bytes: int) -> int:
+        """Read at least *total_bytes* from offset *start* and return the count. Empty responses are retried."""
+        received, offset, empty = 0, start, 0
+        while received < total_bytes:
+            length, offset = self.fetch(offset)
+            empty = 0 if length else empty + 1
+            if empty > _MAX_EMPTY_RESPONSES:
+                raise RuntimeError(f"no data at offset {offset}")
+            received += length
+        return received
+
+    def close(self) -> None:
+        self._sock.close()

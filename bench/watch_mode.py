@@ -1,0 +1,153 @@
+"""Measures the overhead of watch mode, with many idle partitions and with one busy partition.
+
+    python -m bench.watch_mode [idle] [busy] [scan] [--partitions 5000] [--seconds 60] [--rounds 5] [--mib 1024]
+
+Kafka is measured alternately with and without tierd. The bucket is a directory on the same disk. `scan` needs no Kafka.
+"""
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import product
+from pathlib import Path
+
+import click
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from bench import raw_client, servers
+from bench.measure import MIB, BackgroundLoad, Sample, interleaved, private_mib, spread, timed
+from bench.produce_fetch import batch_of
+from kit import kafka as kafka_kit
+from kit.tiers import until
+from kit.watching import Watcher, watching
+from tierd.base.clock import SystemClock
+from tierd.base.ids import Uuid
+from tierd.storage.format.file_names import META_PROPERTIES, PARTITION_METADATA, Suffix, segment_file
+from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.tiering.watch.log_dir_scanner import MIN_MTIME_AGE_MS, ScanResult, scan_log_dirs
+
+ALONE, WITH_TIERD = "Kafka alone", "with tierd in watch mode"
+SETTINGS = {"log.segment.bytes": str(64 * MIB), "log.segment.delete.delay.ms": "1000"}
+MANY = "many"
+TABLES = ("idle", "busy", "scan")
+
+
+@click.command()
+@click.argument("tables", metavar="[TABLE]...", nargs=-1, type=click.Choice(TABLES))
+@click.option("--partitions", default=5_000, show_default=True, help="Partitions of the idle broker.")
+@click.option("--seconds", default=60, show_default=True, help="Duration of each idle measurement.")
+@click.option("--rounds", default=5, show_default=True, help="Measured `busy` rounds, after one warm-up round.")
+@click.option("--mib", default=1024, show_default=True, help="MiB written in each round.")
+@click.option("--files", default=1_000_000, show_default=True, help="Files in the log directory of `scan`.")
+def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib: int, files: int) -> None:
+    """Measure and print the given tables, or all of them. Progress goes to stderr."""
+    for table in tables or TABLES:
+        background = BackgroundLoad()
+        with tempfile.TemporaryDirectory(prefix="tierd-beside-") as folder:
+            directory = Path(folder)
+            if table == "scan":
+                lines = _scan(directory, partitions, files)
+            else:
+                with kafka_kit.running(directory / "kafka", SETTINGS, servers.KAFKA_JVM) as kafka:
+                    home = directory / "tierd"
+                    lines = (
+                        _idle(kafka, home, partitions, seconds)
+                        if table == "idle"
+                        else _busy(kafka, home, rounds, mib * MIB)
+                    )
+        click.echo(
+            "\n".join(
+                [f"{servers.machine()}; other processes used {background.percent():.0f} % of the CPU.", "", *lines, ""]
+            )
+        )
+
+
+def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
+    """A scan reads only file names, so all files of a partition are hard links to one file."""
+    suffixes = (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.SNAPSHOT)
+    (log_dir / META_PROPERTIES).touch()
+    for number in range(partitions):
+        folder = log_dir / f"{MANY}-{number}"
+        folder.mkdir()
+        (metadata := folder / PARTITION_METADATA).write_bytes(encode_partition_metadata(Uuid(b"m" * 16)))
+        for base, suffix in product(range(files // partitions // len(suffixes)), suffixes):
+            os.link(metadata, f"{folder}/{segment_file(base, suffix)}")
+    snapshot, lines = ScanResult(), [f"| scan of {files:,} files | segments found | CPU s |", "| --- | --- | --- |"]
+    for name in ("first scan", "later scans"):
+        started_s = time.process_time()
+        snapshot = scan_log_dirs(
+            snapshot, [log_dir], wanted=lambda _: True, now_ms=SystemClock().now_ms() + 2 * MIN_MTIME_AGE_MS
+        )
+        found = sum(len(replica.bases) for replica in snapshot.replicas.by_id.values())
+        lines.append(f"| {name} | {found:,} | {time.process_time() - started_s:.2f} |")
+    return lines
+
+
+@contextmanager
+def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[tuple[Watcher, Mapping[str, int]]]:
+    """Start a watch-mode tierd with a new bucket. Yield it and the pids to measure."""
+    with watching(kafka, home) as watcher:
+        (tierer,) = watcher.tierer_pids()
+        yield watcher, {"kafka": kafka.pid, "broker": watcher.pid, "tierer": tierer}
+        watcher.stop()
+    shutil.rmtree(home)
+
+
+def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> list[str]:
+    admin = AdminClient({"bootstrap.servers": kafka.address})
+    admin.create_topics([NewTopic(MANY, partitions, 1)])[MANY].result(600)
+    producer = Producer({"bootstrap.servers": kafka.address})
+    for partition in range(partitions):
+        producer.produce(MANY, b"one", partition=partition)
+    if producer.flush(600):
+        raise RuntimeError("Kafka did not accept one record per partition")
+
+    def idle() -> int:
+        time.sleep(seconds)
+        return 0
+
+    click.echo(f"{partitions} partitions, {seconds} s without tierd, then as long with it", err=True)
+    rows = [(ALONE, timed(idle, {"kafka": kafka.pid}), {"kafka": private_mib(kafka.pid)})]
+    with _watching(kafka, home) as (watcher, pids):
+        until("status lists all partitions", lambda: len(watcher.status()["partitions"]) >= partitions, timeout_s=600)
+        idle()
+        sample = timed(idle, pids)
+        rows.append((WITH_TIERD, sample, {name: private_mib(pid) for name, pid in pids.items()}))
+    lines = [f"| {partitions:,} idle partitions | CPU, % of a core | private MiB |", "| --- | --- | --- |"]
+    for name, sample, memory in rows:
+        cpu = ", ".join(f"{process} {100 * cpu_s / sample.wall_s:.1f}" for process, cpu_s in sample.cpu_s.items())
+        lines.append(f"| {name} | {cpu} | {', '.join(f'{process} {mib:.0f}' for process, mib in memory.items())} |")
+    return lines
+
+
+def _busy(kafka: kafka_kit.Kafka, home: Path, rounds: int, total_bytes: int) -> list[str]:
+    """Kafka's retention is short, so that the disk does not fill up."""
+    admin = AdminClient({"bootstrap.servers": kafka.address})
+    admin.create_topics([NewTopic("busy", 1, 1, config={"retention.bytes": str(total_bytes)})])["busy"].result(60)
+    raw_client.wait_served(kafka.address, "busy")
+    batch = batch_of(64 * 1024)
+
+    def write() -> int:
+        return raw_client.produce(kafka.address, "busy", batch, total_bytes)
+
+    def with_tierd() -> Sample:
+        with _watching(kafka, home) as (watcher, pids):
+            watcher.verb("copy", "--wait", timeout_s=600)  # upload the backlog first
+            return timed(write, pids)
+
+    runs: dict[str, Callable[[], Sample]] = {ALONE: lambda: timed(write, {"kafka": kafka.pid}), WITH_TIERD: with_tierd}
+    results = interleaved(runs, rounds, lambda text: click.echo(f"produce, {text}", err=True))
+    alone = spread(sample.mb_per_s for sample in results[ALONE]).median
+    lines = ["| produce, 64 KiB batches | MB/s | x alone | CPU s/GiB |", "| --- | --- | --- | --- |"]
+    for name, samples in results.items():
+        speed, cpu = spread(s.mb_per_s for s in samples), spread(s.cpu_s_per_gib for s in samples)
+        lines.append(f"| {name} | {speed} | {speed.median / alone:.2f} | {cpu} |")
+    return lines
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,135 @@
+"""Derives the settings whose defaults depend on the mode: directories and, in watch mode, the Kafka broker's values."""
+
+import os
+from pathlib import Path
+
+from tierd.config.broker_ports import avoid_broker_addresses
+from tierd.config.model import ARCHIVE, WATCH
+from tierd.config.problems import SettingsDraft
+from tierd.config.server_properties import KafkaConfig, parse_kafka_config, read_broker_id
+from tierd.config.state_files import ARCHIVE_DATA
+
+
+def apply_mode_defaults(draft: SettingsDraft, *, need_data: bool) -> None:
+    mode = draft.daemon.get("mode")
+    if mode == ARCHIVE:
+        _apply_archive_defaults(draft)
+    elif mode == WATCH:
+        _apply_watch_defaults(draft)
+    else:
+        _apply_own_defaults(draft, need_data=need_data)
+
+
+def _apply_own_defaults(draft: SettingsDraft, *, need_data: bool) -> None:
+    data = draft.daemon.get("data")
+    if data is None:
+        if need_data or "state" not in draft.daemon:
+            draft.wrong("data", None, "no data directory given: pass --data DIR, or set data in tierd.toml")
+            draft.daemon.setdefault("state", Path("/"))
+        draft.daemon["data"] = []
+    elif "state" not in draft.daemon:
+        _derive_state_dir(draft, data)
+
+
+def _derive_state_dir(draft: SettingsDraft, data: object) -> None:
+    """Default the state directory to `<realpath of data>.tierd`, or report that it must be given."""
+    draft.daemon["state"] = Path("/nowhere/state")
+    if not isinstance(data, list) or len(data) != 1:
+        draft.wrong("state", None, "required with several data directories: pass --state DIR")
+    elif not isinstance(data[0], Path):
+        return  # reported when `data` is validated
+    elif os.path.ismount(data[0]):
+        draft.wrong("state", None, f"required because {data[0]} is a mount point: pass --state DIR")
+    else:
+        draft.daemon["state"] = Path(f"{os.path.realpath(data[0])}.tierd")
+
+
+def _apply_archive_defaults(draft: SettingsDraft) -> None:
+    if draft.daemon.get("data"):
+        draft.wrong("data", draft.daemon["data"], "archive mode has no data directory: pass --state DIR instead")
+    if "state" not in draft.daemon:
+        why = "archive mode needs a directory for consumer offsets and the read cache: pass --state DIR"
+        draft.wrong("state", None, why)
+    draft.daemon.setdefault("state", Path("/nowhere/state"))  # a placeholder that causes no further errors
+    _apply_read_only_defaults(draft)
+
+
+def _apply_read_only_defaults(draft: SettingsDraft) -> None:
+    """In archive and watch mode, all local data is in the state directory, including the internal topics."""
+    if "remote.url" not in draft.daemon:
+        draft.wrong("remote.url", None, "no bucket given: pass --remote URL")
+    state = draft.daemon["state"]
+    draft.daemon["data"] = [state / ARCHIVE_DATA] if isinstance(state, Path) else []
+    draft.daemon["auto.create.topics.enable"] = False
+
+
+def _apply_watch_defaults(draft: SettingsDraft) -> None:
+    values = draft.daemon
+    if values.get("data"):
+        values["watch.log.dirs"] = values["data"]
+    path = values.get("watch.kafka.config")
+    broker = _read_kafka_config(draft, path) if isinstance(path, Path) else None
+    if isinstance(path, Path) and broker is not None:
+        _take_kafka_config(draft, path, broker)
+    log_dirs = values.get("watch.log.dirs") or []
+    _take_broker_id(draft, log_dirs)
+    if broker is not None or not path:  # otherwise the unreadable file is the only problem to report
+        _report_missing_watch_settings(draft)
+    avoid_broker_addresses(draft, () if broker is None else broker.listeners)
+    if not values.get("watch.pin.dir") and isinstance(log_dirs, list):
+        values["watch.pin.dir"] = [Path(f"{os.path.realpath(log_dir)}.tierd-pins") for log_dir in log_dirs if log_dir]
+    if "state" not in values and log_dirs:
+        _derive_state_dir(draft, log_dirs[:1] if isinstance(log_dirs, list) else log_dirs)
+    values.setdefault("state", Path("/nowhere/state"))
+    _apply_read_only_defaults(draft)
+
+
+def _take_broker_id(draft: SettingsDraft, log_dirs: object) -> None:
+    if "node.id" not in draft.daemon and isinstance(log_dirs, list):
+        node_id = read_broker_id(path for path in log_dirs if isinstance(path, Path))
+        if node_id is not None:
+            draft.daemon["node.id"] = node_id
+
+
+def _report_missing_watch_settings(draft: SettingsDraft) -> None:
+    options = {"watch.log.dirs": "--data DIR", "node.id": "--node-id N", "watch.bootstrap": "--bootstrap HOST:PORT"}
+    for path, option in options.items():
+        if draft.daemon.get(path) not in (None, "", []):
+            continue
+        if path == "node.id" and draft.daemon.get("watch.kafka.config"):
+            why = "neither server.properties nor a readable meta.properties has the broker id"
+            draft.wrong(path, None, f"{why}: start Kafka first, or pass {option}")
+        else:
+            draft.wrong(
+                path,
+                None,
+                f"required in watch mode: pass {option}, or --kafka-config FILE with the broker's server.properties",
+            )
+
+
+def _read_kafka_config(draft: SettingsDraft, path: Path) -> KafkaConfig | None:
+    try:
+        return parse_kafka_config(path.read_text("latin-1"))  # the encoding that Java uses
+    except OSError as error:
+        draft.wrong("watch.kafka.config", path, f"cannot read the file: {error.strerror}")
+    except ValueError as error:
+        draft.wrong("watch.kafka.config", path, str(error))
+    return None
+
+
+def _take_kafka_config(draft: SettingsDraft, path: Path, broker: KafkaConfig) -> None:
+    """Use the values from the broker's configuration for the settings that were not given."""
+    values = draft.daemon
+    if not values.get("watch.log.dirs"):
+        values["watch.log.dirs"] = list(broker.log_dirs)
+        for log_dir in broker.log_dirs:
+            if not log_dir.is_absolute():
+                why = f"{path} has a relative log directory: pass --data DIR for each log directory"
+                draft.wrong("watch.log.dirs", log_dir, why)
+    if broker.node_id is not None and str(values.setdefault("node.id", broker.node_id)) != str(broker.node_id):
+        draft.wrong("node.id", values["node.id"], f"differs from node id {broker.node_id} in {path}")
+    if "watch.bootstrap" not in values and broker.bootstrap is not None:
+        values["watch.bootstrap"] = [broker.bootstrap]
+        client = values.setdefault("watch.client", {})
+        if isinstance(client, dict) and broker.security_protocol != "PLAINTEXT":
+            client.setdefault("security.protocol", broker.security_protocol.lower())

@@ -1,0 +1,123 @@
+"""The summary of the settings shown at startup and by `tierd config check`: locations, retention and warnings."""
+
+from collections.abc import Iterator
+
+from tierd.base.session import ANONYMOUS
+from tierd.config.model import Settings
+from tierd.config.topic_settings import TopicSettings
+from tierd.config.units import show_bytes, show_ms
+from tierd.config.watch import DESCRIPTORS
+
+
+def explain(settings: Settings) -> list[str]:
+    """Return the summary lines for the defaults and for each topic in tierd.toml. Client overrides are not included."""
+    if settings.is_archive:
+        every = show_ms(settings.remote.refresh_interval_ms)
+        return [f"archive: {settings.remote.url}, read-only, refreshed every {every}; state: {settings.state_dir}"]
+    if settings.is_watch:
+        return list(_describe_watch_mode(settings))
+    layers = settings.topic_defaults
+    lines = [f"data: {', '.join(map(str, settings.data_dirs))}; state: {settings.state_dir}"]
+    lines += _describe_tiering(settings, layers.resolve(""))
+    for topic in sorted(settings.topics):
+        resolved = layers.resolve(topic)
+        lines.append(f"topic {topic}: " + "; ".join(_describe_retention(resolved)))
+    return lines
+
+
+def _describe_watch_mode(settings: Settings) -> Iterator[str]:
+    watch = settings.watch
+    topics = ",".join(watch.include) + (f" except {','.join(watch.exclude)}" if watch.exclude else "")
+    excluded = "internal" if watch.compacted else "internal and compacted"
+    yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
+    yield f"Kafka log directories (read-only): {', '.join(map(str, watch.log_dirs))}; state: {settings.state_dir}"
+    yield f"bucket: {settings.remote.url}; topics: {topics}; {excluded} topics are skipped"
+    if settings.listener.address.is_fallback:
+        yield f"listening on {settings.listener.address} because the Kafka broker uses the default address"
+
+
+def explain_adopted(settings: Settings) -> str | None:
+    """Describe the retention of topics adopted from Kafka, or return None if it equals the defaults."""
+    layers = settings.topic_defaults
+    topic = layers.resolve("", adopted=True)
+    return (
+        None if topic == layers.resolve("") else "topics adopted from Kafka: " + "; ".join(_describe_retention(topic))
+    )
+
+
+def find_warnings(settings: Settings) -> list[str]:
+    """Return warnings about settings that are valid but rarely intended."""
+    warnings = [
+        *_bucket_warnings(settings.remote.url or ""),
+        *_listener_warnings(settings),
+        *_access_warnings(settings),
+    ]
+    if settings.is_watch and settings.watch.pin == DESCRIPTORS:
+        warnings.append(
+            "watch.pin=descriptors: segments that Kafka deletes before they are uploaded are lost if tierd or the "
+            "machine stops; use watch.pin=links to keep them"
+        )
+    return warnings
+
+
+def _bucket_warnings(url: str) -> Iterator[str]:
+    prefix = url.removeprefix("s3://").partition("/")[2]
+    if url.startswith("s3://") and prefix and not prefix.endswith("/"):
+        begin = f'keys begin with "{prefix}tierd/"'
+        yield f'remote.url = "{url}": the prefix does not end in /, so {begin}; write "{url}/"'
+
+
+def _listener_warnings(settings: Settings) -> Iterator[str]:
+    cleartext = {"PLAIN", "OAUTHBEARER"}
+    for name, listener in settings.endpoints.items():
+        if listener.security_protocol == "SASL_PLAINTEXT" and not listener.address.is_loopback:
+            for mechanism in sorted(cleartext & listener.sasl.mechanisms):
+                credentials = "passwords" if mechanism == "PLAIN" else "tokens"
+                yield f"listener {name}: {mechanism} sends {credentials} over the network unencrypted; use SASL_SSL"
+
+
+def _access_warnings(settings: Settings) -> Iterator[str]:
+    access = settings.access
+    if access.authorizer and not access.super_users and not access.allow_without_acl:
+        yield "authorizer.enable is set without super.users, so no client can create the first ACL"
+    if not access.authorizer and access.super_users:
+        yield "super.users has no effect without authorizer.enable: every client may perform every operation"
+    if access.authorizer and ANONYMOUS in access.super_users:
+        yield f"super.users contains {ANONYMOUS}: unauthenticated clients may perform every operation"
+
+
+def _describe_tiering(settings: Settings, topic: TopicSettings) -> Iterator[str]:
+    if settings.remote.url is None:
+        yield "bucket: none (see --remote); all data stays on the local disk"
+    elif topic.remote_storage_enable:
+        yield f"bucket: {settings.remote.url}; a segment is copied when it rolls, at {_describe_roll(topic)}"
+    else:
+        yield f"bucket: {settings.remote.url}; only topics with remote.storage.enable=true are copied"
+    yield from _describe_retention(topic)
+
+
+def _describe_roll(topic: TopicSettings) -> str:
+    age_ms = min((ms for ms in (topic.segment_ms, topic.tierd_archive_max_age_ms) if ms is not None), default=None)
+    return show_bytes(topic.roll_bytes) + ("" if age_ms is None else f" or after {show_ms(age_ms)}")
+
+
+def _describe_retention(topic: TopicSettings) -> Iterator[str]:
+    if topic.remote_storage_enable:
+        local = _describe_limits(topic.local_retention_ms, topic.local_retention_bytes)
+        yield f"local retention: {local} (only copied segments are evicted)" if local else "local retention: unlimited"
+    label = "remote retention" if topic.remote_storage_enable else "retention"
+    if not topic.deletes:
+        yield f"{label}: unlimited (cleanup.policy={','.join(sorted(topic.cleanup_policy)) or 'empty'})"
+        return
+    total = _describe_limits(topic.retention_ms, topic.retention_bytes)
+    delay = (
+        f" (objects are deleted {show_ms(topic.tierd_delete_delay_ms)} later)" if topic.remote_storage_enable else ""
+    )
+    yield f"{label}: {total}{delay}" if total else f"{label}: unlimited"
+
+
+def _describe_limits(age_ms: int | None, size_bytes: int | None) -> str:
+    parts = [] if age_ms is None else [show_ms(age_ms)]
+    if size_bytes is not None:
+        parts.append(f"{show_bytes(size_bytes)} per partition")
+    return " or ".join(parts)

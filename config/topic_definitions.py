@@ -1,0 +1,230 @@
+"""The definitions of all topic settings, and their conversion to and from Kafka's string format.
+
+Names, ranges and error messages are those of Kafka 4.3. The defaults come from `TopicSettings`. A setting without a
+field is accepted, stored and reported, but has no effect on a single node.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from tierd.base.errors import UsageError
+from tierd.config.topic_settings import MIB, TopicSettings
+from tierd.config.value_types import (
+    BYTES,
+    INT_MAX,
+    LONG_MAX,
+    MILLIS,
+    Boolean,
+    Choice,
+    ChoiceSet,
+    Number,
+    Ratio,
+    Text,
+    Value,
+    ValueType,
+)
+
+SAME_AS_TOTAL = -2
+"""As a local retention limit, this value means "the same as the total limit", as in Kafka."""
+
+
+class TopicConfigError(UsageError):
+    """A topic setting is unknown or out of range. Clients receive INVALID_CONFIG (40)."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicRule:
+    """One topic setting. `name` is Kafka's name, and `field` is the `TopicSettings` attribute, or None for no
+    effect."""
+
+    name: str
+    kind: ValueType
+    doc: str
+    field: str | None
+    default: Value
+
+    @property
+    def wire_type(self) -> int:
+        """ConfigType of DescribeConfigs: 1 boolean, 2 string, 3 int, 5 long, 6 double, 7 list."""
+        match self.kind:
+            case Boolean():
+                return 1
+            case Number(most=most):
+                return 3 if most <= INT_MAX else 5
+            case Ratio():
+                return 6
+            case ChoiceSet():
+                return 7
+            case _:
+                return 2
+
+
+_DEFAULTS = TopicSettings()
+
+
+def _rule(name: str, kind: ValueType, doc: str) -> TopicRule:
+    field = name.replace(".", "_")
+    return TopicRule(name, kind, doc, field, getattr(_DEFAULTS, field))
+
+
+def _ignored_rule(name: str, kind: ValueType, default: Value, doc: str) -> TopicRule:
+    return TopicRule(name, kind, doc + " Has no effect in tierd.", None, default)
+
+
+_NO_LIMIT_BYTES = Number(-1, unit=BYTES, none=-1)
+_NO_LIMIT_MS = Number(-1, unit=MILLIS, none=-1)
+_LOCAL_BYTES = Number(SAME_AS_TOTAL, unit=BYTES, none=-1)
+_LOCAL_MS = Number(SAME_AS_TOTAL, unit=MILLIS, none=-1)
+_FOREVER_MS = Number(1, unit=MILLIS, none=LONG_MAX)
+
+RULES: tuple[TopicRule, ...] = (
+    _rule(
+        "cleanup.policy",
+        ChoiceSet(("delete", "compact"), none=True),
+        "Whether old data is deleted, compacted by key, or both.",
+    ),
+    _rule(
+        "compression.type",
+        Choice(("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer")),
+        "Codec of stored batches. tierd always keeps the producer's codec.",
+    ),
+    _rule(
+        "delete.retention.ms",
+        Number(0, unit=MILLIS),
+        "How long tombstones and obsolete transaction markers are kept after compaction.",
+    ),
+    _rule("file.delete.delay.ms", Number(0, unit=MILLIS), "Delay between renaming a file to .deleted and removing it."),
+    _rule("flush.messages", Number(1, none=LONG_MAX), "Number of records after which the log is flushed to disk."),
+    _rule("flush.ms", Number(0, unit=MILLIS, none=LONG_MAX), "Time after which the log is flushed to disk."),
+    _rule("index.interval.bytes", Number(0, INT_MAX, BYTES), "Log bytes between offset index entries."),
+    _rule("internal.segment.bytes", Number(1, INT_MAX, BYTES), "segment.bytes without its minimum, for tests."),
+    _rule(
+        "local.retention.bytes",
+        _LOCAL_BYTES,
+        "Bytes of uploaded data kept locally per partition. -2: same as retention.bytes.",
+    ),
+    _rule("local.retention.ms", _LOCAL_MS, "How long uploaded data is kept locally. -2: same as retention.ms."),
+    _rule(
+        "max.compaction.lag.ms",
+        _FOREVER_MS,
+        "Maximum time that a record stays uncompacted. Its segment is then rolled and compacted.",
+    ),
+    _rule("max.message.bytes", Number(0, INT_MAX, BYTES), "Maximum batch size, as sent by the producer."),
+    _rule(
+        "message.timestamp.after.max.ms", Number(0, unit=MILLIS), "How far a record's timestamp may be in the future."
+    ),
+    _rule(
+        "message.timestamp.before.max.ms",
+        Number(0, unit=MILLIS, none=LONG_MAX),
+        "How far a record's timestamp may be in the past.",
+    ),
+    _rule(
+        "message.timestamp.type",
+        Choice(("CreateTime", "LogAppendTime")),
+        "Whether records get the producer's or the broker's timestamp.",
+    ),
+    _rule(
+        "min.cleanable.dirty.ratio",
+        Ratio(),
+        "Fraction of uncompacted bytes in closed segments that triggers compaction.",
+    ),
+    _rule("min.compaction.lag.ms", Number(0, unit=MILLIS), "Minimum time that a record stays uncompacted."),
+    _rule("min.insync.replicas", Number(1, INT_MAX), "Replicas required for acks=all. tierd has one."),
+    _rule("preallocate", Boolean(), "Preallocate new segment files."),
+    _rule("remote.log.copy.disable", Boolean(), "Stop uploading. Uploaded data stays readable."),
+    _rule(
+        "remote.log.delete.on.disable",
+        Boolean(),
+        "Delete remote data when remote.storage.enable is turned off. Stored, but has no effect yet.",
+    ),
+    _rule(
+        "remote.storage.enable",
+        Boolean(),
+        "Upload closed segments. Always false for internal topics and without a bucket.",
+    ),
+    _rule("retention.bytes", _NO_LIMIT_BYTES, "Bytes kept per partition, locally and remotely combined."),
+    _rule("retention.ms", _NO_LIMIT_MS, "How long data is kept, locally or remotely."),
+    _rule(
+        "segment.bytes",
+        Number(MIB, INT_MAX, BYTES),
+        "Size at which a segment rolls. Only closed segments are uploaded.",
+    ),
+    _rule("segment.index.bytes", Number(4, INT_MAX, BYTES), "Maximum index size. A full index rolls the segment."),
+    _rule(
+        "segment.jitter.ms",
+        Number(0, unit=MILLIS),
+        "Maximum random time subtracted from segment.ms, to spread out rolls.",
+    ),
+    _rule("segment.ms", _FOREVER_MS, "Age, by record timestamps, at which a segment rolls."),
+    _rule(
+        "tierd.acks.durability",
+        Choice(("cache", "disk")),
+        "What acks=all waits for: the page cache (as in Kafka) or fsync. With disk, consumers also wait for fsync.",
+    ),
+    _rule(
+        "tierd.archive.max.age.ms",
+        _NO_LIMIT_MS,
+        "Age at which the active segment rolls so that it can be uploaded. Limits the data lost with the host.",
+    ),
+    _rule(
+        "tierd.copy.lag.ms",
+        Number(0, unit=MILLIS),
+        "Delay between a segment's last append and its upload. It stays local until then, even on a full disk.",
+    ),
+    _rule(
+        "tierd.delete.delay.ms",
+        Number(0, unit=MILLIS),
+        "How long expired data and deleted topics remain in the bucket.",
+    ),
+    _rule(
+        "tierd.validate.records",
+        Choice(("batch", "full")),
+        "batch checks each batch's header, sizes, CRC and codec. full also decodes every record.",
+    ),
+    _ignored_rule("compression.gzip.level", Number(-1, 9), -1, "gzip level."),
+    _ignored_rule("compression.lz4.level", Number(1, 17), 9, "lz4 level."),
+    _ignored_rule("compression.zstd.level", Number(-131072, 22), 3, "zstd level."),
+    _ignored_rule("follower.replication.throttled.replicas", Text(), "", "Throttled followers."),
+    _ignored_rule("leader.replication.throttled.replicas", Text(), "", "Throttled leaders."),
+    _ignored_rule("unclean.leader.election.enable", Boolean(), False, "Let out-of-sync replicas lead."),
+)
+
+BY_NAME: Mapping[str, TopicRule] = {rule.name: rule for rule in RULES}
+
+
+def check_overrides(overrides: Mapping[str, str]) -> dict[str, str]:
+    """Validate each of a client's settings, and return them in Kafka's format for the registry.
+
+    Raise TopicConfigError with Kafka's message for the first that is unknown or out of range. `TopicDefaults.check`
+    also finds conflicts between settings.
+    """
+    return {name: _validate(name, text) for name, text in overrides.items()}
+
+
+def _validate(name: str, text: str) -> str:
+    rule = BY_NAME.get(name)
+    if rule is None:
+        raise TopicConfigError(f"Unknown topic config name: {name}")
+    try:
+        return rule.kind.text(rule.kind.read_kafka(text))
+    except ValueError as error:
+        raise TopicConfigError(f"Invalid value {text} for configuration {name}: {error}") from error
+
+
+def to_fields(texts: Mapping[str, str]) -> dict[str, Value]:
+    """Convert validated strings to `TopicSettings` field values, omitting settings that have no field."""
+    rules = (BY_NAME[name] for name in texts)
+    return {rule.field: rule.kind.read_kafka(texts[rule.name]) for rule in rules if rule.field is not None}
+
+
+def to_texts(settings: TopicSettings) -> dict[str, str]:
+    """Return all settings by Kafka's name and in Kafka's format, for DescribeConfigs.
+
+    As in Kafka, `internal.segment.bytes` is omitted unless it is set.
+    """
+    texts = {}
+    for rule in RULES:
+        value = rule.default if rule.field is None else getattr(settings, rule.field)
+        if rule.field != "internal_segment_bytes" or value is not None:
+            texts[rule.name] = rule.kind.text(value)
+    return texts

@@ -1,0 +1,188 @@
+"""Resolves a topic's effective settings from their layers, and finds conflicts between them.
+
+The precedence, from highest to lowest, is: client overrides (CreateTopics, AlterConfigs), `[topics."NAME"]`, adopted,
+`--set`, `[defaults]`, built in. Each layer holds only explicit settings, as validated Kafka-format strings.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from types import MappingProxyType
+from typing import Any
+
+from tierd.config.topic_definitions import (
+    BY_NAME,
+    RULES,
+    SAME_AS_TOTAL,
+    TopicConfigError,
+    check_overrides,
+    to_fields,
+    to_texts,
+)
+from tierd.config.topic_settings import MIB, TopicSettings
+from tierd.config.value_types import LONG_MAX
+
+COMPACTED_INTERNAL_TOPICS = frozenset({"__consumer_offsets", "__transaction_state", "__share_group_state"})
+LOCAL_ONLY_TOPICS = COMPACTED_INTERNAL_TOPICS | {"__remote_log_metadata", "__cluster_metadata"}
+
+ADOPTED: Mapping[str, str] = MappingProxyType(
+    {
+        "cleanup.policy": "delete",
+        "local.retention.bytes": "-1",
+        "local.retention.ms": "-1",
+        "retention.bytes": "-1",
+        "retention.ms": "-1",
+        "segment.ms": str(LONG_MAX),
+        "tierd.archive.max.age.ms": "-1",
+    }
+)
+"""The settings of a topic found in a Kafka log directory: nothing is deleted, and no segment rolls by age."""
+
+_NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})
+
+
+class Source(StrEnum):
+    """The origin of an effective value. The layers are in order of precedence, but FORCED overrides them all."""
+
+    TOPIC = "topic"
+    FILE_TOPIC = "file [topics]"
+    ADOPTED = "adopted"
+    SET = "--set"
+    FILE_DEFAULT = "file [defaults]"
+    BUILT_IN = "built in"
+    FORCED = "forced"
+
+
+_RANK = {source: rank for rank, source in enumerate(Source)}
+
+
+@dataclass(frozen=True, slots=True)
+class EffectiveSetting:
+    """The effective value of one topic setting as a Kafka-format string, and its source."""
+
+    name: str
+    text: str
+    source: Source
+
+
+def is_internal(topic: str) -> bool:
+    """Return whether Kafka treats *topic* as internal. Such topics are compacted and never uploaded."""
+    return topic in COMPACTED_INTERNAL_TOPICS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicDefaults:
+    """All layers below the client overrides. See `Settings.topic_defaults`."""
+
+    tiering: bool
+    """Whether a bucket is configured. Without one, no topic is tiered."""
+    defaults: Mapping[str, str] = field(default_factory=dict)
+    set_overrides: Mapping[str, str] = field(default_factory=dict)
+    topics: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+
+    def resolve(
+        self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
+    ) -> TopicSettings:
+        """Return the effective settings. A local retention limit above the total limit is capped, not rejected.
+
+        *created_overrides* are the client overrides from the registry, already validated by `check_overrides`.
+        """
+        chosen = self._merge_layers(topic, created_overrides, adopted)
+        values: dict[str, Any] = to_fields({name: text for name, (text, _) in chosen.items()})
+        for unit in ("ms", "bytes"):
+            local = f"local_retention_{unit}"
+            total = values.get(f"retention_{unit}")
+            values[local] = _cap_local_limit(values.get(local, getattr(_BUILT_IN, local)), total)
+        return TopicSettings(**values)
+
+    def check(
+        self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
+    ) -> dict[str, str]:
+        """Validate client overrides for CreateTopics and AlterConfigs, and return them in Kafka's format.
+
+        Raise TopicConfigError for unknown names, values out of range, and explicit values that conflict.
+        """
+        overrides = check_overrides(created_overrides)
+        for reason in self.conflicts(topic, overrides, adopted=adopted):
+            raise TopicConfigError(reason)
+        return overrides
+
+    def conflicts(
+        self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
+    ) -> Iterator[str]:
+        """Yield a message for each conflict. A local limit of lower precedence than the total limit is no conflict."""
+        wanted = {**self.topics.get(topic, _NO_OVERRIDES), **created_overrides}.get("remote.storage.enable") == "true"
+        if wanted and topic in LOCAL_ONLY_TOPICS:
+            yield f"Invalid value true for configuration remote.storage.enable: {topic} is never tiered"
+        elif created_overrides.get("remote.storage.enable") == "true" and not self.tiering:
+            yield "Invalid value true for configuration remote.storage.enable: tierd runs without a bucket (--remote)"
+        chosen = self._merge_layers(topic, created_overrides, adopted)
+        for unit in ("ms", "bytes"):
+            yield from _limit_conflict(chosen, f"local.retention.{unit}", f"retention.{unit}")
+
+    def in_force(
+        self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
+    ) -> list[EffectiveSetting]:
+        """Return every setting of the topic with its source, in the order of `RULES`."""
+        chosen = self._merge_layers(topic, created_overrides, adopted)
+        texts = to_texts(self.resolve(topic, created_overrides, adopted=adopted))
+        inert = {rule.name for rule in RULES if rule.field is None}
+        return [
+            EffectiveSetting(
+                name,
+                chosen[name][0] if name in chosen and name in inert else text,
+                chosen[name][1] if name in chosen else Source.BUILT_IN,
+            )
+            for name, text in texts.items()
+        ]
+
+    def _merge_layers(
+        self, topic: str, created_overrides: Mapping[str, str], adopted: bool
+    ) -> dict[str, tuple[str, Source]]:
+        layers: list[tuple[Source, Mapping[str, str]]] = [
+            (Source.BUILT_IN, _INTERNAL if is_internal(topic) else _NO_OVERRIDES),
+            # user defaults do not apply to internal topics
+            (Source.FILE_DEFAULT, _NO_OVERRIDES if is_internal(topic) else self.defaults),
+            (Source.SET, _NO_OVERRIDES if is_internal(topic) else self.set_overrides),
+            (Source.ADOPTED, ADOPTED if adopted and not is_internal(topic) else _NO_OVERRIDES),
+            (Source.FILE_TOPIC, self.topics.get(topic, _NO_OVERRIDES)),
+            (Source.TOPIC, created_overrides),
+            (Source.FORCED, self._forced_values(topic)),
+        ]
+        return {name: (text, source) for source, layer in layers for name, text in layer.items() if name in BY_NAME}
+
+    def _forced_values(self, topic: str) -> Mapping[str, str]:
+        return _NO_OVERRIDES if self.tiering and topic not in LOCAL_ONLY_TOPICS else {"remote.storage.enable": "false"}
+
+
+_BUILT_IN = TopicSettings()
+_INTERNAL: Mapping[str, str] = MappingProxyType(
+    {
+        "cleanup.policy": "compact",
+        "compression.type": "producer",
+        "local.retention.ms": "-1",
+        "remote.storage.enable": "false",
+        "segment.bytes": str(100 * MIB),
+    }
+)
+
+
+def _cap_local_limit(local: int | None, total: int | None) -> int | None:
+    """Cap a local limit at the total limit. None means unlimited, and SAME_AS_TOTAL means the total limit."""
+    if local == SAME_AS_TOTAL:
+        return total
+    if local is None or total is None:
+        return total if local is None else local
+    return min(local, total)
+
+
+def _limit_conflict(chosen: Mapping[str, tuple[str, Source]], local: str, total: str) -> Iterator[str]:
+    if local not in chosen or total not in chosen:
+        return
+    (local_text, local_source), (total_text, total_source) = chosen[local], chosen[total]
+    if _RANK[local_source] > _RANK[total_source]:
+        return  # the local limit is only a default for this topic, and is capped
+    local_limit, total_limit = int(local_text), int(total_text)
+    if total_limit != -1 and (local_limit == -1 or local_limit > total_limit):
+        reason = f"Value must not be more than {total} ({total_text})"
+        yield f"Invalid value {local_text} for configuration {local}: {reason}"

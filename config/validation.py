@@ -1,0 +1,217 @@
+"""Validation across the `remote.s3` settings.
+
+Validation across settings: finds conflicts between values that are each valid on their own.
+"""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from tierd.config.encryption import Encryption
+from tierd.config.listeners import Endpoint, Tls
+from tierd.config.location_types import HostPort
+from tierd.config.model import Settings
+from tierd.config.principal_rules import parse_rules
+from tierd.config.problems import SettingProblem, quote_value
+from tierd.config.s3 import CUSTOMER, FROZEN, KMS, S3
+from tierd.config.units import show_bytes
+
+_HTTP_PORT = 80
+
+
+def find_s3_conflicts(s3: S3) -> Iterator[SettingProblem]:
+    yield from _check_sse(s3)
+    for kind in ("indexes", "manifest", "documents"):
+        name = getattr(s3.storage_class, kind)
+        if name in FROZEN:
+            why = "tierd reads these objects constantly, and this storage class needs a restore before each read"
+            yield SettingProblem(f"remote.s3.storage.class.{kind}", quote_value(name), why)
+    if s3.proxy is not None and s3.proxy != "none":
+        yield from _check_proxy(s3.proxy)
+
+
+def _check_proxy(proxy: str) -> Iterator[SettingProblem]:
+    url = urlsplit(proxy)
+    if url.password is not None or "@" in url.path:  # a slash in the password ends the authority early
+        yield SettingProblem("remote.s3.proxy", None, "must not contain a password: put the URL in HTTPS_PROXY instead")
+    elif url.scheme not in ("http", "https"):
+        yield SettingProblem("remote.s3.proxy", quote_value(proxy), "expected a proxy URL such as http://HOST:PORT")
+
+
+def _check_sse(s3: S3) -> Iterator[SettingProblem]:
+    sse = s3.sse
+    if sse.mode == CUSTOMER and sse.customer_key_file is None:
+        yield SettingProblem("remote.s3.sse.customer.key.file", None, "required with remote.s3.sse.mode=customer")
+    if sse.mode != CUSTOMER and sse.customer_key_file is not None:
+        why = "requires remote.s3.sse.mode=customer"
+        yield SettingProblem("remote.s3.sse.customer.key.file", quote_value(sse.customer_key_file), why)
+    if sse.kms_key_id is not None and sse.mode not in KMS:
+        why = f"requires remote.s3.sse.mode={' or '.join(KMS)}"
+        yield SettingProblem("remote.s3.sse.kms.key.id", quote_value(sse.kms_key_id), why)
+    if sse.mode == CUSTOMER and s3.endpoint is not None and is_cleartext(s3.endpoint):
+        why = "remote.s3.sse.mode=customer would send the key unencrypted with each request: use https"
+        yield SettingProblem("remote.s3.endpoint", quote_value(s3.endpoint), why)
+
+
+def is_cleartext(endpoint: str) -> bool:
+    """Whether requests to *endpoint* leave this machine unencrypted."""
+    url = urlsplit(endpoint)
+    return url.scheme == "http" and not HostPort(url.hostname or "", _HTTP_PORT).is_loopback
+
+
+def find_conflicts(settings: Settings) -> Iterator[SettingProblem]:
+    listener = settings.listener
+    yield from _check_listeners(settings)
+    if listener.max_in_flight_bytes < listener.max_frame_bytes:
+        yield SettingProblem(
+            "listener.max.in.flight.bytes",
+            str(listener.max_in_flight_bytes),
+            "must be at least listener.max.frame.bytes",
+        )
+    http = settings.http.address
+    if http is not None and not http.is_loopback and not listener.allow_anonymous:
+        yield SettingProblem(
+            "http.address",
+            quote_value(http),
+            "reachable from other machines without authentication: set listener.allow.anonymous=true to allow this",
+        )
+    yield from _check_disk_thresholds(settings)
+    yield from _check_directories(settings)
+    yield from _check_bucket_directory(settings)
+    if settings.is_watch:
+        yield from _check_watch_directories(settings)
+    yield from _check_keys(settings.remote.encryption)
+    yield from find_s3_conflicts(settings.remote.s3)
+    defaults = settings.topic_defaults
+    for topic in ("", *settings.topics):
+        table = f'topics."{topic}"' if topic else "defaults"
+        yield from (SettingProblem(table, None, reason) for reason in defaults.conflicts(topic))
+
+
+def _check_listeners(settings: Settings) -> Iterator[SettingProblem]:
+    if settings.listener.named in settings.listeners:
+        why = "the default listener already has this name (listener.name)"
+        yield SettingProblem(f"listeners.{settings.listener.named}", None, why)
+    yield from _check_listener(settings.listener, "listener")
+    taken = {settings.listener.address}
+    for name, endpoint in settings.listeners.items():
+        if endpoint.port and endpoint.address in taken:
+            yield SettingProblem(
+                f"listeners.{name}.address", quote_value(endpoint.address), "another listener has this address"
+            )
+        taken.add(endpoint.address)
+        yield from _check_listener(endpoint, f"listeners.{name}")
+
+
+def _check_listener(listener: Endpoint, table: str) -> Iterator[SettingProblem]:
+    if not listener.address.is_loopback and not listener.allow_anonymous and not listener.authenticates:
+        yield SettingProblem(
+            f"{table}.address",
+            quote_value(listener.address),
+            f"reachable from other machines without authentication: set {table}.security.protocol, or set "
+            f"{table}.allow.anonymous=true to allow this",
+        )
+    if (listener.advertised or listener.address).is_wildcard:
+        yield SettingProblem(
+            f"{table}.advertised" if listener.advertised else f"{table}.address",
+            quote_value(listener.advertised or listener.address),
+            "clients cannot connect to this address: "
+            + ("pass --advertise HOST:PORT" if table == "listener" else f"set {table}.advertised"),
+        )
+    if listener.speaks_tls:
+        yield from _check_tls(listener.tls, table)
+    if listener.asks_sasl:
+        yield from _check_sasl(listener, table)
+
+
+def _check_tls(tls: Tls, table: str) -> Iterator[SettingProblem]:
+    if tls.certificate is None:
+        yield SettingProblem(f"{table}.ssl.certificate.location", None, "required for TLS")
+    if tls.client_auth != "none" and tls.ca is None:
+        why = "required to verify client certificates"
+        yield SettingProblem(f"{table}.ssl.ca.location", None, why)
+    try:
+        parse_rules(tls.mapping_rules)
+    except ValueError as error:
+        yield SettingProblem(f"{table}.ssl.principal.mapping.rules", quote_value(tls.mapping_rules), str(error))
+
+
+def _check_sasl(listener: Endpoint, table: str) -> Iterator[SettingProblem]:
+    if "OAUTHBEARER" in listener.sasl.mechanisms and listener.sasl.oauth.jwks is None:
+        why = "required for OAUTHBEARER, to verify token signatures"
+        yield SettingProblem(f"{table}.sasl.oauthbearer.jwks.location", None, why)
+
+
+def _check_keys(encryption: Encryption) -> Iterator[SettingProblem]:
+    ids = [path.stem for path in encryption.key_files]
+    for key_id in sorted(set(ids)):
+        if ids.count(key_id) > 1 or ":" in key_id:
+            why = "a key id must not contain a colon" if ":" in key_id else "two files have this key id"
+            yield SettingProblem("remote.encryption.key.files", quote_value(key_id), why)
+    active = encryption.active
+    if active is not None and active not in ids:
+        why = "no file in remote.encryption.key.files has this key id"
+        yield SettingProblem("remote.encryption.key.active", quote_value(active), why)
+
+
+def _check_disk_thresholds(settings: Settings) -> Iterator[SettingProblem]:
+    """Check that dropping records, which loses data, is configured to start only after early eviction."""
+    drop_bytes = settings.disk_drop_bytes
+    if drop_bytes is None:
+        return
+    if settings.is_watch:
+        return  # watch mode releases the pins of uploaded segments immediately
+    if drop_bytes <= settings.disk_reserve_bytes:
+        why = "must be above tierd.disk.reserve.bytes, where writes stop and free space no longer falls"
+        yield SettingProblem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)
+    if drop_bytes > (settings.disk_evict_bytes or 0):
+        why = "requires tierd.disk.evict.bytes of at least this size, so that uploaded segments are evicted first"
+        yield SettingProblem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)
+
+
+def _check_directories(settings: Settings) -> Iterator[SettingProblem]:
+    """Check that the directories are not nested and are not files. One of several data directories may be broken."""
+    for data in settings.data_dirs:
+        if settings.state_dir == data or data in settings.state_dir.parents:
+            yield SettingProblem(
+                "state", quote_value(settings.state_dir), f"must not be inside the data directory {data}"
+            )
+        for outer in settings.data_dirs:
+            if outer in data.parents:
+                yield SettingProblem("data", quote_value(data), f"must not be inside the data directory {outer}")
+    only_data_dir = settings.data_dirs if len(settings.data_dirs) == 1 else ()
+    for path, directory in [("state", settings.state_dir), *(("data", data) for data in only_data_dir)]:
+        existing = next(
+            (ancestor for ancestor in (directory, *directory.parents) if os.path.lexists(ancestor)), directory
+        )
+        if not existing.is_dir():
+            yield SettingProblem(path, quote_value(directory), f"{existing} is not a directory")
+
+
+def _check_watch_directories(settings: Settings) -> Iterator[SettingProblem]:
+    """Check that tierd writes nothing into Kafka's log directories, where foreign files prevent Kafka from starting."""
+    watch, url = settings.watch, settings.remote.url or ""
+    if len(watch.pin_dirs) != len(watch.log_dirs):
+        why = f"list one directory for each of the {len(watch.log_dirs)} log directories, in the same order"
+        yield SettingProblem("watch.pin.dir", quote_value(len(watch.pin_dirs)), why)
+    own_dirs = [("state", settings.state_dir), *(("watch.pin.dir", pin_dir) for pin_dir in watch.pin_dirs)]
+    if url.startswith("file:"):
+        own_dirs.append(("remote.url", Path(url.removeprefix("file:"))))
+    for path, directory in own_dirs:
+        for log_dir in watch.log_dirs:
+            if directory == log_dir or log_dir in directory.parents:
+                yield SettingProblem(
+                    path, quote_value(directory), f"must not be inside Kafka's log directory {log_dir}"
+                )
+
+
+def _check_bucket_directory(settings: Settings) -> Iterator[SettingProblem]:
+    """Check that a `file:` bucket does not overlap the data or state directories."""
+    url = settings.remote.url
+    if url is None or not url.startswith("file:"):
+        return
+    bucket = Path(url.removeprefix("file:"))
+    for directory in (*settings.data_dirs, settings.state_dir):
+        if bucket == directory or directory in bucket.parents or bucket in directory.parents:
+            yield SettingProblem("remote.url", quote_value(url), f"must not contain or be inside {directory}")

@@ -1,0 +1,1 @@
+"""Optional bucket features that only some backends have: configuration checks, Glacier restores and versioning."""

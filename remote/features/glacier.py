@@ -1,0 +1,57 @@
+"""Objects in archive storage classes (Glacier), which must be restored ("thawed") before they can be read."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Protocol, runtime_checkable
+
+from tierd.remote.store import ObjectStore
+from tierd.remote.wrappers.availability import MonitoredStore
+
+
+class GlacierState(StrEnum):
+    """Whether an object is readable, needs a restore, or is being restored."""
+
+    READABLE = "readable"
+    FROZEN = "frozen"
+    UNDER_WAY = "under way"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ColdObject:
+    """A listed object whose storage class may require a restore."""
+
+    key: str
+    size: int
+    storage_class: str
+
+
+@dataclass(frozen=True, slots=True)
+class GlacierStatus:
+    state: GlacierState
+    storage_class: str
+    deep_tier: bool = False
+    """It is in the Deep Archive Access tier of Intelligent-Tiering."""
+
+
+@runtime_checkable
+class GlacierStore(Protocol):
+    """A store that has archive storage classes."""
+
+    def list_cold(self, prefix: str) -> Iterator[ColdObject]:
+        """Yield the objects in such classes, whether restored or not. Raise RemoteUnavailable."""
+
+    def thawing(self, key: str) -> GlacierStatus:
+        """Return the object's restore status. Raise NotFound or RemoteUnavailable."""
+
+    def thaw(self, key: str, storage_class: str, days: int, tier: str) -> None:
+        """Request a readable copy that is kept for *days*. A restore that is already in progress is not an error.
+
+        Raise NotFound, RequestRefused or RemoteUnavailable.
+        """
+
+
+def as_glacier_store(store: ObjectStore) -> GlacierStore | None:
+    """Return the backend of *store* if it has archive storage classes, otherwise None."""
+    plain = store.plain if isinstance(store, MonitoredStore) else store
+    return plain if isinstance(plain, GlacierStore) else None

@@ -1,0 +1,1 @@
+"""The `file:` backend of `ObjectStore`, which uses a local or mounted directory as the bucket."""

@@ -1,0 +1,191 @@
+"""The directory tree and locks of a `file:` bucket, and the mapping of its OSErrors. All writes go through Disk."""
+
+import errno
+import fcntl
+import os
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from typing_extensions import Buffer
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.errors import DiskFull
+from tierd.remote import crc
+from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RemoteUnavailable, RequestRefused
+from tierd.remote.file.key_paths import META_FOLDER, locate, path_parts
+from tierd.remote.file.object_metadata import ObjectMeta, encode_meta
+
+_LOCKS = 64
+_TRIES = 100
+_TMP_AGE_MS = 86_400_000
+
+
+@contextmanager
+def map_os_errors(key: str) -> Iterator[None]:
+    """Convert OSErrors to the errors of `ObjectStore`."""
+    try:
+        yield
+    except DiskFull as error:
+        raise BucketFull(str(error)) from error
+    except FileNotFoundError as error:
+        raise NotFound(key) from error
+    except (NotADirectoryError, IsADirectoryError, FileExistsError) as error:
+        raise RequestRefused(key, "KeyConflict", "a key cannot be an object and a folder at once") from error
+    except PermissionError as error:
+        raise AccessRefused(f"{_describe(key, error)}; check owner and mode of the bucket's directory") from error
+    except OSError as error:
+        if error.errno == errno.EROFS:
+            raise AccessRefused(_describe(key, error)) from error
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise BucketFull(f"{_describe(key, error)}; free space on this file system") from error
+        raise RemoteUnavailable(_describe(key, error)) from error
+
+
+def _describe(key: str, error: OSError) -> str:
+    """Return the failed path, or the key if the error has none, and the reason."""
+    return f"{error.filename or key or 'the bucket directory'}: {error.strerror or error}"
+
+
+class BucketDirectory:
+    """Paths, locks and durable writes in the bucket's directory. Safe for several threads and processes."""
+
+    def __init__(self, root: Path, disk: Disk, clock: Clock) -> None:
+        self.root = root
+        self.disk = disk
+        self._clock = clock
+        self.uploads = root / META_FOLDER / "uploads"
+        self._tmp = root / META_FOLDER / "tmp"
+        self._locks = root / META_FOLDER / "locks"
+        self._has_existed = False
+        self._swept = False
+
+    def data(self, key: str) -> Path:
+        with map_os_errors(key):
+            return locate(self.root, key)
+
+    def meta(self, key: str) -> Path:
+        path = self.root.joinpath(META_FOLDER, "objects", *path_parts(key))
+        return path.with_name(path.name + ".json")
+
+    def check_there(self) -> None:
+        """Raise BucketMissing if the bucket has disappeared, so that an unmounted disk is not taken for an empty
+        bucket."""
+        seen = self._has_existed  # read before the check, because another thread may be creating the directory
+        with map_os_errors(str(self.root)):
+            exists = (self.root / META_FOLDER).is_dir()
+        if seen and not exists:
+            raise self._missing_error()
+        if exists:
+            self._has_existed = True
+
+    def _missing_error(self) -> BucketMissing:
+        return BucketMissing(
+            f"{self.root}: the bucket's directory has disappeared; check that its file system is mounted"
+        )
+
+    @contextmanager
+    def locked(self, key: str) -> Iterator[None]:
+        """Lock *key* against writers in all threads and processes. Keys with the same hash share a lock."""
+        self.make_folder(self._locks)
+        self._has_existed = True
+        name = f"{crc.crc32c(os.fsencode(key)) % _LOCKS:02x}"
+        fd = os.open(self._locks / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(fd)
+
+    def make_folder(self, path: Path) -> None:
+        """Durably create *path* and its missing parents.
+
+        Raise BucketMissing instead of recreating a bucket that has disappeared, which can happen at any moment.
+        """
+        seen = self._has_existed  # read before the check, as in `check_there`
+        if path.is_dir():
+            return
+        if seen and path in (self.root, self.root / META_FOLDER):
+            raise self._missing_error()
+        if not path.parent.is_dir():
+            self.make_folder(path.parent)
+        self.disk.mkdir(path)
+        self.disk.fsync_dir(path.parent)
+
+    def new_tmp(self) -> Path:
+        """Return an unused temporary path. The first call deletes old files left by crashed writers."""
+        if not self._swept:
+            self._swept = True
+            self._sweep_tmp()
+        self.make_folder(self._tmp)
+        return self._tmp / secrets.token_hex(12)
+
+    def _sweep_tmp(self) -> None:
+        oldest_ms = self._clock.now_ms() - _TMP_AGE_MS
+        for path in self._tmp.glob("*"):
+            with suppress(FileNotFoundError):
+                if path.stat().st_mtime_ns // 1_000_000 < oldest_ms:
+                    self.disk.unlink(path)
+        for folder in self.uploads.glob("*"):
+            with suppress(OSError):  # another process removed it first
+                if folder.stat().st_mtime_ns // 1_000_000 < oldest_ms:
+                    self._remove_keyless_upload(folder)
+
+    def _remove_keyless_upload(self, upload: Path) -> None:
+        """Remove an upload whose `info.json` is missing or empty after a crash. No upload listing shows it."""
+        info = upload / "info.json"
+        if not info.exists() or not info.stat().st_size:
+            self.remove(upload / "data")
+            self.remove(info)
+            self.disk.rmdir(upload)
+
+    def write_tmp(self, tmp: Path, data: Buffer) -> None:
+        """Durably write the temporary file *tmp*."""
+        self.disk.write_new(tmp, data)
+        self.disk.fsync_file(tmp)
+
+    def write_meta(self, key: str, meta: ObjectMeta) -> None:
+        tmp = self.new_tmp()  # not next to the meta file, where nothing would clean it up after a crash
+        try:
+            self.write_tmp(tmp, encode_meta(meta))
+            self.name(tmp, self.meta(key))
+        finally:
+            self.remove(tmp)
+
+    def name(self, tmp: Path, path: Path) -> None:
+        """Durably rename *tmp* to *path*."""
+        self._in_folder(path.parent, lambda: self.disk.replace(tmp, path))
+        self.disk.fsync_dir(path.parent)
+
+    def _in_folder(self, folder: Path, step: Callable[[], None]) -> None:
+        """Create *folder* and run *step*. Retry if a concurrent delete removes the empty folder in between."""
+        for _ in range(_TRIES):
+            with suppress(FileNotFoundError):
+                self.make_folder(folder)
+                return step()
+        raise RemoteUnavailable(f"{folder}: cannot write, because another process keeps removing this directory")
+
+    def remove(self, path: Path) -> None:
+        """Delete *path* if it exists."""
+        with suppress(FileNotFoundError):
+            self.disk.unlink(path)
+
+    def settle(self, folders: set[Path]) -> None:
+        """Make the deletions in *folders* durable, and remove the folders that are now empty."""
+        for folder in folders:
+            with suppress(FileNotFoundError):
+                self.disk.fsync_dir(folder)
+        for folder in sorted(folders, key=lambda path: len(path.parts), reverse=True):
+            self._remove_empty_folders(folder)
+
+    def _remove_empty_folders(self, folder: Path) -> None:
+        while folder != self.root and self.root in folder.parents and folder.name != META_FOLDER:
+            try:
+                self.disk.rmdir(folder)
+            except FileNotFoundError:
+                pass  # already removed by another writer; the parent may still be empty
+            except OSError:
+                return  # not empty or not permitted; an empty folder is harmless
+            folder = folder.parent

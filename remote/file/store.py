@@ -1,0 +1,311 @@
+"""The `file:` implementation of `ObjectStore`, which several processes on one machine may share (see LAYOUT.md).
+
+An `flock` per key makes conditional writes atomic. Content is made durable before it is renamed into place, so readers
+need no lock. A plain copy of an S3 bucket can be opened as it is; its ETags are then derived from modification time and
+size.
+"""
+
+import errno
+import functools
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from typing_extensions import Buffer
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.remote import crc
+from tierd.remote.errors import AccessRefused, NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
+from tierd.remote.file import multipart
+from tierd.remote.file.bucket_directory import BucketDirectory, map_os_errors
+from tierd.remote.file.key_paths import list_children
+from tierd.remote.file.multipart import FileUpload
+from tierd.remote.file.object_metadata import (
+    ObjectMeta,
+    content_etag,
+    file_crc,
+    is_meta_current,
+    load_meta,
+    parse_content_etag,
+    stat_etag,
+)
+from tierd.remote.object_keys import OWN_FOLDER, Keys
+from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
+
+T = TypeVar("T")
+_READ_TRIES = 5
+
+
+class FileStore:
+    """A directory used as a bucket. *root* is created by the first write."""
+
+    def __init__(self, root: Path, *, disk: Disk, clock: Clock) -> None:
+        self._folders = BucketDirectory(root, disk, clock)
+        self._clock = clock
+        self._crc_of = functools.lru_cache(maxsize=4096)(_crc_of_version)
+
+    def put(
+        self,
+        key: str,
+        data: Buffer,
+        *,
+        crc32c: int,
+        metadata: Mapping[str, str] | None = None,
+        if_none_match: bool = False,
+        if_match: str | None = None,
+    ) -> ObjectInfo:
+        if crc.crc32c(data) != crc32c:
+            raise TransferCorrupted(f"{key}: the data to upload does not match its CRC-32C")
+        path = self._folders.data(key)
+        self._folders.check_there()
+        with map_os_errors(key), self._folders.locked(key):
+            self._check_conditions(key, path, if_none_match=if_none_match, if_match=if_match)
+            tmp = self._folders.new_tmp()
+            try:
+                self._folders.write_tmp(tmp, data)
+                return self.name(key, tmp, crc32c, metadata)
+            finally:
+                self._folders.remove(tmp)  # exists only after a failure
+
+    def name(self, key: str, tmp: Path, crc32c: int, metadata: Mapping[str, str] | None) -> ObjectInfo:
+        """Turn the durable file *tmp* into the object, writing its meta file first. The key's lock must be held."""
+        stat = tmp.stat()
+        meta = ObjectMeta(
+            crc32c=crc32c,
+            size=stat.st_size,
+            mtime_ns=stat.st_mtime_ns,
+            metadata={name.lower(): value for name, value in (metadata or {}).items()},
+        )
+        self._folders.write_meta(key, meta)
+        self._folders.name(tmp, self._folders.data(key))
+        return _object_info(key, stat, meta)
+
+    def _check_conditions(self, key: str, path: Path, *, if_none_match: bool, if_match: str | None) -> None:
+        if if_none_match and path.exists():
+            raise PreconditionFailed(key, "the object already exists")
+        if if_match is not None and not (path.is_file() and self._has_etag(key, path, if_match)):
+            raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
+
+    def _has_etag(self, key: str, path: Path, etag: str) -> bool:
+        """A content ETag also matches after the meta file was lost, if the content still has that CRC."""
+        stat = path.stat()
+        meta = self._load_current_meta(key, path, stat)
+        if meta is not None or etag == stat_etag(stat):
+            return etag == (meta.etag if meta else stat_etag(stat))
+        expected = parse_content_etag(etag)
+        return expected is not None and expected == (self._crc_of(path, stat.st_mtime_ns, stat.st_size), stat.st_size)
+
+    def _load_current_meta(self, key: str, path: Path, stat: os.stat_result) -> ObjectMeta | None:
+        meta = load_meta(self._folders.meta(key))
+        return meta if meta is not None and is_meta_current(meta, stat, path) else None
+
+    def begin_upload(
+        self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
+    ) -> FileUpload:
+        self._folders.data(key)
+        self._folders.check_there()
+        with map_os_errors(key):
+            return multipart.create_upload(
+                self._folders, self.name, key, metadata or {}, part_bytes, started_ms=self._clock.now_ms()
+            )
+
+    def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
+        path = self._existing_path(key)
+        with map_os_errors(key), path.open("rb", buffering=0) as file:
+            first, length = self._resolve_range(key, path, file.fileno(), start, stop, if_match)
+            body = _pread_all(file.fileno(), length, first)
+        if len(body) != length:
+            raise TransferCorrupted(f"{key}: read {len(body)} of {length} bytes at position {first}")
+        return body
+
+    def pieces(
+        self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
+    ) -> T:
+        path = self._existing_path(key)
+        with map_os_errors(key):
+            file = path.open("rb", buffering=0)
+        with file:
+            with map_os_errors(key):
+                first, length = self._resolve_range(key, path, file.fileno(), start, stop, if_match)
+            return use(_read_pieces(key, file.fileno(), first, length))
+
+    def _resolve_range(
+        self, key: str, path: Path, fd: int, start: int | None, stop: int | None, if_match: str | None
+    ) -> tuple[int, int]:
+        """Check the request against the open file, and return the position and length to read."""
+        size = os.fstat(fd).st_size
+        if if_match and not self._has_etag(key, path, if_match):
+            raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
+        first = start or 0
+        if start is not None and first >= size:
+            raise RequestRefused(key, "InvalidRange", f"position {first} is beyond the object's {size} bytes")
+        return first, min(size if stop is None else stop, size) - first
+
+    def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
+        path = self._existing_path(key)
+        with map_os_errors(key):
+            for _ in range(_READ_TRIES):
+                with path.open("rb", buffering=0) as file:
+                    stat = os.fstat(file.fileno())
+                    body = _pread_all(file.fileno(), stat.st_size, 0)
+                meta = load_meta(self._folders.meta(key))
+                if meta is None:
+                    break
+                if meta.etag == content_etag(crc.crc32c(body), len(body)):
+                    return _object_info(key, stat, meta), body
+                # The meta file is written first, so a write is in progress or crashed. Retry, then ignore the file.
+        return _object_info(key, stat, None), body
+
+    def head(self, key: str) -> ObjectInfo:
+        path = self._existing_path(key)
+        with map_os_errors(key):
+            return self._describe(key, path)
+
+    def _describe(self, key: str, path: Path) -> ObjectInfo:
+        stat = path.stat()
+        return _object_info(key, stat, self._load_current_meta(key, path, stat))
+
+    def _existing_path(self, key: str) -> Path:
+        self._folders.check_there()
+        try:
+            path = self._folders.data(key)
+        except RequestRefused as error:
+            raise NotFound(key) from error
+        with map_os_errors(key):
+            if not _is_file(path):
+                raise NotFound(key)
+        return path
+
+    def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
+        for key, path in self._walk(prefix, start_after or ""):
+            try:
+                with map_os_errors(key):
+                    info = self._describe(key, path)
+            except NotFound:
+                continue  # deleted during the listing
+            yield ObjectInfo(key=key, size=info.size, etag=info.etag, modified_ms=info.modified_ms)
+
+    def _walk(self, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
+        self._folders.check_there()
+        folder = prefix[: prefix.rfind("/") + 1]
+        try:
+            start = self._folders.data(folder[:-1]) if folder else self._folders.root
+        except RequestRefused:
+            return
+        with map_os_errors(prefix):
+            yield from _walk_files(str(start), folder, prefix, after)
+        self._folders.check_there()  # if the file system was unmounted meanwhile, the listing is incomplete
+
+    def list_folders(self, prefix: str) -> Iterator[str]:
+        last = None
+        for key, _ in self._walk(prefix, ""):
+            cut = key.find("/", len(prefix)) + 1
+            if cut and key[:cut] != last:
+                last = key[:cut]
+                yield last
+
+    def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
+        self._folders.check_there()
+        touched: set[Path] = set()
+        outcomes = tuple(self._delete_key(key, touched) for key in keys)
+        with map_os_errors("delete"):
+            self._folders.settle(touched)
+        return outcomes
+
+    def _delete_key(self, key: str, touched: set[Path]) -> DeleteOutcome:
+        try:
+            data, meta = self._folders.data(key), self._folders.meta(key)
+        except RequestRefused:
+            return DeleteOutcome(key, None)  # such a key was never stored
+        try:
+            with map_os_errors(key), self._folders.locked(key):
+                if not data.is_dir():
+                    self._folders.remove(data)
+                    self._folders.remove(meta)
+        except AccessRefused as error:
+            return DeleteOutcome(key, str(error))
+        touched.update((data.parent, meta.parent))
+        return DeleteOutcome(key, None)
+
+    def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
+        with map_os_errors(prefix):
+            yield from multipart.find_uploads(self._folders, prefix)
+
+    def abort_upload(self, key: str, upload_id: str) -> None:
+        with map_os_errors(key):
+            multipart.remove_upload(self._folders, upload_id)
+
+    def now_ms(self) -> int | None:
+        return self._clock.now_ms()
+
+    def close(self) -> None:
+        """There is nothing to release."""
+
+
+def _object_info(key: str, stat: os.stat_result, meta: ObjectMeta | None) -> ObjectInfo:
+    return ObjectInfo(
+        key=key,
+        size=stat.st_size,
+        etag=stat_etag(stat) if meta is None else meta.etag,
+        modified_ms=stat.st_mtime_ns // 1_000_000,
+        crc32c=None if meta is None else meta.crc32c,
+        metadata=None if meta is None else meta.metadata,
+    )
+
+
+def _is_file(path: Path) -> bool:
+    """False only if the file does not exist. Raises OSError if the file system cannot answer."""
+    try:
+        return path.is_file()
+    except OSError as error:
+        if error.errno == errno.ENAMETOOLONG:
+            return False
+        raise
+
+
+def _crc_of_version(path: Path, mtime_ns: int, size: int) -> int:
+    """*mtime_ns* and *size* are only part of the cache key, so that changed content is read again."""
+    return file_crc(path)
+
+
+def _pread_all(fd: int, length: int, position: int) -> bytes:
+    """Read *length* bytes at *position*, or fewer at the end of the file. A single pread may return less."""
+    pieces = []
+    while length > 0 and (piece := os.pread(fd, length, position)):
+        pieces.append(piece)
+        position += len(piece)
+        length -= len(piece)
+    return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+
+def _read_pieces(key: str, fd: int, first: int, total_bytes: int) -> Iterator[bytes]:
+    stop = first + total_bytes
+    for position in range(first, stop, PIECE_BYTES):
+        length = min(PIECE_BYTES, stop - position)
+        with map_os_errors(key):
+            piece = _pread_all(fd, length, position)
+        if len(piece) != length:
+            raise TransferCorrupted(f"{key}: read {len(piece)} of {length} bytes at position {position}")
+        yield piece
+
+
+def _walk_files(folder: str, key: str, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
+    """Yield in order the keys under *folder*, whose own key is *key*, that start with *prefix* and follow *after*."""
+    for name, path in list_children(folder, top=not key):
+        full = key + name
+        if not name.endswith("/"):
+            if full.startswith(prefix) and full > after:
+                yield full, Path(path)  # build a Path only for matches, since most entries are skipped
+        elif (full.startswith(prefix) or prefix.startswith(full)) and (after < full or after.startswith(full)):
+            try:
+                yield from _walk_files(path, full, prefix, after)
+            except PermissionError:
+                if key or _is_tierd_folder(full):
+                    raise
+
+
+def _is_tierd_folder(folder: str) -> bool:
+    """Whether tierd writes top-level folders with such a name. Others need not be readable, as `lost+found` is not."""
+    return folder == OWN_FOLDER or Keys("").parse_topic_folder(folder) is not None

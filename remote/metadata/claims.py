@@ -1,0 +1,129 @@
+"""Claims: the fencing records that decide which run may write to the bucket (LAYOUT.md, "Claims and fencing").
+
+An epoch is claimed once, by creating `tierd/owner/<epoch>.json`. A claim of a higher epoch fences the run. A new run
+may succeed a claim of the same holder, but refuses to start if the newest claim has another holder.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from tierd.base.clock import format_utc
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.errors import ClaimLost, EpochTaken, NotFound, PreconditionFailed
+from tierd.remote.metadata.json_document import DocumentCodec, Id
+from tierd.remote.object_keys import Keys, OwnerKey
+from tierd.remote.store import ObjectStore
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimHolder:
+    """Identifies a data directory on a host. A copied directory has a new inode, and a moved disk a new machine id."""
+
+    directory_id: str
+    machine_id: str
+    inode: int
+    """The inode of the first data directory."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicStart:
+    """The offsets at which a run started to append to a topic's partitions."""
+
+    topic: str
+    topic_id: Id
+    first_append: Mapping[int, int]
+    """The offset of the run's first append, by partition. A partition that is not listed starts at 0."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnerClaim:
+    epoch: int
+    incarnation: Id
+    """A random id for each start of the daemon."""
+    holder: ClaimHolder
+    host: str
+    claimed_ms: int
+    topics: tuple[TopicStart, ...] = field(default=())
+    """Every topic in the registry or the bucket, including offline ones."""
+
+    def first_append(self, part: PartitionId) -> int | None:
+        """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""
+        firsts = self._first_appends_by_topic.get(part.topic_id)
+        return None if firsts is None else firsts.get(part.partition, 0)
+
+    @cached_property
+    def _first_appends_by_topic(self) -> Mapping[Uuid, Mapping[int, int]]:
+        """Indexed by topic id, because `first_append` is called for every partition in the bucket."""
+        return {topic.topic_id: topic.first_append for topic in self.topics}
+
+    def describe(self) -> str:
+        """Describe the holder and time of the claim for messages."""
+        when = format_utc(self.claimed_ms)
+        return f"epoch {self.epoch}, host {self.host}, directory {self.holder.directory_id}, at {when}"
+
+
+CLAIM = DocumentCodec(OwnerClaim)
+
+
+def next_epoch(claimed: Iterable[int], own_last: int | None, local: Iterable[int]) -> int:
+    """Return the epoch after all those in the bucket's claims, this state directory and the local checkpoints."""
+    known = [*claimed, *local, -1 if own_last is None else own_last]
+    return 1 + max(known)
+
+
+def is_foreign(claim: OwnerClaim, holder: ClaimHolder) -> bool:
+    """Return whether *claim* was made by another data directory, which includes a copy of this one."""
+    return claim.holder != holder
+
+
+def list_claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None) -> list[int]:
+    """Return the claimed epochs above *after*, in ascending order."""
+    start_after = None if after is None else keys.owner(after)
+    parsed = (keys.parse(info.key) for info in store.list(keys.owner_folder, start_after=start_after))
+    return sorted(key.epoch for key in parsed if isinstance(key, OwnerKey) and (after is None or key.epoch > after))
+
+
+def read_claim(store: ObjectStore, keys: Keys, epoch: int) -> OwnerClaim | None:
+    """Return None if *epoch* has no claim."""
+    try:
+        return CLAIM.get(store, keys.owner(epoch))[0]
+    except NotFound:
+        return None
+
+
+def read_newest_claim(store: ObjectStore, keys: Keys) -> OwnerClaim | None:
+    """Return the current claim, or None if the bucket was never claimed."""
+    for epoch in reversed(list_claimed_epochs(store, keys)):
+        claim = read_claim(store, keys, epoch)
+        if claim is not None:
+            return claim
+    return None
+
+
+def check_not_fenced(store: ObjectStore, keys: Keys, epoch: int) -> None:
+    """Raise ClaimLost if a later epoch is claimed. This costs one LIST.
+
+    Call it before each batch of evictions or deletions, and before each compare-and-swap.
+    """
+    later = list_claimed_epochs(store, keys, after=epoch)
+    if later:
+        claim = read_claim(store, keys, later[-1])
+        raise ClaimLost(f"the bucket is claimed by {claim.describe() if claim else f'epoch {later[-1]}'}")
+
+
+def put_claim(store: ObjectStore, keys: Keys, claim: OwnerClaim) -> None:
+    """Claim an epoch. This is idempotent for the same incarnation.
+
+    Raise EpochTaken if another run has claimed it. The caller should then check the newest claim and try the next
+    epoch.
+    """
+    key = keys.owner(claim.epoch)
+    try:
+        CLAIM.put(store, key, claim, if_none_match=True)
+    except PreconditionFailed as taken:
+        other = read_claim(store, keys, claim.epoch)
+        if other is None or other.incarnation != claim.incarnation:
+            raise EpochTaken(
+                claim.epoch, "its claim was just deleted" if other is None else other.describe()
+            ) from taken

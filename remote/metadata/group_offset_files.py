@@ -1,0 +1,104 @@
+"""Group files: backups of committed consumer offsets in the bucket, for recovery after the local disks are lost.
+
+A file is zstd-compressed JSON lines: a header, the groups with their offsets, and an offset count (see LAYOUT.md).
+Files are immutable, and the one with the highest (epoch, sequence) is current.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import zstandard
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
+from tierd.remote.metadata.json_document import VERSION, check_version
+from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, read_lines, write_lines
+
+
+@dataclass(frozen=True, slots=True)
+class GroupOffset:
+    """A group's committed offset in one partition, which is the next offset to read."""
+
+    topic: str
+    topic_id: Uuid | None
+    """None if the client committed by topic name only."""
+    partition: int
+    offset: int
+    leader_epoch: int | None
+    metadata: str
+    commit_ms: int
+    expire_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class GroupOffsets:
+    """Some or all of a group's offsets."""
+
+    group: str
+    offsets: tuple[GroupOffset, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GroupFile:
+    """A snapshot of the committed offsets of all groups."""
+
+    taken_ms: int
+    """The broker's wall clock time of the snapshot."""
+    groups: tuple[GroupOffsets, ...]
+    """Sorted by group id. A large group is split into several elements."""
+
+
+def encode_groups(taken_ms: int, groups: Iterable[GroupOffsets]) -> bytes:
+    """Return the file's bytes, consuming *groups* lazily. Thread-safe."""
+    return write_lines(_to_lines(taken_ms, groups))
+
+
+def _to_lines(taken_ms: int, groups: Iterable[GroupOffsets]) -> Iterator[object]:
+    yield {"version": VERSION, "taken_ms": taken_ms}
+    count = 0
+    for group in groups:
+        for start in range(0, len(group.offsets), MAX_ROWS_PER_LINE):
+            part = group.offsets[start : start + MAX_ROWS_PER_LINE]
+            yield {"group": group.group, "offsets": [_to_row(offset) for offset in part]}
+            count += len(part)
+    yield {"offsets": count}
+
+
+def _to_row(entry: GroupOffset) -> list[object]:
+    topic_id = None if entry.topic_id is None else str(entry.topic_id)
+    times = [entry.commit_ms] if entry.expire_ms is None else [entry.commit_ms, entry.expire_ms]
+    return [entry.topic, topic_id, entry.partition, entry.offset, entry.leader_epoch, entry.metadata, *times]
+
+
+def parse_groups(raw: bytes, where: str) -> GroupFile:
+    """Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
+    try:
+        lines = read_lines(raw, where)
+        head = next(lines)
+        check_version(head["version"], where)
+        taken_ms, groups, count = int(head["taken_ms"]), list[GroupOffsets](), 0
+        for line in lines:
+            if "group" not in line:
+                if line["offsets"] != count or next(lines, None) is not None:
+                    raise CorruptFile(where, 0, f"found {count} offsets, expected {line['offsets']}")
+                return GroupFile(taken_ms, tuple(groups))
+            groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(row) for row in line["offsets"])))
+            count += len(groups[-1].offsets)
+    except (ValueError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
+        raise CorruptFile(where, 0, f"not a group file: {error!r}") from error
+    raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
+
+
+def _parse_row(row: list[Any]) -> GroupOffset:
+    topic, topic_id, partition, offset, leader_epoch, metadata, commit_ms, *rest = row
+    return GroupOffset(
+        str(topic),
+        None if topic_id is None else Uuid.parse(topic_id),
+        int(partition),
+        int(offset),
+        None if leader_epoch is None else int(leader_epoch),
+        str(metadata),
+        int(commit_ms),
+        int(rest[0]) if rest else None,
+    )

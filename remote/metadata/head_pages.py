@@ -1,0 +1,117 @@
+"""Head entries, and the pages that hold the older ones so that a head stays small for a log of any length.
+
+A page is immutable, and is written before the head that refers to it (LAYOUT.md, "Head pages"). This module does no
+I/O.
+"""
+
+import hashlib
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+
+import zstandard
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
+from tierd.remote.metadata.json_document import DocumentCodec, Id
+from tierd.remote.segment.manifest import EpochStart
+
+MAX_PAGE_ENTRIES = 1_000
+"""The head object itself always holds fewer entries than this."""
+_MAX_BYTES = 64 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeadEntry:
+    """A committed segment with offsets [base, next_base), and the fields needed to read it without its manifest."""
+
+    base: int
+    next_base: int
+    segment_id: Id
+    size_bytes: int
+    """The size of the segment. 0 means that the range has no records and no objects."""
+    index_sizes: tuple[int, ...]
+    """The stored sizes of the four or five files in `.indexes`, in order. Empty for a range without records."""
+    largest_timestamp_ms: int | None = None
+    largest_timestamp_offset: int | None = None
+    append_ms: int | None = None
+    records: int | None = None
+    log_crc: int | None = None
+    indexes_crc: int | None = None
+    epochs: tuple[EpochStart, ...] = ()
+    stored_bytes: int | None = None
+    """The size of the `.log` object if it is compressed or encrypted. Reading it then requires the manifest."""
+    key_id: str | None = None
+    """The id of the key that encrypts the segment."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Page:
+    """A head's reference to the page with the entries for offsets [start, stop)."""
+
+    start: int
+    stop: int
+    entries: int
+    page_id: Id
+    sha256: str
+    """The digest of the page's uncompressed JSON."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Content:
+    entries: tuple[HeadEntry, ...]
+
+
+_CONTENT = DocumentCodec(_Content)
+
+
+def paginate(
+    entries: Sequence[HeadEntry], old: Sequence[Page], new_id: Callable[[], Uuid]
+) -> Iterator[tuple[Page, bytes | None]]:
+    """Yield the pages for all but the newest *entries*, each with its bytes, or with None if it is unchanged in *old*.
+
+    Old page boundaries are kept, so that retention or key rotation rewrites only the pages that it affects.
+    """
+    old_by_digest, position = {page.sha256: page for page in old}, 0
+    ends = [_index(entries, page.stop) for page in old]
+    newest = len(entries) - max(ends, default=0)
+    for end in (*ends, len(entries) - newest % MAX_PAGE_ENTRIES):
+        while position < end:
+            page_entries = tuple(entries[position : min(end, position + MAX_PAGE_ENTRIES)])
+            position += len(page_entries)
+            plain = _CONTENT.encode(_Content(page_entries))
+            digest = hashlib.sha256(plain).hexdigest()
+            if digest in old_by_digest:
+                yield old_by_digest[digest], None
+            else:
+                page = Page(
+                    start=page_entries[0].base,
+                    stop=page_entries[-1].next_base,
+                    entries=len(page_entries),
+                    page_id=new_id(),
+                    sha256=digest,
+                )
+                yield page, zstandard.compress(plain)
+
+
+def parse_page(raw: bytes, page: Page, where: str) -> tuple[HeadEntry, ...]:
+    """Raise CorruptFile or NewerFormat."""
+    try:
+        with zstandard.ZstdDecompressor().stream_reader(raw) as reader:
+            plain = reader.read(_MAX_BYTES)
+    except zstandard.ZstdError as error:
+        raise CorruptFile(where, 0, f"invalid zstd frame: {error}") from error
+    if hashlib.sha256(plain).hexdigest() != page.sha256:
+        raise CorruptFile(where, 0, "the page's SHA-256 differs from the one in its head")
+    return _CONTENT.parse(plain, where).entries
+
+
+def group_by_page(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> dict[Page, tuple[HeadEntry, ...]]:
+    """Map each of a head's *pages* to its slice of *entries*, the head's complete list."""
+    ends = accumulate(page.entries for page in pages)
+    return {page: entries[end - page.entries : end] for page, end in zip(pages, ends, strict=True)}
+
+
+def _index(entries: Sequence[HeadEntry], offset: int) -> int:
+    return bisect_left(entries, offset, key=lambda entry: entry.base)

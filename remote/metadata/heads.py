@@ -1,0 +1,202 @@
+"""Partition heads: one metadata object per partition, updated by compare-and-swap.
+
+A head lists the partition's committed segments. It also holds what is stored nowhere else in the bucket: the log start
+offset, the accepted gaps, and the leader epoch history that decides which segments are authoritative. A head may lag
+behind the manifests, but is never ahead of them.
+"""
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed, RemoteUnavailable
+from tierd.remote.metadata.head_pages import HeadEntry, Page, group_by_page, paginate, parse_page
+from tierd.remote.metadata.json_document import DocumentCodec, Id, NewerFormat, OnCorrupt
+from tierd.remote.object_keys import HeadKey, Keys
+from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.store import ObjectStore
+
+_TRIES = 5
+ALL_OFFSETS = 2**63 - 1
+"""The value of `Head.compacted_below` while a topic is compacted."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Gap:
+    """A range of offsets [start, stop) whose loss has been accepted."""
+
+    start: int
+    stop: int
+    reason: str
+    who: str = ""
+    accepted_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Head:
+    """`tierd/partitions/<topic>-<id>/<partition>.json`."""
+
+    topic: str
+    topic_id: Id
+    partition: int
+    epoch: int
+    """The writer's leader epoch. A segment of an older epoch is authoritative only if it is in `entries`."""
+    incarnation: Id
+    updated_ms: int
+    lineage: tuple[EpochStart, ...] = ()
+    """The partition's leader epochs and their start offsets."""
+    log_start: int = 0
+    copied_to: int | None = None
+    """The end offset of the last segment ever committed, or None if there has been none."""
+    node: int | None = None
+    """In watch mode, the id of the writer's Kafka broker; `epoch` is then Kafka's leader epoch. None in own mode."""
+    begun_at: int | None = None
+    """In watch mode, the log start offset before retention first moved it. A replica may have earlier offsets."""
+    gaps: tuple[Gap, ...] = ()
+    lost: tuple[tuple[int, int], ...] = ()
+    """Ranges [start, stop) that the local log lost before they were uploaded. A segment may still span them."""
+    compacted_below: int | None = None
+    """Compaction may have removed records below this offset, and none at or above it. None: unknown."""
+    pages: tuple[Page, ...] = field(default=(), compare=False)
+    """The pages that hold the older entries. `update_head` sets this field."""
+    entries: tuple[HeadEntry, ...] = ()
+    """All committed segments in offset order. The stored object has only those that follow its pages."""
+
+    @property
+    def released_to(self) -> int:
+        """The offset below which data has been released for deletion."""
+        return 0 if self.log_start == self.begun_at else self.log_start
+
+    def names(self, segment_id: Uuid) -> bool:
+        """Return whether an entry has *segment_id*."""
+        return any(entry.segment_id == segment_id for entry in self.entries)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredHead:
+    """A head and the ETag needed to update it."""
+
+    head: Head
+    etag: str
+
+
+HEAD = DocumentCodec(Head)
+
+
+def read_head(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partition: int) -> StoredHead | None:
+    """Return None if the partition has no head. Raise CorruptFile or NewerFormat."""
+    return _to_stored_head(*load_head(store, keys, keys.head(topic, topic_id, partition)))
+
+
+def load_head(
+    store: ObjectStore, keys: Keys, key: str, on_rotten: OnCorrupt | None = None, before: Head | None = None
+) -> tuple[Head | None, str | None]:
+    """Read a head like `DocumentCodec.now`, and add the entries of its pages.
+
+    Pages that the earlier head *before* had are not read again. A missing or corrupt page makes the head corrupt.
+    """
+    head, etag = HEAD.now(store, key, on_rotten)
+    known = {} if before is None else group_by_page(before.entries, before.pages)
+    while head is not None and head.pages:
+        try:
+            older = [entry for page in head.pages for entry in known.get(page) or _read_page(store, keys, head, page)]
+            return replace(head, entries=(*older, *head.entries)), etag
+        except NewerFormat:
+            raise
+        except CorruptFile as error:
+            failed, failed_etag = head, etag
+            head, etag = HEAD.now(store, key, on_rotten)
+            if etag != failed_etag:
+                continue  # the head was replaced, and its old page was swept
+            if on_rotten is None:
+                raise
+            on_rotten(HEAD.encode(failed), str(error))
+            return None, etag
+    return head, etag
+
+
+def _read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[HeadEntry, ...]:
+    key = _page_key(keys, head, page)
+    try:
+        return parse_page(store.get(key), page, key)
+    except NotFound as error:
+        raise CorruptFile(key, 0, "this page is missing although the partition's head refers to it") from error
+
+
+def _write_pages(store: ObjectStore, keys: Keys, head: Head, old: Sequence[Page]) -> Iterator[Page]:
+    for page, raw in paginate(head.entries, old, lambda: Uuid(os.urandom(16))):
+        if raw is not None:
+            store.put(_page_key(keys, head, page), raw, crc32c=crc32c(raw))
+        yield page
+
+
+def _page_key(keys: Keys, head: Head, page: Page) -> str:
+    return keys.page(head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id)
+
+
+def update_head(
+    store: ObjectStore,
+    keys: Keys,
+    change: Callable[[Head | None], Head],
+    *,
+    topic: str,
+    topic_id: Uuid,
+    partition: int,
+    known: StoredHead | None = None,
+    on_rotten: OnCorrupt | None = None,
+) -> StoredHead:
+    """Store `change(current head)` by compare-and-swap, and return the stored head. *change* may run several times.
+
+    The caller must first check its claim (`claims.check_not_fenced`). If *known*, the result of the previous update, is
+    given, the first attempt needs no GET. A corrupt head is replaced after *on_rotten* returns; without *on_rotten*,
+    CorruptFile is raised. Raise ClaimLost if the stored head was written by a later epoch.
+    """
+    key = keys.head(topic, topic_id, partition)
+    stored, etag = known, None if known is None else known.etag
+    refused_etags: set[str | None] = set()
+    for attempt in range(_TRIES):
+        if known is None or not known.etag or attempt:
+            head, etag = load_head(store, keys, key, on_rotten)
+            stored = _to_stored_head(head, etag)
+        new = change(stored.head if stored else None)
+        if stored is not None and _fences(stored.head, new):
+            raise ClaimLost(
+                f"{key} was written by epoch {stored.head.epoch}, which fences this writer's epoch {new.epoch}"
+            )
+        if stored is not None and new == stored.head:
+            return stored
+        new = replace(new, pages=tuple(_write_pages(store, keys, new, stored.head.pages if stored else ())))
+        newest = replace(new, entries=new.entries[sum(page.entries for page in new.pages) :])
+        try:
+            info = HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag)
+        except PreconditionFailed:
+            refused_etags.add(etag)
+            continue
+        return StoredHead(new, info.etag)
+    if len(refused_etags) == 1:  # the head has not changed, so there is no evidence of another writer
+        raise RemoteUnavailable(f"{key}: the server keeps refusing a conditional write although the ETag is unchanged")
+    raise ClaimLost(f"{key}: another writer keeps changing this object")
+
+
+def _fences(stored: Head, new: Head) -> bool:
+    """Return whether the writer of *stored* fences the writer of *new*.
+
+    Kafka's leader epochs (watch mode) and tierd's own are not comparable. Whether a writer may use a bucket of the
+    other mode is checked earlier (LAYOUT.md, "Claims and fencing"). In watch mode, each epoch has only one leader.
+    """
+    if stored.node is None or new.node is None:
+        return stored.node is new.node and stored.epoch > new.epoch
+    return stored.epoch > new.epoch or (stored.epoch == new.epoch and stored.node != new.node)
+
+
+def _to_stored_head(head: Head | None, etag: str | None) -> StoredHead | None:
+    return None if head is None or etag is None else StoredHead(head, etag)
+
+
+def list_heads(store: ObjectStore, keys: Keys) -> list[HeadKey]:
+    """Return the parsed key of every head in the bucket."""
+    parsed = (keys.parse(info.key) for info in store.list(keys.partitions_folder))
+    return [key for key in parsed if isinstance(key, HeadKey)]

@@ -1,0 +1,53 @@
+"""Node reports: the status that each watch mode instance publishes for operators in `tierd/nodes/<node id>.json`."""
+
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from tierd.base.errors import CorruptFile
+from tierd.remote.errors import NotFound
+from tierd.remote.metadata.json_document import DocumentCodec
+from tierd.remote.object_keys import Keys, NodeKey
+from tierd.remote.store import ObjectStore
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeReport:
+    node: int
+    """The id of the watched Kafka broker."""
+    host: str
+    tierd: str
+    """The tierd version."""
+    written_ms: int
+    """The time of the report on the instance's own clock."""
+    partitions: int
+    """The number of partitions being archived: those that the broker leads and that have a closed segment."""
+    waiting_segments: int
+    """The number of closed segments that are not in the bucket yet."""
+    waiting_bytes: int
+    oldest_waiting_ms: int | None
+    """The modification time of the oldest waiting segment."""
+    only_here_bytes: int
+    """The size of the pinned segments that Kafka has deleted and that are not in the bucket yet."""
+    trouble: str | None = None
+
+
+NODE = DocumentCodec(NodeReport)
+
+
+def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:
+    NODE.put(store, keys.node(report.node), report)
+
+
+def read_nodes(store: ObjectStore, keys: Keys) -> Iterator[NodeReport]:
+    """Yield every readable report. Raise RemoteUnavailable."""
+    for info in store.list(keys.nodes_folder):
+        if isinstance(keys.parse(info.key), NodeKey):
+            try:
+                yield NODE.get(store, info.key)[0]
+            except NotFound:
+                continue  # deleted since the listing
+            except CorruptFile as error:  # the next report replaces it
+                log.warning("skipping an unreadable node report: %s", error)

@@ -1,0 +1,81 @@
+"""Topic files: each topic's settings and partition count in the bucket, or its tombstone after deletion.
+
+They make the bucket self-describing, but the registry is authoritative as long as it exists. A tombstone is permanent,
+because topic ids are never reused.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from tierd.base.ids import Uuid
+from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
+from tierd.remote.metadata.json_document import DocumentCodec, Id, OnCorrupt
+from tierd.remote.object_keys import Keys, TopicFileKey
+from tierd.remote.store import ObjectStore
+
+_TRIES = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicFile:
+    """`tierd/topics/<topic>-<id>.json`."""
+
+    topic: str
+    topic_id: Id
+    partitions: int
+    config: Mapping[str, str]
+    """The topic's explicit settings under Kafka's names, without defaults."""
+    created_ms: int
+    deleted_ms: int | None = None
+    """None unless the topic has been deleted."""
+    epoch: int
+    """Leader epoch of the writer."""
+    adopted: bool | None = None
+    """Whether the topic was found in a Kafka log directory, so its default retention is unlimited. None if unknown."""
+
+
+TOPIC = DocumentCodec(TopicFile)
+
+
+def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> TopicFile | None:
+    """Return None if the topic has no file."""
+    try:
+        return TOPIC.get(store, keys.topic_file(topic, topic_id))[0]
+    except NotFound:
+        return None
+
+
+def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnCorrupt | None = None) -> TopicFile:
+    """Create or update the file by compare-and-swap, and return what is stored. An unchanged file costs one GET.
+
+    A stored tombstone is kept, and the partition count never decreases. A corrupt file is replaced after *on_rotten*
+    returns (see `DocumentCodec.now`). Raise ClaimLost if a later epoch wrote the file.
+    """
+    key = keys.topic_file(file.topic, file.topic_id)
+    for _ in range(_TRIES):
+        stored, etag = TOPIC.now(store, key, on_rotten)
+        merged = _merge(stored, file, key)
+        if merged == stored:
+            return merged
+        try:
+            TOPIC.put(store, key, merged, if_none_match=etag is None, if_match=etag)
+        except PreconditionFailed:
+            continue
+        return merged
+    raise ClaimLost(f"{key}: another writer keeps changing this object")
+
+
+def _merge(stored: TopicFile | None, file: TopicFile, key: str) -> TopicFile:
+    if stored is None:
+        return file
+    if stored.epoch > file.epoch:
+        raise ClaimLost(f"{key} was written by epoch {stored.epoch}, which fences this writer's epoch {file.epoch}")
+    if stored.deleted_ms is not None:
+        return stored
+    return replace(file, partitions=max(file.partitions, stored.partitions))
+
+
+def list_topic_keys(store: ObjectStore, keys: Keys) -> list[TopicFileKey]:
+    """Return the parsed key of every topic file, including tombstones."""
+    parsed = (keys.parse(info.key) for info in store.list(keys.topics_folder))
+    return [key for key in parsed if isinstance(key, TopicFileKey)]

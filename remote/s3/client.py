@@ -1,0 +1,168 @@
+"""Creates the boto3 client, with botocore's own retries and payload checksums turned off."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+from urllib.parse import urlsplit
+
+import boto3
+import botocore.exceptions
+import botocore.session
+import botocore.utils
+from botocore.config import Config
+
+from tierd.base.errors import UsageError
+from tierd.config.model import RemoteSettings
+from tierd.config.s3 import CUSTOMER, NONE
+from tierd.config.validation import is_cleartext
+from tierd.remote.s3.checksums import replace_checksum_with_md5
+from tierd.remote.s3.connections import install_connection_classes
+from tierd.remote.s3.request_defaults import RequestDefaults
+from tierd.remote.s3.responses import reject_html_page
+
+if TYPE_CHECKING:
+    from mypy_boto3_s3 import S3Client
+
+_CONNECT_TIMEOUT_S = 5.0
+_DEFAULT_REGION = "us-east-1"
+_SPARE_CONNECTIONS = 8
+_CHECKSUM_MODE = "tierd_checksum_mode"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class S3Options:
+    """How to connect to S3. A None falls back to the standard AWS sources: environment, profile and instance role."""
+
+    endpoint: str | None = None
+    region: str | None = None
+    path_style: bool = False
+    profile: str | None = None
+    access_key_id: str | None = None
+    secret_access_key: str | None = field(default=None, repr=False)
+    session_token: str | None = field(default=None, repr=False)
+    ca_bundle: Path | None = None
+    timeout_ms: int = 30_000
+    requester_pays: bool = False
+    proxy: str | None = None
+    """The value `none` disables the proxy even if the environment sets one."""
+    sse: str = NONE
+    kms_key_id: str | None = None
+    bucket_key: bool = True
+    customer_key_file: Path | None = None
+    classes: Mapping[str, str] = field(default_factory=dict)
+    """The storage class for each kind of object: log, indexes, manifest and documents."""
+    connections: int = 32
+    """The size of the connection pool. Requests beyond it use a temporary connection."""
+    allow_unconditional_writes: bool = False
+
+    @classmethod
+    def of(cls, remote: RemoteSettings) -> "S3Options":
+        """Build the options from the `[remote]` section."""
+        s3 = remote.s3
+        return cls(
+            endpoint=s3.endpoint,
+            region=s3.region,
+            path_style=s3.use_path_style,
+            profile=s3.profile,
+            access_key_id=s3.access_key_id,
+            secret_access_key=s3.secret_access_key.get_secret_value() if s3.secret_access_key else None,
+            session_token=s3.session_token.get_secret_value() if s3.session_token else None,
+            ca_bundle=s3.ca_bundle,
+            requester_pays=s3.requester_pays,
+            proxy=s3.proxy,
+            sse=s3.sse.mode,
+            kms_key_id=s3.sse.kms_key_id,
+            bucket_key=s3.sse.bucket_key,
+            customer_key_file=s3.sse.customer_key_file,
+            classes={kind: name for kind, name in s3.storage_class if name is not None},
+            timeout_ms=remote.request_timeout_ms,
+            connections=2 * remote.copy_threads + remote.read_threads + _SPARE_CONNECTIONS,
+            allow_unconditional_writes=s3.allow_unconditional_writes,
+        )
+
+
+def make_client(options: S3Options) -> "S3Client":
+    """Create a client without sending a request. Raise UsageError for an invalid profile, endpoint or SSE-C key."""
+    request_defaults = RequestDefaults(options)
+    timeout_s = options.timeout_ms / 1000
+    config = Config(
+        signature_version="s3v4",
+        connect_timeout=min(timeout_s, _CONNECT_TIMEOUT_S),
+        read_timeout=timeout_s,
+        max_pool_connections=options.connections,
+        retries={"total_max_attempts": 1, "mode": "standard"},
+        # tierd checks CRC-32C itself. botocore's checksum costs another pass and breaks some servers' ranged reads.
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
+        tcp_keepalive=True,
+        proxies=_proxies(options.proxy),
+        s3={"addressing_style": _addressing_style(options), "payload_signing_enabled": False},
+    )
+    core = botocore.session.get_session()
+    core.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
+    try:
+        session = boto3.session.Session(
+            botocore_session=core,
+            aws_access_key_id=options.access_key_id,
+            aws_secret_access_key=options.secret_access_key,
+            aws_session_token=options.session_token,
+            profile_name=options.profile,
+            region_name=options.region,
+        )
+        client: S3Client = session.client(
+            "s3",
+            endpoint_url=options.endpoint,
+            region_name=session.region_name or _DEFAULT_REGION,
+            verify=None if options.ca_bundle is None else str(options.ca_bundle),
+            config=config,
+        )
+    except (botocore.exceptions.BotoCoreError, OSError, ValueError) as error:
+        raise UsageError(f"remote.s3: {error}") from error
+    if options.sse == CUSTOMER and is_cleartext(client.meta.endpoint_url):  # also from AWS_ENDPOINT_URL or a profile
+        raise UsageError(
+            f"the endpoint http://{urlsplit(client.meta.endpoint_url).hostname} is not encrypted, and"
+            " remote.s3.sse.mode=customer sends the key with each request: use https"
+        )
+    install_connection_classes(client)
+    client.meta.events.register("before-parameter-build.s3.GetObject", _take_checksum_mode)
+    client.meta.events.register("before-call.s3.GetObject", _add_checksum_mode_header)
+    client.meta.events.register("before-sign.s3.DeleteObjects", replace_checksum_with_md5)
+    client.meta.events.register("after-call.s3", reject_html_page)
+    client.meta.events.register("provide-client-params.s3", request_defaults)
+    return client
+
+
+def parse_time(text: Any) -> datetime:
+    """Parse a timestamp. botocore's general parser takes longer than the rest of a LIST. Raise ValueError."""
+    if isinstance(text, str) and text.endswith(("Z", " GMT")):
+        with suppress(ValueError):  # not one of the two formats that S3 uses
+            return datetime.fromisoformat(text) if text.endswith("Z") else parsedate_to_datetime(text)
+    return botocore.utils.parse_timestamp(text)
+
+
+def _addressing_style(options: S3Options) -> Literal["auto", "virtual", "path"]:
+    """Choose explicitly, because botocore's `auto` uses path style for every endpoint that is not AWS."""
+    if options.path_style:
+        return "path"
+    return "auto" if options.endpoint is None else "virtual"
+
+
+def _proxies(proxy: str | None) -> dict[str, str] | None:
+    """Return None to use the environment's proxy settings, or {} to use no proxy."""
+    if proxy is None:
+        return None
+    return {} if proxy == "none" else {"http": proxy, "https": proxy}
+
+
+def _take_checksum_mode(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    """Hide ChecksumMode from botocore, which would validate the body itself. `S3Store` compares the checksum."""
+    context[_CHECKSUM_MODE] = params.pop("ChecksumMode", None)
+
+
+def _add_checksum_mode_header(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    if context[_CHECKSUM_MODE] is not None:
+        params["headers"]["x-amz-checksum-mode"] = context[_CHECKSUM_MODE]

@@ -1,0 +1,82 @@
+"""botocore connection classes that register each request's socket with the watchdog and reject truncated headers.
+
+http.client treats the end of the stream as the end of the headers. A response cut off there would look like a success
+without an ETag, or like an empty listing.
+"""
+
+import http.client
+from typing import Any
+
+from botocore.awsrequest import AWSHTTPConnection, AWSHTTPConnectionPool, AWSHTTPSConnection, AWSHTTPSConnectionPool
+
+from tierd.remote.s3.watchdog import register_socket
+
+_BLANK_LINES = (b"\r\n", b"\n")
+
+
+class _LastLineReader:
+    """Wraps the stream that http.client reads headers from, and remembers the last line."""
+
+    def __init__(self, plain: Any) -> None:
+        self.plain = plain
+        self.last = b""
+
+    def readline(self, limit: int = -1) -> bytes:
+        line: bytes = self.plain.readline(limit)
+        self.last = line
+        return line
+
+    def close(self) -> None:
+        self.plain.close()
+
+
+class CompleteHeadersResponse(http.client.HTTPResponse):
+    """Raises RemoteDisconnected if the headers are truncated."""
+
+    def begin(self) -> None:
+        lines = _LastLineReader(self.fp)
+        self.fp: Any = lines
+        try:
+            super().begin()
+        finally:
+            if self.fp is lines:
+                self.fp = lines.plain
+        if lines.last not in _BLANK_LINES:
+            self.close()
+            raise http.client.RemoteDisconnected("the connection closed before the end of the response headers")
+
+
+class _WatchdogMixin:
+    """A mixin that registers the socket of this thread's request with the watchdog."""
+
+    sock: Any
+    response_class = CompleteHeadersResponse
+
+    def connect(self) -> None:
+        super().connect()  # type: ignore[misc]
+        register_socket(self.sock)
+
+    def request(self, *args: Any, **kwargs: Any) -> None:
+        register_socket(self.sock)
+        super().request(*args, **kwargs)  # type: ignore[misc]
+
+
+class _HttpConnection(_WatchdogMixin, AWSHTTPConnection):  # type: ignore[misc]
+    """A watched HTTP connection."""
+
+
+class _HttpsConnection(_WatchdogMixin, AWSHTTPSConnection):  # type: ignore[misc]
+    """A watched HTTPS connection."""
+
+
+class _HttpPool(AWSHTTPConnectionPool):
+    ConnectionCls = _HttpConnection
+
+
+class _HttpsPool(AWSHTTPSConnectionPool):
+    ConnectionCls = _HttpsConnection
+
+
+def install_connection_classes(client: Any) -> None:
+    """Make *client* use these classes, also through a proxy. Call this before its first request."""
+    client._endpoint.http_session._pool_classes_by_scheme.update(http=_HttpPool, https=_HttpsPool)

@@ -1,0 +1,144 @@
+"""Maps botocore's exceptions to tierd's error classes. Each message has the server's error code and message."""
+
+import botocore.exceptions as boto
+import urllib3.exceptions
+
+from tierd.base.errors import TierdError
+from tierd.remote.errors import (
+    AccessRefused,
+    BucketFull,
+    BucketMissing,
+    NotFound,
+    ObjectArchived,
+    PreconditionFailed,
+    RemoteUnavailable,
+    RequestRefused,
+    Throttled,
+    TransferCorrupted,
+)
+from tierd.remote.key_length_limit import LIMIT_EXPLANATION, is_limit_error
+from tierd.remote.status.failures import printable
+
+BODY_READ_ERRORS = (boto.BotoCoreError, boto.ClientError, urllib3.exceptions.HTTPError, OSError)
+"""The exceptions that reading a response body can raise."""
+
+NOT_CONFIGURED = frozenset(
+    {"NoSuchLifecycleConfiguration", "NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError"}
+)
+"""Codes of the 404 responses that mean that the bucket has no such configuration."""
+NOT_FOUND = frozenset({"NoSuchKey", "NoSuchUpload", "NoSuchVersion"})
+
+_NO_ACCESS = frozenset(
+    {
+        "AccessDenied",
+        "ExpiredToken",
+        "InvalidAccessKeyId",
+        "InvalidToken",
+        "RequestTimeTooSkewed",
+        "SignatureDoesNotMatch",
+        "TokenRefreshRequired",
+    }
+)
+_BARE_400 = "400"
+"""The response to a failed HEAD has no body with an error code. S3 sends a bare 400 for expired credentials."""
+_THROTTLED = frozenset({"SlowDown", "ServiceUnavailable", "Throttling", "ThrottlingException", "TooManyRequests"})
+_CORRUPTED = frozenset(
+    {"BadDigest", "IncompleteBody", "InvalidDigest", "XAmzContentChecksumMismatch", "XAmzContentSHA256Mismatch"}
+)
+_TRANSIENT = frozenset(
+    {"RequestTimeout", "ConditionalRequestConflict", "ConcurrentModification", "OperationAborted", "InternalError"}
+)
+_TRANSIENT_STATUSES = frozenset({408, 421, 425, 499})
+"""Transient client errors of HTTP itself, which proxies send."""
+_FULL = frozenset({"XMinioStorageFull", "InsufficientCapacity", "InsufficientStorage"})
+_B2_FULL = "storage cap exceeded"
+"""Backblaze B2 reports it in the message of an AccessDenied."""
+_NO_CREDENTIALS = (
+    boto.NoCredentialsError,
+    boto.PartialCredentialsError,
+    boto.CredentialRetrievalError,
+    boto.NoAuthTokenError,
+    boto.TokenRetrievalError,
+    boto.UnauthorizedSSOTokenError,
+)
+
+
+def map_error(key: str, error: Exception) -> TierdError:
+    """Return the tierd error for *error*, which may be any exception that botocore raised."""
+    if isinstance(error, boto.ClientError):
+        return _map_error_response(key, error)
+    text = printable(str(error))
+    expired = isinstance(error, RuntimeError) and "credentials" in text.lower()  # botocore has no class for it
+    if expired or isinstance(error, _NO_CREDENTIALS):
+        return AccessRefused(f"{key}: {text}")
+    if isinstance(error, boto.ParamValidationError):
+        return RequestRefused(key, "ParamValidation", text)
+    cause = text if isinstance(error, BODY_READ_ERRORS) else f"{type(error).__name__}: {text}"
+    return RemoteUnavailable(f"{key}: the request to the bucket failed: {cause}")
+
+
+def is_transient(code: str) -> bool:
+    """Return whether an error for one key in a DeleteObjects response should be retried."""
+    return code in _THROTTLED or code in _TRANSIENT
+
+
+def _map_error_response(key: str, error: boto.ClientError) -> TierdError:
+    details = error.response.get("Error", {})
+    status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+    code = printable(details.get("Code") or str(status))
+    message = printable(details.get("Message") or f"HTTP {status}")
+    if code in NOT_FOUND or (code == "404" and error.operation_name == "HeadObject"):
+        return NotFound(key, f"{code}: {message}")  # a HEAD response has no body; `S3Store.head` confirms it
+    if is_limit_error(key, code):
+        if error.operation_name in ("GetObject", "DeleteObject"):  # no such object can exist on this server
+            return NotFound(key, f"{code}: {LIMIT_EXPLANATION}")
+        return RequestRefused(key, code, LIMIT_EXPLANATION)
+    if _is_full(code, message, status):
+        return BucketFull(f"{key}: {code}: {message}; raise the bucket's quota or free space in it")
+    return _by_code(key, code, message) or _by_status(key, code, message, status)
+
+
+def _is_full(code: str, message: str, status: int) -> bool:
+    if status == 429:  # a request rate quota
+        return False
+    return status == 507 or code in _FULL or "quota" in code.lower() or _B2_FULL in message.lower()
+
+
+def _by_code(key: str, code: str, message: str) -> TierdError | None:
+    text = f"{key}: {code}: {message}"
+    if code == "NoSuchBucket":
+        return BucketMissing(f"{text}; the bucket does not exist: create it, or correct the URL")
+    if code == "InvalidObjectState":
+        return ObjectArchived(
+            key, code, f"{message}; restore the object from its archive storage class with `tierd restore --thaw`"
+        )
+    if code == "PreconditionFailed":
+        return PreconditionFailed(key, f"{code}: {message}")
+    if code in NOT_CONFIGURED:
+        return RequestRefused(key, code, message)
+    if code in _NO_ACCESS:
+        refused = AccessRefused(f"{text}; check credentials, permissions and the clock")
+        refused.denied = code == "AccessDenied"
+        return refused
+    if code.startswith("KMS."):
+        return AccessRefused(f"{text}; check the bucket's KMS key and its permissions")
+    if code in _THROTTLED:
+        return Throttled(text)
+    if code in _CORRUPTED:
+        return TransferCorrupted(text)
+    return RemoteUnavailable(text) if code in _TRANSIENT else None
+
+
+def _by_status(key: str, code: str, message: str, status: int) -> TierdError:
+    text = f"{key}: {code}: {message}"
+    if status == 404:
+        return RemoteUnavailable(f"{text}; this 404 does not report a missing object: check the endpoint and any proxy")
+    if status == 412:
+        return PreconditionFailed(key, f"{code}: {message}")
+    if status in (401, 403) or code == _BARE_400:
+        return AccessRefused(f"{text}; check credentials and permissions")
+    if status in (429, 503):
+        return Throttled(text)
+    if (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES:
+        return RemoteUnavailable(text)
+    return RequestRefused(key, code, message)

@@ -1,0 +1,59 @@
+"""The request body of a PUT: any buffer, sent in large pieces without copying.
+
+urllib3 reads a body 16 KiB at a time, which is 65,536 calls per GiB. It accepts more, so `read` returns more.
+"""
+
+import io
+
+from typing_extensions import Buffer
+
+from tierd.remote.wrappers.rate_limits import RateLimits
+
+PIECE_BYTES = 1024 * 1024
+"""The size of one send call. The request timeout applies to the whole call, so it must suit a slow link."""
+SMALL_BYTES = 256 * 1024
+"""Bodies up to this size are sent without `Expect: 100-continue`, whose round trip would cost more."""
+
+
+class S3Body:
+    """A read-only, rate-limited file over *data*, which must not change until the request has finished."""
+
+    def __init__(self, data: Buffer, limits: RateLimits | None = None) -> None:
+        self._limits = limits
+        self._piece_bytes = PIECE_BYTES if limits is None else limits.upload_piece(PIECE_BYTES)
+        self._view = memoryview(data).cast("B")
+        self._position = 0
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self._view)
+
+    def read(self, size: int = -1) -> memoryview | bytes:
+        """Return the next piece regardless of *size*, or b"" at the end."""
+        piece = self._view[self._position : self._position + self._piece_bytes]
+        if self._limits is not None:
+            self._limits.upload(len(piece))
+        self._position += len(piece)
+        return piece or b""
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        """botocore seeks to find the length, and to rewind for a retry."""
+        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self._view)}[whence]
+        self._position = start + offset
+        return self._position
+
+
+def create_body(data: Buffer, limits: RateLimits | None = None) -> S3Body | bytearray:
+    """Return boto3's Body parameter. A small body is sent at once, so the sender must apply its rate limit."""
+    view = memoryview(data)
+    return bytearray(view) if view.nbytes <= SMALL_BYTES else S3Body(view, limits)
+
+
+def body_size(body: S3Body | bytearray | None) -> int:
+    """Return the size of a `create_body` result, or 0 for a request without a body."""
+    if body is None:
+        return 0
+    return body.size_bytes if isinstance(body, S3Body) else len(body)

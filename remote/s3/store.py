@@ -1,0 +1,731 @@
+"""The S3 implementation of `ObjectStore`, on boto3.
+
+tierd does its own retries, checksums and error mapping, because botocore's use twice the CPU. Writes are sent in the
+form that the capability probe selected (`S3Features`). Reads cannot depend on the probe, which writes, so they stop
+using an optional header once the server has refused it.
+"""
+
+import os
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import groupby, islice
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from botocore.exceptions import ClientError
+from typing_extensions import Buffer
+
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
+from tierd.config.s3 import CUSTOMER, FROZEN
+from tierd.remote import crc
+from tierd.remote.byte_range import http_range
+from tierd.remote.errors import (
+    AccessRefused,
+    ConditionalWritesRejected,
+    NotFound,
+    PreconditionFailed,
+    RemoteUnavailable,
+    RequestRefused,
+    TransferCorrupted,
+)
+from tierd.remote.features.bucket_config import BucketConfig
+from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatus
+from tierd.remote.features.versioning import ObjectVersion
+from tierd.remote.s3.capabilities import S3Features, Support
+from tierd.remote.s3.checksums import checksum_params
+from tierd.remote.s3.client import S3Options, make_client
+from tierd.remote.s3.credential_reloader import CredentialReloader, find_credential_files
+from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, map_error
+from tierd.remote.s3.request_body import S3Body, body_size, create_body
+from tierd.remote.s3.responses import (
+    DeleteTarget,
+    check_response,
+    describe_object_lock,
+    etag_of,
+    http_headers,
+    is_same_etag,
+    parse_delete_errors,
+    parse_lifecycle_rules,
+    parse_object_info,
+    parse_versions,
+    to_ms,
+)
+from tierd.remote.s3.retry import Retrier, RetryPolicy
+from tierd.remote.s3.server_clock import ServerClock
+from tierd.remote.s3.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
+from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
+from tierd.remote.wrappers.metering import UsageMeter
+from tierd.remote.wrappers.rate_limits import RateLimits
+
+if TYPE_CHECKING:
+    from mypy_boto3_s3 import S3Client
+
+    from tierd.remote.s3.capability_probe import Prober
+
+__all__ = ["S3Features", "S3Options", "S3Store"]
+
+T = TypeVar("T")
+NO_PARAMS: Mapping[str, Any] = MappingProxyType({})
+MAX_VERSIONS_PER_KEY = 100_000
+"""A listing returns only this many of a key's newest versions. A frequently rewritten document may have millions."""
+_DELETE_BATCH_KEYS = 1000
+_MAX_LOCK_LOOKUPS = 3
+"""The Object Lock expiry is looked up for this many of the refused keys in a delete batch."""
+_PARTIAL_CONTENT = 206
+_SLOW_OPERATION = "complete_multipart_upload"
+"""This operation can take minutes, during which the server sends only whitespace."""
+_UPLOADS = ("put_object", "create_multipart_upload")
+_INTELLIGENT_TIERING = "INTELLIGENT_TIERING"
+"""Listings do not show the archive tiers of this class, and an object restored from them stays readable."""
+_SSE_C_HINT = (
+    "; new AWS buckets refuse SSE-C until it is removed from their BlockedEncryptionTypes (PutBucketEncryption)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PutRequest:
+    """The arguments of `ObjectStore.put`."""
+
+    key: str
+    body: memoryview
+    crc32c: int
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    if_none_match: bool = False
+    if_match: str | None = None
+
+    def condition_holds(self, current: ObjectInfo | None) -> bool:
+        """*current* is the object that is stored under the key now, if any."""
+        if self.if_none_match and current is not None:
+            return False
+        return self.if_match is None or (current is not None and is_same_etag(current.etag, self.if_match))
+
+    def condition_params(self, features: S3Features) -> dict[str, str]:
+        params = {}
+        if self.if_none_match and features.if_none_match is not Support.REJECTED:
+            params["IfNoneMatch"] = "*"
+        if self.if_match and features.if_match is not Support.REJECTED:
+            params["IfMatch"] = self.if_match.strip('"') if features.unquoted_if_match else self.if_match
+        return params
+
+
+class S3Store:
+    """One S3 bucket. Implements `ObjectStore`, `BucketConfigSource`, `VersionedStore` and `GlacierStore`."""
+
+    def __init__(
+        self,
+        bucket: str,
+        options: S3Options,
+        *,
+        clock: Clock,
+        features: S3Features | None = None,
+        policy: RetryPolicy | None = None,
+        meter: UsageMeter | None = None,
+        limits: RateLimits | None = None,
+    ) -> None:
+        self._meter = meter or UsageMeter()
+        self.limits = limits or RateLimits(clock)
+        self.limits.told.append(extend_deadline)
+        self.features = features or S3Features()
+        self.prober: Prober | None = None
+        """If set, it selects `features` before the first write that depends on them."""
+        self.is_minio = False
+        """Known after the first successful response."""
+        self._checksum_mode = True
+        self._conditional_reads: bool | None = None
+        """Whether GET works with If-Match; None until a response has shown it."""
+        self.requests: Counter[str] = Counter()
+        """The number of requests sent per operation, including retries."""
+        self._options = options
+        self.client: S3Client = make_client(options)
+        self.bucket = bucket
+        self._clock = ServerClock(clock)
+        self.retrier = Retrier(policy or RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * options.timeout_ms), clock)
+        self._watchdog = Watchdog(clock, options.timeout_ms)
+        self._requests_lock = threading.Lock()
+        self._credentials = CredentialReloader(find_credential_files(options, os.environ), self.renew, clock=clock)
+        self._credentials.start()
+
+    def put(
+        self,
+        key: str,
+        data: Buffer,
+        *,
+        crc32c: int,
+        metadata: Mapping[str, str] | None = None,
+        if_none_match: bool = False,
+        if_match: str | None = None,
+    ) -> ObjectInfo:
+        """A condition that the server does not enforce is checked by a read before the write, which is not atomic.
+
+        Raise ConditionalWritesRejected if the server rejects conditions and unconditional writes are not allowed.
+        """
+        if self.prober is not None:
+            self.prober.prepare_put(conditional=if_none_match or if_match is not None)
+        request = PutRequest(key, memoryview(data), crc32c, metadata or {}, if_none_match, if_match)
+        features = self.features
+        used = [features.if_none_match] if if_none_match else []
+        if if_match is not None:
+            used.append(features.if_match)
+        headers = {"If-None-Match": features.if_none_match, "If-Match": features.if_match}
+        rejected = [header for header, support in headers.items() if support is Support.REJECTED]
+        if used and rejected and not self._options.allow_unconditional_writes:
+            # Fail if either header is rejected, so that the error already occurs when the claim is written.
+            raise ConditionalWritesRejected(self.bucket, " and ".join(rejected))
+        if if_match == "" and features.if_match is Support.ENFORCED:
+            raise PreconditionFailed(key, "the object's ETag is unknown; read the object again")
+        if any(support is not Support.ENFORCED for support in used):
+            current, _ = self._read_current(key)
+            if not request.condition_holds(current):
+                raise PreconditionFailed(key, "the condition does not hold")
+        return self.send_put(request, features, confirm_conflict=True)
+
+    def send_put(self, request: PutRequest, features: S3Features, *, confirm_conflict: bool) -> ObjectInfo:
+        """Send a PUT in the form given by *features*, with retries.
+
+        With *confirm_conflict*, a 412 is reported as PreconditionFailed only if a read confirms that the condition does
+        not hold. Otherwise it is no evidence of another writer, and counts as a transient error.
+        """
+        key = request.key
+        params: dict[str, Any] = {"Key": key, "Metadata": dict(request.metadata), **request.condition_params(features)}
+        params |= checksum_params(
+            key, request.body, request.crc32c, send_crc=features.put_checksums, send_md5=features.put_md5
+        )
+
+        def attempt(failures: int) -> ObjectInfo:
+            try:
+                response = self.call(key, self.client.put_object, Body=create_body(request.body, self.limits), **params)
+            except (PreconditionFailed, NotFound) as error:  # AWS answers If-Match on a missing key with NoSuchKey
+                if failures or confirm_conflict:
+                    current, body = self._read_current(key)
+                    if failures and current is not None and body == request.body:
+                        return current  # an earlier attempt succeeded, and its response was lost
+                    if confirm_conflict and request.condition_holds(current):
+                        raise RemoteUnavailable(f"{error}; the server refused a write whose condition holds") from error
+                if isinstance(error, NotFound):
+                    raise PreconditionFailed(key, "the object does not exist") from error
+                raise
+            return self.stored(key, response, request.body.nbytes, request.crc32c, request.metadata)
+
+        return self.retrier.run(attempt)
+
+    def _read_current(self, key: str) -> tuple[ObjectInfo | None, bytes]:
+        try:
+            return self.get_with_info(key)
+        except NotFound:
+            return None, b""
+
+    def stored(
+        self, key: str, answer: Mapping[str, Any], size: int, crc32c: int, metadata: Mapping[str, str] | None
+    ) -> ObjectInfo:
+        """Describe a newly written object. Raise TransferCorrupted if the response reports a different CRC-32C."""
+        reported_crc = crc.from_header(answer.get("ChecksumCRC32C"))
+        if reported_crc is not None and reported_crc != crc32c:
+            raise TransferCorrupted(f"{key}: the CRC-32C of the stored object differs from that of the uploaded data")
+        return ObjectInfo(
+            key=key,
+            size=size,
+            etag=etag_of(answer),
+            modified_ms=self._clock.now_ms() or 0,
+            crc32c=reported_crc,
+            metadata={name.lower(): value for name, value in (metadata or {}).items()},
+        )
+
+    def begin_upload(
+        self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
+    ) -> "S3Upload":
+        if self.prober is not None and not self.prober.prepare_upload():
+            return self.create_upload(key, metadata, replace(self.features, part_checksums=False))
+        return self.create_upload(key, metadata, self.features)
+
+    def create_upload(self, key: str, metadata: Mapping[str, str] | None, features: S3Features) -> "S3Upload":
+        """Begin a multipart upload in the checksum mode of *features*."""
+        params: dict[str, Any] = {"Key": key, "Metadata": dict(metadata or {})}
+        if features.part_checksums:
+            params |= {"ChecksumAlgorithm": "CRC32C", "ChecksumType": "FULL_OBJECT"}
+        response = self.retried(key, self.client.create_multipart_upload, **params)
+        return S3Upload(self, self.retrier, key, response["UploadId"], metadata, features)
+
+    def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
+        uploads = tuple(self._list_uploads(prefix))
+        if not uploads and prefix and self.is_minio:  # MinIO treats the prefix as a complete key
+            uploads = tuple(upload for upload in self._list_uploads("") if upload.key.startswith(prefix))
+        yield from uploads
+
+    def _list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
+        markers: dict[str, Any] = {}
+        while True:
+            page = self.retried(prefix, self.client.list_multipart_uploads, Prefix=prefix, **markers)
+            for entry in page.get("Uploads", ()):
+                yield UploadInfo(entry["Key"], entry["UploadId"], to_ms(entry["Initiated"]))
+            if not page.get("IsTruncated"):
+                return
+            markers = {"KeyMarker": page["NextKeyMarker"], "UploadIdMarker": page.get("NextUploadIdMarker", "")}
+
+    def abort_upload(self, key: str, upload_id: str) -> None:
+        with suppress(NotFound):
+            self.retried(key, self.client.abort_multipart_upload, Key=key, UploadId=upload_id)
+
+    def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
+        params = _get_params(start, stop, if_match)
+
+        def attempt(failures: int) -> bytes:
+            response, body = self._download(key, params)
+            _check_range_honored(key, params, response)
+            return body
+
+        return self.retrier.run(attempt)
+
+    def pieces(
+        self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
+    ) -> T:
+        params = _get_params(start, stop, if_match)
+
+        def attempt(failures: int) -> T:
+            response = self._get_object(key, params)
+            with response["Body"] as stream:
+                _check_range_honored(key, params, response)
+                self._meter.received("get_object", key, response["ContentLength"])
+                return use(self._stream_body(key, stream, response["ContentLength"]))
+
+        return self.retrier.run(attempt)
+
+    def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
+        def attempt(failures: int) -> tuple[ObjectInfo, bytes]:
+            response, body = self._download(key, {})
+            return parse_object_info(key, response), body
+
+        return self.retrier.run(attempt)
+
+    def _download(self, key: str, params: Mapping[str, Any]) -> tuple[Mapping[str, Any], bytes]:
+        """Send one GET and read its body. Check the length and, for a complete object, the checksum."""
+        response = self._get_object(key, params)
+        try:
+            with response["Body"] as stream:
+                body = self._read_body(key, stream, response["ContentLength"])
+        except BODY_READ_ERRORS as error:
+            raise map_error(key, error) from error
+        if len(body) != response["ContentLength"]:
+            raise TransferCorrupted(f"{key}: received {len(body)} of {response['ContentLength']} bytes")
+        self._meter.received("get_object", key, len(body))
+        stored_crc = crc.from_header(http_headers(response).get("x-amz-checksum-crc32c"))
+        if "Range" not in params and stored_crc is not None and stored_crc != crc.crc32c(body):
+            raise TransferCorrupted(f"{key}: the downloaded data does not match the stored CRC-32C")
+        return response, body
+
+    def _get_object(self, key: str, params: Mapping[str, Any]) -> Any:
+        """Send one GET. If the server refuses If-Match even for the right ETag, compare the ETag here instead."""
+        etag = params.get("IfMatch")
+        if etag is None:
+            return self._send_read(key, self.client.get_object, params)
+        if self._conditional_reads is not False:
+            try:
+                response = self._send_read(key, self.client.get_object, params)
+            except (PreconditionFailed, RequestRefused):
+                if self._conditional_reads:
+                    raise
+            else:
+                self._conditional_reads = True
+                return response
+        unconditional = {name: value for name, value in params.items() if name != "IfMatch"}
+        response = self._send_read(key, self.client.get_object, unconditional)
+        if etag_of(response) and not is_same_etag(etag_of(response), etag):
+            response["Body"].close()
+            raise PreconditionFailed(key, f"the object does not have ETag {etag}")
+        self._conditional_reads = False
+        return response
+
+    def _send_read(self, key: str, method: Callable[..., Any], params: Mapping[str, Any]) -> Any:
+        """Send one GET or HEAD that requests the stored checksum, unless the server refuses that header."""
+        if self._checksum_mode:
+            try:
+                return self.call(key, method, Key=key, ChecksumMode="ENABLED", **params)
+            except RequestRefused as error:
+                if "checksum" not in error.message.lower():
+                    raise
+            self._checksum_mode = False
+        return self.call(key, method, Key=key, **params)
+
+    def _read_body(self, key: str, stream: Any, length: int) -> bytes:
+        if self.limits.downloads_limited:
+            return b"".join(self._stream_body(key, stream, length))
+        with self._watchdog.reading(length):
+            body: bytes = stream.read()
+        return body
+
+    def _stream_body(self, key: str, stream: Any, length: int) -> Iterator[bytes]:
+        """Yield a response body of *length* bytes in pieces, within the download rate limit."""
+        remaining, piece_bytes = length, self.limits.download_piece(PIECE_BYTES)
+        while remaining:
+            size = min(piece_bytes, remaining)
+            self.limits.download(size)
+            try:
+                with self._watchdog.reading(size):
+                    piece: bytes = stream.read(size)
+            except BODY_READ_ERRORS as error:
+                raise map_error(key, error) from error
+            if not piece:
+                raise TransferCorrupted(f"{key}: received {length - remaining} of {length} bytes")
+            remaining -= len(piece)
+            yield piece
+
+    def head(self, key: str) -> ObjectInfo:
+        return parse_object_info(key, self._head_object(key))
+
+    def _head_object(self, key: str) -> Mapping[str, Any]:
+        """Send HEAD, with retries. Raise NotFound only if the server reports NoSuchKey.
+
+        An error response to HEAD has no body. A 404 may come from a proxy or mean a missing bucket, and a 400 or 403
+        has many causes. A GET of one byte retrieves the real error.
+        """
+
+        def attempt(failures: int) -> Mapping[str, Any]:
+            try:
+                response: Mapping[str, Any] = self._send_read(key, self.client.head_object, {})
+            except (NotFound, AccessRefused, RequestRefused) as error:
+                try:
+                    self._send_read(key, self.client.get_object, {"Range": "bytes=0-0"})["Body"].close()
+                except RequestRefused:  # an empty or archived object, or the same refusal
+                    if not isinstance(error, NotFound):
+                        raise error from None
+                raise RemoteUnavailable(f"{key}: HEAD failed although the object exists: {error.__cause__}") from error
+            return response
+
+        return self.retrier.run(attempt)
+
+    def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
+        return self.delete_versions([(key, None) for key in keys])
+
+    def delete_versions(self, targets: Sequence[DeleteTarget]) -> tuple[DeleteOutcome, ...]:
+        """Return one outcome per target, in order. Raise RemoteUnavailable if any target has a transient error."""
+        outcomes = []
+        for start in range(0, len(targets), _DELETE_BATCH_KEYS):
+            batch = targets[start : start + _DELETE_BATCH_KEYS]
+            refused = self._delete_batch(batch)
+            expiry = {target: self._lock_expiry_ms(target) for target in islice(refused, _MAX_LOCK_LOOKUPS)}
+            outcomes += [DeleteOutcome(target[0], refused.get(target), expiry.get(target)) for target in batch]
+        return tuple(outcomes)
+
+    def _delete_batch(self, targets: Sequence[DeleteTarget]) -> dict[DeleteTarget, str]:
+        """Return the error text of each target that the server refused to delete."""
+        request = {"Objects": [_target_params(target) for target in targets], "Quiet": True}
+
+        def attempt(failures: int) -> dict[DeleteTarget, str]:
+            return parse_delete_errors(targets, self.call(targets[0][0], self.client.delete_objects, Delete=request))
+
+        try:
+            return self.retrier.run(attempt)
+        except AccessRefused as error:
+            if not error.denied:
+                raise
+            return dict.fromkeys(targets, str(error))
+        except RequestRefused:  # servers without DeleteObjects refuse it with various codes
+            return {target: text for target in targets if (text := self._delete_object(target)) is not None}
+
+    def _delete_object(self, target: DeleteTarget) -> str | None:
+        """Delete one object with DeleteObject. Return the error text if the server refuses."""
+        try:
+            with suppress(NotFound):
+                self.retried(target[0], self.client.delete_object, **_target_params(target))
+        except AccessRefused as error:
+            if not error.denied:
+                raise
+            return str(error)
+        except RequestRefused as error:
+            return str(error)
+        return None
+
+    def _lock_expiry_ms(self, target: DeleteTarget) -> int | None:
+        """Return the time at which the Object Lock on *target* expires, or None if there is none or it is unknown."""
+        try:
+            response = self.retried(target[0], self.client.head_object, **_target_params(target))
+        except TierdError:
+            return None  # the caller reports the refused delete in any case
+        until = response.get("ObjectLockRetainUntilDate")
+        return None if until is None else to_ms(until)
+
+    def list_versions(self, prefix: str) -> Iterator[tuple[ObjectVersion, ...]]:
+        for _, versions in groupby(self._list_versions_by_key(prefix), lambda version: version.key):
+            newest = islice(versions, MAX_VERSIONS_PER_KEY)
+            yield tuple(sorted(newest, key=lambda version: (version.current, version.modified_ms), reverse=True))
+
+    def _list_versions_by_key(self, prefix: str) -> Iterator[ObjectVersion]:
+        """Yield versions and delete markers in key order.
+
+        A page lists its markers apart from its versions, and its last key may continue on the next page.
+        """
+        markers: dict[str, Any] = {}
+        carried_over: Sequence[ObjectVersion] = ()
+        while True:
+            page = self.retried(prefix, self.client.list_object_versions, Prefix=prefix, **markers)
+            versions = sorted([*carried_over, *parse_versions(page)], key=lambda version: version.key)
+            if not page.get("IsTruncated"):
+                yield from versions
+                return
+            last_key = versions[-1].key if versions else ""
+            yield from (version for version in versions if version.key != last_key)
+            carried_over = [version for version in versions if version.key == last_key][:MAX_VERSIONS_PER_KEY]
+            markers = {"KeyMarker": page["NextKeyMarker"]}
+            if page.get("NextVersionIdMarker"):
+                markers["VersionIdMarker"] = page["NextVersionIdMarker"]
+
+    def keeps_versions(self) -> bool:
+        return bool(self.retried("", self.client.get_bucket_versioning).get("Status"))
+
+    def facts(self) -> BucketConfig:
+        """Read the bucket's configuration, omitting what the server does not support or denies access to."""
+        denied: list[str] = []
+        client = self.client
+        versioning = self._read_config(client.get_bucket_versioning, "s3:GetBucketVersioning", denied)
+        lock = self._read_config(client.get_object_lock_configuration, "s3:GetBucketObjectLockConfiguration", denied)
+        rules = self._read_config(client.get_bucket_lifecycle_configuration, "s3:GetLifecycleConfiguration", denied)
+        return BucketConfig(
+            versioning=None if versioning is None else versioning.get("Status", ""),
+            lock=None if lock is None else describe_object_lock(lock),
+            rules=None if rules is None else tuple(parse_lifecycle_rules(rules)),
+            unread=tuple(denied),
+            expires_uploads=self.is_minio,
+        )
+
+    def _read_config(self, method: Any, permission: str, denied: list[str]) -> Mapping[str, Any] | None:
+        """Return the response, {} if nothing is configured, or None if unknown. Record a denied *permission*."""
+        try:
+            response: Mapping[str, Any] = self.retried("the bucket", method)
+        except AccessRefused as error:
+            if not error.denied:
+                raise
+            denied.append(permission)
+            return None
+        except (RemoteUnavailable, NotFound):
+            return None  # some servers answer 500 to an operation that they do not implement
+        except RequestRefused as error:
+            return {} if error.code in NOT_CONFIGURED else None
+        return response
+
+    def list_cold(self, prefix: str) -> Iterator[ColdObject]:
+        for page in self.pages(prefix):
+            for entry in page.get("Contents", ()):
+                storage_class = entry.get("StorageClass", "STANDARD")
+                if storage_class in FROZEN or storage_class == _INTELLIGENT_TIERING:
+                    yield ColdObject(key=entry["Key"], size=entry["Size"], storage_class=storage_class)
+
+    def thawing(self, key: str) -> GlacierStatus:
+        response = self._head_object(key)
+        storage_class = response.get("StorageClass", "STANDARD")
+        if storage_class not in FROZEN and "ArchiveStatus" not in response:
+            return GlacierStatus(GlacierState.READABLE, storage_class)
+        restore = response.get("Restore", "")
+        if 'ongoing-request="true"' in restore:
+            return GlacierStatus(GlacierState.UNDER_WAY, storage_class)
+        state = GlacierState.READABLE if 'ongoing-request="false"' in restore else GlacierState.FROZEN
+        return GlacierStatus(state, storage_class, deep_tier=response.get("ArchiveStatus") == "DEEP_ARCHIVE_ACCESS")
+
+    def thaw(self, key: str, storage_class: str, days: int, tier: str) -> None:
+        request: dict[str, Any] = {"GlacierJobParameters": {"Tier": tier}}
+        if storage_class != _INTELLIGENT_TIERING:
+            request["Days"] = days
+        try:
+            self.retried(key, self.client.restore_object, Key=key, RestoreRequest=request)
+        except (RequestRefused, RemoteUnavailable) as error:
+            cause = error.__cause__
+            code = cause.response.get("Error", {}).get("Code") if isinstance(cause, ClientError) else None
+            if code != "RestoreAlreadyInProgress":
+                raise
+
+    def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
+        for page in self.pages(prefix, {} if start_after is None else {"StartAfter": start_after}):
+            for entry in page.get("Contents", ()):
+                modified_ms = to_ms(entry["LastModified"])
+                yield ObjectInfo(key=entry["Key"], size=entry["Size"], etag=etag_of(entry), modified_ms=modified_ms)
+
+    def list_folders(self, prefix: str) -> Iterator[str]:
+        for page in self.pages(prefix, {"Delimiter": "/"}):
+            yield from (entry["Prefix"] for entry in page.get("CommonPrefixes", ()))
+
+    def pages(self, prefix: str, wanted: Mapping[str, Any] = NO_PARAMS) -> Iterator[Mapping[str, Any]]:
+        """Yield each page of a ListObjectsV2 request with the additional parameters *wanted*."""
+        params = wanted
+        while True:
+            page = self.retried(prefix, self.client.list_objects_v2, Prefix=prefix, **params)
+            yield page
+            if not page.get("IsTruncated"):
+                return
+            params = {**wanted, "ContinuationToken": page["NextContinuationToken"]}
+
+    def now_ms(self) -> int | None:
+        return self._clock.now_ms()
+
+    def renew(self) -> None:
+        """Reload credentials and certificates for later requests. On UsageError, the old client stays in use."""
+        self.client = make_client(self._options)
+
+    def close(self) -> None:
+        self._credentials.close()
+        self.limits.close()
+        self.retrier.close()
+        self._watchdog.close()
+        self.client.close()
+
+    def retried(self, key: str, method: Callable[..., Any], **params: Any) -> Any:
+        """Like `call`, with retries. The request must be safe to repeat."""
+        return self.retrier.run(lambda failures: self.call(key, method, **params))
+
+    def call(self, key: str, method: Callable[..., Any], **params: Any) -> Any:
+        """Send one request and map its errors. Repeat it only if access is refused and there are new credentials."""
+        while True:
+            client = self.client
+            try:
+                return self._send(key, client, method.__name__, params)
+            except AccessRefused as error:
+                reload_credentials = self._credentials.look if error.denied else self._credentials.refused
+                if not reload_credentials() and self.client is client:
+                    if error.denied and self._options.sse == CUSTOMER and method.__name__ in _UPLOADS:
+                        error.args = (f"{error}{_SSE_C_HINT}",)
+                    raise
+            if isinstance(body := params.get("Body"), S3Body):
+                body.seek(0)
+
+    def _send(self, key: str, client: "S3Client", operation: str, params: Mapping[str, Any]) -> Any:
+        """Send one rate-limited, metered and watched request, and record the server time from its response."""
+        self.limits.request()
+        if isinstance(small_body := params.get("Body"), bytearray):
+            self.limits.upload(len(small_body))
+        with self._requests_lock:
+            self.requests[operation] += 1
+        sent_bytes = body_size(params.get("Body"))
+        self._meter.sent(operation, key, sent_bytes)
+        try:
+            with self._watchdog.request(sent_bytes, may_be_quiet=operation == _SLOW_OPERATION):
+                response = getattr(client, operation)(Bucket=self.bucket, **params)
+        except ClientError as error:
+            self._clock.saw(http_headers(error.response).get("date"))
+            raise map_error(key, error) from error
+        except TierdError:
+            raise
+        except Exception as error:  # botocore's parsers and credential providers also raise built-in exceptions
+            raise map_error(key, error) from error
+        check_response(key, operation, response)
+        headers = http_headers(response)
+        self._clock.saw(headers.get("date"))
+        self.is_minio = headers.get("server", "").startswith("MinIO")
+        return response
+
+
+class S3Upload:
+    """A multipart upload. It keeps the checksum mode that it was created with, even if the store's mode changes."""
+
+    def __init__(
+        self,
+        store: S3Store,
+        retrier: Retrier,
+        key: str,
+        upload_id: str,
+        metadata: Mapping[str, str] | None,
+        features: S3Features | None = None,
+    ) -> None:
+        self.key = key
+        self.upload_id = upload_id
+        self._store = store
+        self._retrier = retrier
+        self._metadata = metadata
+        self._features = features or store.features
+        self._parts: dict[int, tuple[dict[str, Any], int, int]] = {}
+        """By part number: the part's entry in the completion request, its CRC-32C and its size."""
+        self._lock = threading.Lock()
+
+    def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
+        view, store = memoryview(data), self._store
+        checksums = checksum_params(
+            self.key, view, crc32c, send_crc=self._features.part_checksums, send_md5=self._features.part_md5
+        )
+        params = {"Key": self.key, "UploadId": self.upload_id, "PartNumber": number, **checksums}
+        response = self._retrier.run(
+            lambda failures: store.call(
+                self.key, store.client.upload_part, Body=create_body(view, store.limits), **params
+            )
+        )
+        entry = {"PartNumber": number, "ETag": response["ETag"]}
+        if "ChecksumCRC32C" in checksums:
+            entry["ChecksumCRC32C"] = checksums["ChecksumCRC32C"]
+        with self._lock:
+            self._parts[number] = (entry, crc32c, view.nbytes)
+
+    def complete(self) -> ObjectInfo:
+        with self._lock:
+            parts = [self._parts[number] for number in sorted(self._parts)]
+        entries = [entry for entry, _, _ in parts]
+        if not parts or [entry["PartNumber"] for entry in entries] != list(range(1, len(parts) + 1)):
+            raise RequestRefused(self.key, "InvalidPart", "parts are missing")
+        checksum = crc.combine_all((part_crc, size) for _, part_crc, size in parts)
+        size = sum(part_size for _, _, part_size in parts)
+        params: dict[str, Any] = {"Key": self.key, "UploadId": self.upload_id, "MultipartUpload": {"Parts": entries}}
+        if self._features.part_checksums:
+            params |= {"ChecksumCRC32C": crc.to_header(checksum), "ChecksumType": "FULL_OBJECT"}
+        try:
+            response = self._store.retried(self.key, self._store.client.complete_multipart_upload, **params)
+        except NotFound:  # aborted, or completed by an attempt whose response was lost
+            return self._find_completed(checksum, size)
+        info = self._store.stored(self.key, response, size, checksum, self._metadata)
+        if not info.etag:  # Ceph RGW omits it here
+            with suppress(TierdError):  # the upload is complete; its ETag stays unknown
+                return replace(info, etag=self._find_completed(checksum, size).etag)
+        return info
+
+    def _find_completed(self, checksum: int, size: int) -> ObjectInfo:
+        """Return the object that this upload created. Raise NotFound if the key holds no such object."""
+        info = self._store.head(self.key)
+        if info.size != size or info.crc32c not in (None, checksum):
+            raise NotFound(f"{self.key} (upload {self.upload_id})")
+        return info
+
+    def abort(self) -> None:
+        self._store.abort_upload(self.key, self.upload_id)
+
+
+def _get_params(start: int | None, stop: int | None, if_match: str | None) -> dict[str, Any]:
+    params = {"IfMatch": if_match, "Range": http_range(start, stop)}
+    return {name: value for name, value in params.items() if value}
+
+
+def _target_params(target: DeleteTarget) -> dict[str, Any]:
+    key, version_id = target
+    return {"Key": key} if version_id is None else {"Key": key, "VersionId": version_id}
+
+
+def _check_range_honored(key: str, params: Mapping[str, Any], response: Mapping[str, Any]) -> None:
+    if "Range" in params and response["ResponseMetadata"]["HTTPStatusCode"] != _PARTIAL_CONTENT:
+        raise RequestRefused(key, "NoRange", "the server ignores Range headers, which tierd needs to read segments")
+
+
+# The functions below are part of the released library interface. New code calls the S3Store methods instead.
+
+
+def delete(store: S3Store, retrier: Retrier, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
+    return store.delete(keys)
+
+
+def delete_versions(store: S3Store, retrier: Retrier, targets: Sequence[DeleteTarget]) -> tuple[DeleteOutcome, ...]:
+    return store.delete_versions(targets)
+
+
+def list_versions(store: S3Store, prefix: str) -> Iterator[tuple[ObjectVersion, ...]]:
+    return store.list_versions(prefix)
+
+
+def facts(store: S3Store) -> BucketConfig:
+    return store.facts()
+
+
+def list_cold(store: S3Store, prefix: str) -> Iterator[ColdObject]:
+    return store.list_cold(prefix)
+
+
+def thawing(store: S3Store, key: str) -> GlacierStatus:
+    return store.thawing(key)
+
+
+def thaw(store: S3Store, key: str, storage_class: str, days: int, tier: str) -> None:
+    store.thaw(key, storage_class, days, tier)

@@ -1,0 +1,106 @@
+"""The key ring: the RSA keys that wrap each segment's data key (LAYOUT.md, "Compression and encryption").
+
+A wrapped data key has the form `<key id>:<base64>`. A key's id is its file name without the extension. Key material is
+never printed; `repr` shows only ids.
+"""
+
+import base64
+import binascii
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from tierd.base.errors import CorruptFile, StartRefused
+from tierd.remote.errors import KeyMissing
+from tierd.remote.segment import oaep
+from tierd.remote.segment.manifest import ManifestEncryption
+from tierd.remote.segment.transform import AAD_BYTES, DATA_KEY_BYTES, SegmentCipher
+
+_MIN_BITS = 2048
+_USUAL_BITS = range(_MIN_BITS, 16_385, 256)
+
+
+class KeyRing:
+    """RSA private keys by id. Thread-safe."""
+
+    def __init__(self, keys: Mapping[str, RSAPrivateKey], active: str | None = None) -> None:
+        """*active* is the id of the key for new segments. If it is None, they are not encrypted."""
+        self._keys = {key_id: key.private_numbers() for key_id, key in keys.items()}
+        self.active = active
+
+    def __repr__(self) -> str:
+        return f"KeyRing({', '.join(sorted(self._keys))})"
+
+    @property
+    def ids(self) -> frozenset[str]:
+        return frozenset(self._keys)
+
+    def open(self, encryption: ManifestEncryption, where: str) -> SegmentCipher:
+        """Return a segment's cipher. Raise KeyMissing, or CorruptFile if the manifest *where* has an invalid data
+        key."""
+        try:
+            aad = base64.b64decode(encryption.aad, validate=True)
+        except binascii.Error as error:
+            raise CorruptFile(where, 0, f"encryption.aad: {error}") from error
+        return SegmentCipher(self._unwrap(encryption.data_key, where), aad)
+
+    def rewrap(self, data_key: str, key_id: str, where: str) -> str:
+        """Return *data_key* wrapped with the key *key_id* instead. Raise the same errors as `open`."""
+        return self._wrap(self._unwrap(data_key, where), key_id)
+
+    def new_secret(self) -> tuple[SegmentCipher, ManifestEncryption] | None:
+        """Return a cipher and its manifest entry for a new segment, or None if no key is active."""
+        if self.active is None:
+            return None
+        secret = SegmentCipher(os.urandom(DATA_KEY_BYTES), os.urandom(AAD_BYTES))
+        aad = base64.b64encode(secret.aad).decode("ascii")
+        return secret, ManifestEncryption(self._wrap(secret.key, self.active), aad)
+
+    def _wrap(self, key: bytes, key_id: str) -> str:
+        wrapped = oaep.wrap(self._keys[key_id].public_numbers, key)
+        return f"{key_id}:{base64.b64encode(wrapped).decode('ascii')}"
+
+    def _unwrap(self, data_key: str, where: str) -> bytes:
+        key_id, colon, text = data_key.partition(":")
+        if not colon:
+            raise CorruptFile(where, 0, "encryption.dataKey does not have the form KEY_ID:BASE64")
+        if key_id not in self._keys:
+            raise KeyMissing(f"{where} is encrypted with key {key_id!r}; add that key to remote.encryption.key.files")
+        wrapped = b""
+        try:
+            wrapped = base64.b64decode(text, validate=True)
+            key = oaep.unwrap(self._keys[key_id], wrapped)
+        except ValueError as error:  # includes binascii.Error
+            if len(wrapped) * 8 in _USUAL_BITS:  # the length is plausible, so suspect the key and not the object
+                raise KeyMissing(
+                    f"{where} cannot be decrypted: the configured key {key_id!r} is not the one that it was "
+                    "encrypted with"
+                ) from error
+            raise CorruptFile(where, 0, f"encryption.dataKey (key {key_id!r}): {error}") from error
+        if len(key) != DATA_KEY_BYTES:
+            raise CorruptFile(where, 0, f"encryption.dataKey has {len(key)} bytes, expected {DATA_KEY_BYTES}")
+        return key
+
+
+NO_KEYS = KeyRing({})
+
+
+def load_key_ring(files: Sequence[Path], active: str | None = None) -> KeyRing:
+    """Load private keys from PEM files. Raise StartRefused with the name of an unusable file."""
+    return KeyRing({path.stem: _read_private_key(path) for path in files}, active)
+
+
+def _read_private_key(path: Path) -> RSAPrivateKey:
+    try:
+        key = load_pem_private_key(path.read_bytes(), None)
+    except OSError as error:
+        raise StartRefused(f"{path}: cannot read the key: {error.strerror}") from error
+    except (ValueError, TypeError, UnsupportedAlgorithm):  # not chained, because the message may quote the file
+        raise StartRefused(f"{path}: not an unencrypted PEM private key") from None
+    if not isinstance(key, RSAPrivateKey) or key.key_size < _MIN_BITS:
+        raise StartRefused(f"{path}: not an RSA key of at least {_MIN_BITS} bits")
+    return key

@@ -1,0 +1,127 @@
+"""Read-only values that the tierer reports to the broker: bucket ownership and the remote state of each partition."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import PendingGap
+from tierd.remote.segment.manifest import EpochStart
+
+
+class ClaimState(StrEnum):
+    """Whether this process may write to the bucket (LAYOUT.md, "Claims and fencing")."""
+
+    HELD = "held"
+    PENDING = "pending"
+    LOST = "lost"
+    NONE = "none"
+    """No claim is needed, because the bucket is opened read-only."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """This run's epoch and the state of its claim."""
+
+    state: ClaimState
+    epoch: int
+    detail: str = ""
+    """Why the claim is pending or lost."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemotePartition:
+    """A partition's state in the bucket. Its committed segments cover offsets [start, copied_to)."""
+
+    id: PartitionId
+    start: int | None
+    """The first committed offset, or None if no segment is committed."""
+    copied_to: int | None
+    """The end offset of the last committed segment, even after retention has deleted it. None if there was none."""
+    log_start: int | None
+    """The log start offset in the partition's head, or None if there is no head."""
+    size_bytes: int
+    leader_epoch: int | None
+    """The highest leader epoch in the committed segments."""
+    deleting_bytes: int = 0
+    lost: tuple[tuple[int, int], ...] = ()
+    """The ranges [start, stop) of committed segments whose objects are missing from the bucket."""
+    rotten_head: str | None = None
+    """The error if the partition's head is corrupt. None once the head has been rewritten."""
+
+
+class WaitReason(StrEnum):
+    """Why a segment is waiting. The values appear in JSON output, and `remedies.NEXT_STEPS` has their remedies."""
+
+    ACTIVE = "active"
+    UNFLUSHED = "unflushed"
+    EXPIRED = "passed"
+    OPEN_TRANSACTION = "pinned"
+    CLEANING = "cleaning"
+    UNCLEANED = "uncleaned"
+    LAG = "lag"
+    COPYING = "copying"
+    QUOTA = "quota"
+    HUNG = "hung"
+    RETRYING = "retrying"
+    CLAIM = "claim"
+    UNTIERED = "untiered"
+    INTERNAL = "internal"
+    PAUSED = "paused"
+    UNKNOWN = "unknown"
+    LOST = "lost"
+    READ_ONLY = "read-only"
+    DUE = "due"
+    CLOCK = "clock"
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """The reason why the next closed segment is not being uploaded."""
+
+    reason: WaitReason
+    detail: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemoteStatus:
+    """The tierer's part of a partition's status."""
+
+    remote: RemotePartition
+    oldest_uncopied_ms: int | None
+    waiting: Waiting | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ArchivedPartition:
+    """A partition that is served only from the bucket, with offsets [log_start, log_end)."""
+
+    remote: RemotePartition
+    """Here, `lost` lists the ranges above the log start offset that no object covers."""
+    log_start: int
+    readable_to: int
+    """The end offset of the last remaining segment. Anything uploaded beyond it no longer exists."""
+    log_end: int
+    epochs: tuple[EpochStart, ...]
+    """The leader epochs and their start offsets, from the newest segment."""
+    open_from: int | None = None
+    """The first offset of the oldest transaction whose end marker is not in the bucket, or None if there is none."""
+    awaited: tuple[PendingGap, ...] = ()
+    """In watch mode, the missing ranges whose loss is not accepted yet, because another instance may have them."""
+
+    @property
+    def last_stable(self) -> int:
+        return self.log_end if self.open_from is None else min(max(self.open_from, self.log_start), self.log_end)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ArchivedTopic:
+    """A topic that is served from the bucket."""
+
+    name: str
+    """The name that clients use. It includes the topic id if a newer topic has the same name."""
+    topic_id: Uuid
+    created_ms: int
+    config: Mapping[str, str]
+    partitions: tuple[ArchivedPartition, ...]
+    """Indexed by partition number."""

@@ -1,0 +1,102 @@
+"""Creates the `ObjectStore` for a bucket URL."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.errors import UsageError
+from tierd.config.model import RemoteSettings
+from tierd.remote.file.store import FileStore
+from tierd.remote.object_keys import Keys
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.store import ObjectStore
+from tierd.remote.wrappers.metering import MeteredStore, UsageMeter
+from tierd.remote.wrappers.rate_limits import RateLimits
+
+_DIRECTORY_BUCKET = "--x-s3"
+"""The suffix that AWS reserves for the names of directory buckets (S3 Express One Zone)."""
+
+
+@dataclass(frozen=True, slots=True)
+class BucketLocation:
+    scheme: str
+    """`s3` or `file`."""
+    bucket: str
+    """The bucket name, or the directory of a `file:` URL."""
+    prefix: str
+    """Prepended unchanged to every key."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bucket:
+    """An open store and the keys under the URL's prefix."""
+
+    store: ObjectStore
+    keys: Keys
+    url: str
+    ring: KeyRing = NO_KEYS
+    """Set by callers that read or write segments; see `keyring.load_key_ring`."""
+    limits: RateLimits | None = None
+    """The store's rate limits, set by callers that inspect or change them."""
+
+
+def parse_location(url: str) -> BucketLocation:
+    """Parse `s3://BUCKET/PREFIX` or `file:DIR`, where DIR has already been made absolute. Raise UsageError."""
+    scheme, colon, rest = url.partition(":")
+    if scheme == "s3" and rest.startswith("//"):
+        bucket, _, prefix = rest[2:].partition("/")
+        if bucket:
+            return BucketLocation("s3", bucket, prefix)
+    if scheme == "file" and colon and rest:
+        return BucketLocation("file", rest, "")
+    raise UsageError(f"{url!r} is not a bucket URL: use s3://BUCKET/PREFIX/ or file:DIR")
+
+
+def create_limits(settings: RemoteSettings, clock: Clock) -> RateLimits:
+    limits = RateLimits(clock)
+    update_limits(limits, settings)
+    return limits
+
+
+def update_limits(limits: RateLimits, settings: RemoteSettings) -> None:
+    limits.change(
+        upload=settings.upload_per_second,
+        download=settings.download_per_second,
+        requests=settings.requests_per_second,
+    )
+
+
+def open_store(
+    url: str,
+    settings: RemoteSettings,
+    *,
+    disk: Disk,
+    clock: Clock,
+    meter: UsageMeter | None = None,
+    limits: RateLimits | None = None,
+) -> Bucket:
+    """Create the store for *url* without sending a request. Raise UsageError for an invalid URL.
+
+    *limits* defaults to those in *settings*. An S3 store probes the server's capabilities before its first write.
+    """
+    location = parse_location(url)
+    limits = limits or create_limits(settings, clock)
+    keys = Keys(location.prefix)
+    store: ObjectStore
+    if location.scheme == "file":
+        store = FileStore(Path(location.bucket), disk=disk, clock=clock)
+        if meter is not None or limits.any:
+            store = MeteredStore(store, meter or UsageMeter(), limits)
+    else:
+        from tierd.remote.s3.capability_probe import Prober  # imported lazily, because boto3 takes 0.3 s to load
+        from tierd.remote.s3.store import S3Options, S3Store
+
+        if location.bucket.endswith(_DIRECTORY_BUCKET):
+            raise UsageError(
+                f"{url} is an S3 directory bucket, whose listings are unsorted and lack StartAfter: use a general"
+                " purpose bucket"
+            )
+        store = S3Store(location.bucket, S3Options.of(settings), clock=clock, meter=meter, limits=limits)
+        store.prober = Prober(store, keys.own_folder, clock)
+    return Bucket(store, keys, url)

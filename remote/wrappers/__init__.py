@@ -1,0 +1,1 @@
+"""Rate limits, usage metering, availability tracking and write protection for an `ObjectStore`."""

@@ -1,0 +1,355 @@
+"""A read-only log over the files of a replica that a Kafka broker writes (watch mode). Event loop thread only.
+
+The caller supplies the readable range of the replica (`follow`) and of the bucket (`archived`). Kafka may delete a file
+at any time; its records are then read from the bucket. Files are listed and opened on the first read.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.base.offset_ranges import PendingGap
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.errors import OffsetOutOfRange, ReadFailed
+from tierd.storage.external.active_segment_tail import ActiveSegmentTail
+from tierd.storage.external.kafka_segments import (
+    detect_txn_index,
+    list_kafka_segments,
+    make_read_only_context,
+    measure_closed_segment,
+)
+from tierd.storage.external.remote_only_log import placeholder_segment, placeholder_state
+from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.format.file_names import Suffix, partition_directory, segment_file
+from tierd.storage.log.log import Log
+from tierd.storage.log.time_lookup import Search
+from tierd.storage.segment.log_reader import is_last_time_entry_valid
+from tierd.storage.segment.segment import Segment
+from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
+from tierd.storage.state.log_context import LogContext
+from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FollowedPartition, LogSlice, TimestampOffset
+
+READ_ONLY = "this partition is read-only in watch mode; produce to the Kafka cluster instead"
+_NO_END = 2**63 - 1
+_MAX_ATTEMPTS = 3
+"""How often to list the files again if Kafka deletes or replaces them during a read."""
+
+Result = TypeVar("Result")
+
+
+@dataclass(slots=True)
+class FollowedLogPool:
+    """State shared by all followed logs, of which only the *most_open* most recently read keep their files open. *home*
+    is the data directory of *context*; nothing is written there for these logs."""
+
+    context: LogContext
+    home: Path
+    on_tail: Callable[["FollowedLog"], None]
+    """Called for every read at the end of the readable range."""
+    most_open: int = 1000
+    _open: "OrderedDict[FollowedLog, None]" = field(default_factory=OrderedDict)
+
+    def __post_init__(self) -> None:
+        self.context = make_read_only_context(self.context)
+
+    def used(self, log: "FollowedLog") -> None:
+        """Mark *log* as recently read, and close the least recently read log if too many are open."""
+        self._open[log] = None
+        self._open.move_to_end(log)
+        if len(self._open) > self.most_open:
+            next(iter(self._open)).rest()
+
+    def rests(self, log: "FollowedLog") -> None:
+        self._open.pop(log, None)
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteLogState:
+    """The offset range and leader epochs that the bucket has for a partition."""
+
+    log_start: int = 0
+    """0 until the bucket reports it, so that a consumer does not mistake the replica's start for the log's."""
+    end: int = 0
+    last_stable: int = 0
+    """Below `end` if a transaction's outcome has not been uploaded yet."""
+    epochs: tuple[EpochEntry, ...] = ()
+    awaited: tuple[PendingGap, ...] = ()
+
+
+class FollowedLog(Log):
+    """Combines the replica's files and the bucket's offset range into one readable log."""
+
+    def __init__(self, logs: FollowedLogPool, name: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> None:
+        context, directory = logs.context, logs.home / partition_directory(name)
+        loaded = placeholder_state(context, directory, name, topic_id)
+        super().__init__(context, name, topic_id, directory, settings, loaded)
+        self.read_only = READ_ONLY
+        self._logs = logs
+        self._files: FollowedPartition | None = None
+        self._bucket = RemoteLogState()
+        self._end: ActiveSegmentTail | None = None
+        """None while the files are closed."""
+        self._read_to: tuple[int, int] = (0, 0)
+        """The high watermark and last stable offset up to which the tail has been read."""
+        self._listing_count = 0
+        self._deleted_below = 0
+        """Kafka has deleted the segments below this offset since the last `follow`."""
+        self._epochs_known = True
+
+    # -- updates from the tierer --
+
+    def follow(self, files: FollowedPartition | None) -> None:
+        """Set the readable range of the local replica; None means that there is no replica any more."""
+        before, self._files = self._files, files
+        if before is not None and (files is None or _must_relist(before, files)):
+            self.rest()
+            self._deleted_below = 0
+        self._update_offsets()
+
+    def archived(self, bucket: RemoteLogState) -> None:
+        """Set the offset range that the bucket has."""
+        self._bucket = bucket
+        self._update_offsets()
+
+    def _update_offsets(self) -> None:
+        files, bucket = self._files, self._bucket
+        # The two offsets come from separate requests. Lowering the last stable offset to an older high watermark would
+        # expose records whose transaction was aborted beyond it.
+        high_watermark = 0 if files is None else max(files.high_watermark, files.last_stable)
+        if files is None or high_watermark < bucket.end:
+            # The replica is missing or lags. Keep the log end offset, which a consumer may have reached.
+            self.log_end = self.local_start = max(bucket.end, self.log_end if files is None else 0)
+            self.last_stable = bucket.last_stable
+        else:
+            self.log_end = high_watermark
+            self.last_stable = max(files.last_stable, bucket.last_stable)
+            self.local_start = min(max(files.start, self._deleted_below), self.log_end)
+        self.high_watermark, self._stable = self.log_end, self.last_stable
+        self.log_start = bucket.log_start
+        self.local_start = max(self.local_start, self.log_start)
+        latest = max((entry.epoch for entry in bucket.epochs[-1:]), default=-1)
+        # Never lower the epoch: a client would conclude that records it has read were truncated (KIP-320).
+        self.leader_epoch = max(self.leader_epoch, latest, -1 if files is None else files.leader_epoch)
+        self._epochs_known = False
+
+    def _update_visible_offsets(self) -> None:
+        """Do nothing: `_update_offsets` sets the visible offsets."""
+
+    def remote_end(self, offset: int, *, committed: bool) -> int:
+        """Also stop before offsets that are not local and that another broker's tierd has yet to upload."""
+        bucket = self._bucket
+        ahead = [awaited for awaited in bucket.awaited if awaited.stop > offset] + [
+            PendingGap(bucket.end, self.local_start, bucket.last_stable)
+        ]
+        stops = [
+            awaited.stable_to if committed else awaited.start for awaited in ahead if awaited.start < self.local_start
+        ]
+        return min([super().remote_end(offset, committed=committed), *stops])
+
+    @property
+    def may_lag(self) -> bool:
+        return True
+
+    # -- files --
+
+    def rest(self) -> None:
+        """Close the files until the next read. Outstanding slices keep their descriptors."""
+        self._logs.rests(self)
+        if self._end is not None:
+            self._end = None
+            for segment in self._segments.restart(placeholder_segment(self.directory, self.local_start, self._context)):
+                self._context.indexes.forget(segment)
+                segment.handle.drop()
+
+    def close(self) -> None:
+        self.rest()
+        super().close()
+
+    def _open(self, files: FollowedPartition) -> ActiveSegmentTail:
+        """Open the files if needed, and read the tail up to the high watermark. Raises CorruptFile, OSError."""
+        end = self._end or self._list_segments(files)
+        ends = self.high_watermark, self.last_stable
+        if self._read_to != ends:
+            end.advance(self.high_watermark)
+            while end.offset < self.high_watermark and (following := self._next_tail(end)) is not None:
+                end = self._end = following
+                end.advance(self.high_watermark)
+            if end.offset == self.high_watermark:
+                self._read_to = ends
+        self._logs.used(self)
+        return end
+
+    def _list_segments(self, files: FollowedPartition) -> ActiveSegmentTail:
+        context = self._context
+        found = list_kafka_segments(files.directories, self.topic_id, files.start, context, files.directory_identity)
+        if not found:
+            raise FileNotFoundError(f"{files.directories[0]} has no segment at or after offset {files.start}")
+        self._segments.restart(found[0])
+        for segment in found[1:]:
+            self._segments.append(segment)
+        if found[0].base > self.local_start:
+            self._deleted_below = found[0].base
+            self._update_offsets()
+        self._listing_count += 1
+        self._read_to = (0, 0)
+        self._end = end = ActiveSegmentTail(found[-1])
+        return end
+
+    def _next_tail(self, end: ActiveSegmentTail) -> ActiveSegmentTail | None:
+        """If Kafka has rolled a new segment at the tail's end offset, close the old one and return the new tail."""
+        old = end.segment
+        if end.offset == old.base or not (old.directory / segment_file(end.offset, Suffix.LOG)).exists():
+            return None
+        old.builder = old.aborted = None
+        old.checked = False
+        detect_txn_index(old)
+        segment = Segment(old.directory, end.offset, self._context.fds)
+        self._segments.append(segment)
+        return ActiveSegmentTail(segment)
+
+    def _validate_segment(self, at: int) -> bool:
+        """Measure a closed segment before its first use. Kafka's files are never repaired."""
+        segment = self._segments[at]
+        measure_closed_segment(segment)
+        self._check_time_index(segment)
+        segment.checked = True
+        return True
+
+    def _check_time_index(self, segment: Segment) -> None:
+        """Time lookups skip a segment by its last index entry. If that is wrong, rebuild the indexes in memory."""
+        if not segment.size_bytes:
+            return
+        indexes = self._context.indexes.of(segment)
+        if not indexes.offsets.from_log:
+            fd = segment.handle.acquire()
+            try:
+                with suppress(CorruptFile):
+                    if is_last_time_entry_valid(segment, fd, indexes.offsets, indexes.times.last):
+                        return
+            finally:
+                segment.handle.release()
+            indexes = self._context.indexes.renew(segment)
+        segment.largest = indexes.times.last
+
+    def _with_files(self, offset: int | None, work: Callable[[ActiveSegmentTail], Result], otherwise: Result) -> Result:
+        """Return the result of *work* on the open files, or *otherwise* if there are none or *offset* is no longer
+        local. Raises RepairInProgress, CorruptFile, ReadFailed."""
+        for attempt in range(_MAX_ATTEMPTS):
+            if self._files is None or self.local_start == self.log_end:
+                return otherwise
+            try:
+                end = self._open(self._files)
+                return otherwise if offset is not None and offset < self.local_start else work(end)
+            except FileNotFoundError:
+                self.rest()
+            except CorruptFile:  # Kafka may have replaced the file during the read
+                self.rest()
+                if attempt == _MAX_ATTEMPTS - 1:
+                    raise
+            except OSError as error:
+                self.rest()
+                raise ReadFailed(f"cannot read Kafka's files of {self.name}: {error}") from error
+        return otherwise
+
+    # -- reading --
+
+    def read(self, offset: int, max_bytes: int, *, committed: bool) -> LogSlice:
+        """See `Log.read`. The slice is also empty if Kafka has deleted the files; the bucket has the records then."""
+        if not self.local_start <= offset <= self.log_end:
+            raise OffsetOutOfRange(offset, self.local_start, self.log_end)
+        stop = self.last_stable if committed else self.high_watermark
+        if offset >= stop:
+            self._logs.on_tail(self)
+            return EMPTY_SLICE
+
+        def read(end: ActiveSegmentTail) -> LogSlice:
+            if committed and end.offset < self.high_watermark:
+                return EMPTY_SLICE  # the replica lags, so it may lack the abort markers for its records
+            return self._reader.read(offset, max_bytes, min(stop, end.offset), end.offset, committed=committed)
+
+        return self._with_files(offset, read, EMPTY_SLICE)
+
+    def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
+        """See `Log.aborted`. Raise ReadFailed if remote records depend on markers that the replica lacks."""
+
+        def aborted(end: ActiveSegmentTail) -> tuple[AbortedTxn, ...] | None:
+            return self._reader.aborted(start, stop) if end.offset >= self.high_watermark else None
+
+        found = self._with_files(None, aborted, None)
+        if found is None and stop > self._bucket.last_stable:
+            raise ReadFailed(f"{self.name}: the outcome of transactions below offset {stop} is not known yet; retry")
+        return found or ()
+
+    def by_time(self, timestamp_ms: int, *, committed: bool = False) -> Search[TimestampOffset | None]:
+        return self._search_with_retry(lambda: super(FollowedLog, self).by_time(timestamp_ms, committed=committed))
+
+    def largest_timestamp(self, *, committed: bool = False) -> Search[TimestampOffset | None]:
+        return self._search_with_retry(lambda: super(FollowedLog, self).largest_timestamp(committed=committed))
+
+    def _search_with_retry(
+        self, search: Callable[[], Search[TimestampOffset | None]]
+    ) -> Search[TimestampOffset | None]:
+        """Run *search*, and restart it if the files change meanwhile."""
+        self._load_epochs()
+        for _ in range(_MAX_ATTEMPTS):
+            if not self._with_files(None, lambda _: True, False):
+                return None
+            listings = self._listing_count
+            try:
+                found = yield from search()
+            except FileNotFoundError:
+                self.rest()
+                continue
+            except OSError as error:
+                raise ReadFailed(f"cannot read Kafka's files of {self.name}: {error}") from error
+            if self._end is not None and listings == self._listing_count:
+                return found
+        raise ReadFailed(f"{self.name}: Kafka deleted segments during each attempt to search them; retry")
+
+    # -- leader epochs --
+
+    @property
+    def epochs(self) -> tuple[EpochEntry, ...]:
+        self._load_epochs()
+        return super().epochs
+
+    def epoch_at(self, offset: int) -> int | None:
+        self._load_epochs()
+        return super().epoch_at(offset)
+
+    def epoch_end(self, epoch: int) -> tuple[int, int] | None:
+        """Without a replica, report the latest epoch as unbounded: it may continue on another broker."""
+        self._load_epochs()
+        if self._files is None and all(known.epoch <= epoch for known in self.epochs):
+            return epoch, _NO_END
+        return super().epoch_end(epoch)
+
+    def _load_epochs(self) -> None:
+        """Load the replica's leader epochs, preceded by the older ones that only the bucket has."""
+        if self._epochs_known:
+            return
+        context, files = self._context, self._files
+        directories: Iterable[Path] = () if files is None or self.local_start == self.log_end else files.directories
+        caches = (LeaderEpochCache.load(directory, context.disk) for directory in directories)
+        lineage = next((cache for cache in caches if cache is not None), None) or LeaderEpochCache(
+            self.directory, context.disk, []
+        )
+        lineage.precede(self._bucket.epochs)
+        self._epoch_cache = lineage
+        self._epochs_known = True
+
+
+def _must_relist(before: FollowedPartition, now: FollowedPartition) -> bool:
+    """Return whether the replica may have been truncated, moved or replaced since its files were listed."""
+    return (
+        now.leader_epoch != before.leader_epoch
+        or now.high_watermark < before.high_watermark
+        or now.directories != before.directories
+        or now.directory_identity != before.directory_identity
+        or now.start < before.start
+    )

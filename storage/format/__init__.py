@@ -1,0 +1,1 @@
+"""Encoders and decoders for Kafka's file formats, which storage/FORMAT.md describes."""

@@ -1,0 +1,166 @@
+"""Encodes and decodes the records inside a batch (FORMAT.md, "Record").
+
+Decoding is lazy, and a compressed batch is decompressed in bounded chunks, so a batch of any size needs little more
+memory than its largest record.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from typing_extensions import Buffer
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.format import varint
+from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
+from tierd.storage.format.compression import LIMIT_BYTES, Codec, decompress_chunks
+from tierd.storage.format.legacy_messages import iter_messages
+
+
+@dataclass(slots=True)
+class Record:
+    """A decoded record. Treat it as immutable; it is not frozen because millions are created."""
+
+    offset: int
+    timestamp_ms: int
+    """-1 if the record has no timestamp."""
+    key: bytes | None = None
+    value: bytes | None = None
+    headers: tuple[tuple[str, bytes | None], ...] = ()
+    """Names that are not valid UTF-8 use surrogate escapes, so that they are encoded unchanged."""
+
+
+def iter_records(
+    batch: Buffer, header: BatchHeader, where: str = "", *, limit_bytes: int = LIMIT_BYTES
+) -> Iterator[Record]:
+    """Yield the records of *batch*, which includes its header.
+
+    Raise CorruptFile, possibly after valid records, if a record does not decode or exceeds *limit_bytes*, or their
+    number is not `header.count`. Its position is the record's in an uncompressed batch, and 0 otherwise.
+    """
+    if header.is_legacy:
+        yield from (Record(*message) for message in iter_messages(batch, header, where, limit_bytes))
+        return
+    payload = memoryview(batch)[HEADER_BYTES : header.size_bytes]
+    if header.codec == Codec.NONE:
+        yield from _iter_uncompressed(payload, header, where)
+    else:
+        yield from _iter_compressed(payload, header, where, limit_bytes)
+
+
+def _iter_uncompressed(payload: memoryview, header: BatchHeader, where: str) -> Iterator[Record]:
+    at = 0
+    for _ in range(header.count):
+        try:
+            length, start = varint.decode(payload, at, varint.INT_BYTES)
+            stop = start + length
+            if length < 0 or stop > payload.nbytes:
+                raise CorruptFile(where, HEADER_BYTES + at, f"a record of {length} bytes does not fit its batch")
+            record = _parse(payload, start, stop, header)
+        except (IndexError, ValueError) as error:
+            raise CorruptFile(where, HEADER_BYTES + at, f"invalid record: {error}") from error
+        yield record
+        at = stop
+    if at != payload.nbytes:
+        raise CorruptFile(where, HEADER_BYTES + at, f"{payload.nbytes - at} extra bytes after {header.count} records")
+
+
+def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit_bytes: int) -> Iterator[Record]:
+    buffer = bytearray()
+    at, left = 0, header.count
+    need = 1
+    for piece in decompress_chunks(header.codec, payload, where):
+        buffer += piece
+        while left and len(buffer) - at >= need:
+            try:
+                length, start = varint.decode(buffer, at, varint.INT_BYTES)
+            except IndexError:
+                need = len(buffer) - at + 1
+                break
+            except ValueError as error:
+                raise CorruptFile(where, 0, f"invalid record: {error}") from error
+            if not 0 <= length <= limit_bytes:
+                raise CorruptFile(where, 0, f"a record of {length} bytes, the limit is {limit_bytes}")
+            need = start - at + length
+            if len(buffer) - at < need:
+                break
+            try:
+                record = _parse(buffer, start, start + length, header)
+            except (IndexError, ValueError) as error:
+                raise CorruptFile(where, 0, f"invalid record: {error}") from error
+            yield record
+            left -= 1
+            at += need
+            need = 1
+        if not left and at < len(buffer):
+            raise CorruptFile(where, 0, f"extra bytes after {header.count} records")
+        del buffer[:at]
+        at = 0
+    if left:
+        raise CorruptFile(where, 0, f"found {header.count - left} records, but the header declares {header.count}")
+
+
+def _parse(buf: memoryview | bytearray, position: int, stop: int, header: BatchHeader) -> Record:
+    """Parse the record whose body is [position, stop). Raises IndexError or ValueError."""
+    time_delta, at = varint.decode(buf, position + 1)  # skip the unused attributes byte
+    offset_delta, at = varint.decode(buf, at, varint.INT_BYTES)
+    key, at = _read_field(buf, at, stop)
+    value, at = _read_field(buf, at, stop)
+    count, at = varint.decode(buf, at, varint.INT_BYTES)
+    headers: tuple[tuple[str, bytes | None], ...] = ()
+    if count:
+        headers, at = _headers(buf, at, stop, count)
+    if at != stop:
+        raise ValueError(f"its length differs from that of its fields by {stop - at} bytes")
+    timestamp_ms = header.max_timestamp_ms if header.log_append_time else header.base_timestamp_ms + time_delta
+    return Record(header.base_offset + offset_delta, timestamp_ms, key, value, headers)
+
+
+def _headers(
+    buf: memoryview | bytearray, position: int, stop: int, count: int
+) -> tuple[tuple[tuple[str, bytes | None], ...], int]:
+    if not 0 <= count <= stop - position:
+        raise ValueError(f"invalid header count {count}")
+    headers: list[tuple[str, bytes | None]] = []
+    for _ in range(count):
+        name, position = _read_field(buf, position, stop)
+        if name is None:
+            raise ValueError("a header without a name")
+        value, position = _read_field(buf, position, stop)
+        headers.append((name.decode("utf-8", "surrogateescape"), value))
+    return tuple(headers), position
+
+
+def _read_field(buf: memoryview | bytearray, position: int, stop: int) -> tuple[bytes | None, int]:
+    length, position = varint.decode(buf, position, varint.INT_BYTES)
+    if length == -1:
+        return None, position
+    end = position + length
+    if length < 0 or end > stop:
+        raise ValueError(f"invalid field length {length}")
+    return bytes(buf[position:end]), end
+
+
+def encode_records(records: Iterable[Record], base_offset: int, base_timestamp_ms: int) -> bytes:
+    """Encode *records* as the uncompressed payload of a batch."""
+    out = bytearray()
+    for record in records:
+        body = bytearray(1)
+        varint.encode(record.timestamp_ms - base_timestamp_ms, body)
+        varint.encode(record.offset - base_offset, body)
+        _write_field(record.key, body)
+        _write_field(record.value, body)
+        varint.encode(len(record.headers), body)
+        for name, value in record.headers:
+            _write_field(name.encode("utf-8", "surrogateescape"), body)
+            _write_field(value, body)
+        varint.encode(len(body), out)
+        out += body
+    return bytes(out)
+
+
+def _write_field(field: bytes | None, out: bytearray) -> None:
+    if field is None:
+        varint.encode(-1, out)
+    else:
+        varint.encode(len(field), out)
+        out += field

@@ -1,0 +1,163 @@
+"""Scans and validates a `.log` of any size in bounded memory. The scan defines where a segment's valid data ends."""
+
+import os
+from collections.abc import Callable, Iterator
+
+from typing_extensions import Buffer
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.errors import UnknownFormat
+from tierd.storage.format.batch_header import (
+    HEADER_BYTES,
+    MAX_DECODED_BATCH_BYTES,
+    BatchHeader,
+    check_crc,
+    parse_header,
+    refuse_unknown_format,
+)
+from tierd.storage.format.batch_stream import IncrementalBatchCheck
+from tierd.storage.format.legacy_messages import resolve_wrapper
+from tierd.storage.format.offset_index import MAX_RELATIVE
+
+WINDOW_BYTES = 1024 * 1024
+"""The read buffer size. A larger batch is checked in chunks, unless its records have to be decoded."""
+
+Read = Callable[[int, int], Buffer]
+"""Returns the bytes at (position, length), and fewer only at the end of the file."""
+
+
+class SegmentScan:
+    """Yields the position and header of each valid batch, then reports `good_bytes`, `next_offset` and `problem`.
+
+    A batch is valid if it is complete, its CRC matches and its offsets ascend. The scan ends at the first invalid
+    batch, because the boundaries of later ones cannot be trusted.
+    """
+
+    def __init__(self, read: Read, size_bytes: int, base: int, where: str = "", *, start: int = 0) -> None:
+        """Scan bytes [start, size_bytes) of the segment with base offset *base*. *start* must be a batch boundary."""
+        self._read = read
+        self._size_bytes = size_bytes
+        self._base = base
+        self._where = where
+        self._window: memoryview = memoryview(b"")
+        self._window_at = start
+        self.good_bytes = start
+        """The position after the last valid batch so far."""
+        self.next_offset = base
+        """The offset after the last valid batch so far."""
+        self.problem: CorruptFile | None = None
+        """What ended the scan before `size_bytes`; its position is `good_bytes`. UnknownFormat is not corruption."""
+
+    def __iter__(self) -> Iterator[tuple[int, BatchHeader]]:
+        while self.problem is None and self.good_bytes < self._size_bytes:
+            position = self.good_bytes
+            try:
+                header = self._next(position)
+            except UnknownFormat as error:
+                self.problem = error
+                return
+            except CorruptFile as error:
+                self.problem = CorruptFile(self._where, position, error.reason)
+                return
+            self.good_bytes = position + header.size_bytes
+            self.next_offset = header.next_offset
+            yield position, header
+
+    def require_whole(self) -> None:
+        """Raise `problem` if the scan ended early."""
+        if self.problem is not None:
+            raise self.problem
+
+    def batch(self, header: BatchHeader) -> memoryview:
+        """Return the bytes of the batch yielded last, from the buffer if possible."""
+        position = self.good_bytes - header.size_bytes
+        at = position - self._window_at
+        if at >= 0 and at + header.size_bytes <= self._window.nbytes:
+            return self._window[at : at + header.size_bytes]
+        return memoryview(self._read(position, header.size_bytes))
+
+    def _next(self, position: int) -> BatchHeader:
+        """Validate the batch at *position* and return its header. Raises CorruptFile."""
+        left = self._size_bytes - position
+        self._fill(position, min(HEADER_BYTES, left))
+        try:
+            header = parse_header(self._window, position - self._window_at)
+        except CorruptFile:
+            head = self._window[position - self._window_at :]
+            refuse_unknown_format(head, self._where, position, left, self.next_offset)
+            raise
+        if header.size_bytes > left:
+            raise self._corruption(f"truncated batch: {left} of {header.size_bytes} bytes")
+        if header.base_offset < self.next_offset or header.last_offset_delta < 0:
+            last = header.last_offset
+            raise self._corruption(
+                f"batch has offsets {header.base_offset} to {last}, expected {self.next_offset} or later"
+            )
+        if header.last_offset - self._base > MAX_RELATIVE:
+            raise self._corruption(f"offset {header.last_offset} is too far from the segment's base {self._base}")
+        checked = self._checked(position, header)
+        if checked is None:
+            raise self._corruption("the CRC does not match")
+        return checked
+
+    def _checked(self, position: int, header: BatchHeader) -> BatchHeader | None:
+        """Return the exact header, or None if the CRC does not match."""
+        size_bytes = header.size_bytes
+        if size_bytes <= WINDOW_BYTES or (
+            (header.is_wrapper or header.lacks_max_timestamp) and size_bytes <= MAX_DECODED_BATCH_BYTES
+        ):
+            self._fill(position, size_bytes)
+            at = position - self._window_at
+            if not check_crc(self._window, at, size_bytes):
+                return None
+            return resolve_wrapper(self._window[at:], header, self.next_offset) if header.is_wrapper else header
+        check = IncrementalBatchCheck(header)
+        while check.missing_bytes:
+            self._fill(position, 1)
+            position += check.feed(self._window[position - self._window_at :])
+        return check.finish(self.next_offset)
+
+    def _fill(self, position: int, length: int) -> None:
+        """Ensure that the buffer holds [position, position + length), reading ahead as far as it allows."""
+        if self._window_at <= position and position + length <= self._window_at + self._window.nbytes:
+            return
+        read_bytes = min(max(WINDOW_BYTES, length), self._size_bytes - position)
+        self._window_at = position
+        self._window = memoryview(self._read(position, read_bytes))
+        if self._window.nbytes < min(length, read_bytes):
+            raise self._corruption(f"unexpected end of file at byte {position + self._window.nbytes}")
+
+    def _corruption(self, reason: str) -> CorruptFile:
+        return CorruptFile(self._where, self.good_bytes, reason)
+
+
+def scan_segment(source: Read | int, size_bytes: int, base: int, where: str = "", *, start: int = 0) -> SegmentScan:
+    """Return a SegmentScan of *source*, which is a file descriptor or a read function."""
+    return SegmentScan(pread(source) if isinstance(source, int) else source, size_bytes, base, where, start=start)
+
+
+def read_header(source: Read | int, position: int, where: str = "") -> BatchHeader:
+    """Read the exact header of the batch at *position*, without checking its CRC. Raises CorruptFile.
+
+    This costs one small read, except for a v0 or v1 wrapper, which is read and decompressed.
+    """
+    read = pread(source) if isinstance(source, int) else source
+    try:
+        header = parse_header(read(position, HEADER_BYTES))
+    except CorruptFile as error:
+        raise CorruptFile(where, position, error.reason) from error
+    if header.is_wrapper and header.size_bytes <= MAX_DECODED_BATCH_BYTES:
+        return resolve_wrapper(read(position, header.size_bytes), header)
+    return header
+
+
+def pread(fd: int) -> Read:
+    """Return a read function for *fd* that retries short reads."""
+
+    def read(position: int, length: int) -> bytes:
+        data = os.pread(fd, length, position)
+        while len(data) < length and (more := os.pread(fd, length - len(data), position + len(data))):
+            data += more
+        return data
+
+    return read

@@ -1,0 +1,113 @@
+"""Opens and migrates tierd's SQLite databases, and translates SQLite errors."""
+
+import errno
+import os
+import sqlite3
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from tierd.base.errors import DiskFull, StartRefused, TierdError
+from tierd.storage.fs import ballast
+
+_CORRUPT_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
+_LOCKED_CODES = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED})
+_ACCESS_CODES = frozenset({sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM, sqlite3.SQLITE_AUTH})
+_DISK_CODES = frozenset({sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN})
+"""SQLite also reports these on a full disk, when it cannot create or extend the WAL or shared memory file."""
+_WAL_SUFFIXES = ("-wal", "-shm")
+BUSY_TIMEOUT_S = 5.0
+
+
+class DatabaseDamaged(TierdError):
+    """The file is corrupt or is not a tierd database. Retrying does not help."""
+
+
+def open_database(path: Path, steps: Sequence[str], what: str) -> sqlite3.Connection:
+    """Open or create *path* in WAL mode with durable commits. Any thread may use it under the caller's lock.
+
+    Each of *steps* migrates the schema by one version. Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if
+    the schema is newer, another process has locked the file, or access is denied.
+    """
+    with translate_errors(path, opening=True):
+        db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+        try:
+            _migrate(db, path, steps, what)
+        except BaseException:
+            db.close()
+            raise
+        return db
+
+
+def _migrate(db: sqlite3.Connection, path: Path, steps: Sequence[str], what: str) -> None:
+    db.execute("PRAGMA journal_mode = WAL")
+    db.execute("PRAGMA synchronous = FULL")
+    (version,) = db.execute("PRAGMA user_version").fetchone()
+    if version > len(steps):
+        raise StartRefused(
+            f"{path}: {what} was written by a newer tierd (schema version {version}; this one supports "
+            f"{len(steps)}); upgrade tierd"
+        )
+    if version < len(steps):
+        db.execute("BEGIN IMMEDIATE")
+        for statement in ";".join(steps[version:]).split(";"):
+            if statement.strip():
+                db.execute(statement)
+        db.execute(f"PRAGMA user_version = {len(steps)}")
+        db.execute("COMMIT")
+
+
+@contextmanager
+def transaction(db: sqlite3.Connection, path: Path) -> Iterator[sqlite3.Connection]:
+    """Run a durable transaction. Raises the errors of `translate_errors`, and sqlite3.IntegrityError."""
+    with translate_errors(path):
+        try:
+            db.execute("BEGIN IMMEDIATE")
+            yield db
+            db.execute("COMMIT")
+        except BaseException:
+            if db.in_transaction:  # SQLite has already rolled back if the disk is full
+                db.execute("ROLLBACK")
+            raise
+
+
+@contextmanager
+def translate_errors(path: Path, *, opening: bool = False) -> Iterator[None]:
+    """Translate SQLite errors to DatabaseDamaged, DiskFull, StartRefused or OSError, and pass on the others. A full
+    disk also releases the ballast, so that a retry has space."""
+    try:
+        yield
+    except sqlite3.Error as error:
+        translated = _translate(path, error, opening)
+        if translated is None:
+            raise
+        if isinstance(translated, DiskFull):
+            ballast.release(path.parent)
+        raise translated from error
+
+
+def _translate(path: Path, error: sqlite3.Error, opening: bool) -> TierdError | OSError | None:
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK) & 0xFF  # the primary result code
+    if code == sqlite3.SQLITE_FULL or (code in _DISK_CODES and ballast.is_full(path.parent)):
+        return DiskFull(f"cannot write {path} ({error}); free space on this file system")
+    if code in _CORRUPT_CODES or (opening and code == sqlite3.SQLITE_ERROR):  # the tables belong to another program
+        return DatabaseDamaged(f"{path} cannot be read ({error})")
+    if code in _LOCKED_CODES:
+        return StartRefused(f"{path} is locked by another process ({error}); stop that process first")
+    if code in _ACCESS_CODES:
+        return StartRefused(
+            f"cannot open {path}: {error}; check that this user can read and write it and its directory"
+        )
+    if code == sqlite3.SQLITE_IOERR:
+        return OSError(errno.EIO, f"{os.strerror(errno.EIO)} ({error})", str(path))
+    return None
+
+
+def quarantine_database(path: Path, mark: str = "broken") -> Path:
+    """Rename a corrupt or obsolete database and its WAL files, adding *mark*. Return the new path. Raises OSError."""
+    target = path.with_name(f"{path.name}.{mark}-{os.getpid()}")
+    for suffix in _WAL_SUFFIXES:  # first, so that a new database never finds the old WAL
+        if (old := path.with_name(path.name + suffix)).exists():
+            old.replace(target.with_name(target.name + suffix))
+    path.replace(target)
+    return target

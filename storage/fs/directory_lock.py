@@ -1,0 +1,41 @@
+"""The lock on a data directory. It uses `fcntl.lockf` on `.lock`, because Kafka's JVM does not see `flock` locks."""
+
+import errno
+import fcntl
+import os
+from pathlib import Path
+
+from tierd.base.errors import StartRefused
+from tierd.storage.format.file_names import LOCK
+
+
+class DirectoryLock:
+    """Held from construction until `release`. This process must not open the file a second time, because closing any
+    descriptor of it releases the lock."""
+
+    def __init__(self, directory: Path) -> None:
+        """Raise StartRefused if another process holds the lock, or OSError if the directory is unusable."""
+        self._path = directory / LOCK
+        self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        try:
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            os.close(self._fd)
+            if error.errno not in (errno.EACCES, errno.EAGAIN):
+                raise
+            raise StartRefused(
+                f"{directory} is in use: another tierd or a Kafka broker holds {LOCK}; stop it or use another directory"
+            ) from error
+
+    @property
+    def is_in_place(self) -> bool:
+        """False once the directory was removed, unmounted or replaced, or its disk has failed."""
+        try:
+            return os.path.samestat(os.fstat(self._fd), os.stat(self._path))
+        except OSError:
+            return False
+
+    def release(self) -> None:
+        if self._fd >= 0:
+            fd, self._fd = self._fd, -1
+            os.close(fd)

@@ -1,0 +1,139 @@
+"""The POSIX implementation of `tierd.base.disk.Disk`, which performs every durable write, rename and unlink.
+
+Durable creation of directories.
+"""
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from typing_extensions import Buffer
+
+from tierd.base.disk import Disk
+from tierd.base.errors import DiskFull
+
+_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
+_FILE_MODE = 0o644
+
+
+@contextmanager
+def _translate_disk_full(path: Path) -> Iterator[None]:
+    """Translate ENOSPC and EDQUOT to DiskFull."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in _FULL:
+            raise DiskFull(f"{path}: {error.strerror}; free space on this file system") from error
+        raise
+
+
+class PosixFile:
+    """The POSIX implementation of `DiskFile`."""
+
+    __slots__ = ("_fd", "_path")
+
+    def __init__(self, fd: int, path: Path) -> None:
+        self._fd = fd
+        self._path = path
+
+    @property
+    def fd(self) -> int:
+        return self._fd
+
+    def pwrite(self, data: Buffer, position: int) -> None:
+        try:
+            written = os.pwrite(self._fd, data, position)
+        except OSError as error:
+            if error.errno in _FULL:
+                raise DiskFull(f"{self._path}: {error.strerror}; free space on this file system") from error
+            raise
+        view = memoryview(data)
+        if written < view.nbytes:
+            self._write_rest(view.cast("B"), written, position)
+
+    def _write_rest(self, view: memoryview, written: int, position: int) -> None:
+        """Write the rest after a short write, which either succeeds or reports the cause."""
+        with _translate_disk_full(self._path):
+            while written < len(view):
+                written += os.pwrite(self._fd, view[written:], position + written)
+
+    def truncate(self, size_bytes: int) -> None:
+        with _translate_disk_full(self._path):
+            os.ftruncate(self._fd, size_bytes)
+
+    def fsync(self) -> None:
+        with _translate_disk_full(self._path):
+            os.fsync(self._fd)
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            fd, self._fd = self._fd, -1
+            os.close(fd)
+
+
+class PosixDisk:
+    """Durable file operations on local file systems. Thread-safe."""
+
+    def open(self, path: Path, *, create: bool = False) -> PosixFile:
+        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
+        with _translate_disk_full(path):
+            return PosixFile(os.open(path, flags, _FILE_MODE), path)
+
+    def write_new(self, path: Path, data: Buffer) -> None:
+        with _translate_disk_full(path):
+            fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, _FILE_MODE)
+        file = PosixFile(fd, path)
+        try:
+            file.pwrite(data, 0)
+        finally:
+            file.close()
+
+    def fsync_file(self, path: Path) -> None:
+        # fsync acts on the inode, so a read-only descriptor suffices and also works for a write-protected file.
+        self._fsync(path, os.O_RDONLY | os.O_CLOEXEC)
+
+    def fsync_dir(self, path: Path) -> None:
+        self._fsync(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+    def _fsync(self, path: Path, flags: int) -> None:
+        with _translate_disk_full(path):
+            fd = os.open(path, flags)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+
+    def replace(self, source: Path, target: Path) -> None:
+        with _translate_disk_full(target):
+            os.replace(source, target)
+
+    def link_new(self, source: Path, target: Path) -> None:
+        with _translate_disk_full(target):
+            os.link(source, target)
+
+    def unlink(self, path: Path) -> None:
+        os.unlink(path)
+
+    def mkdir(self, path: Path) -> None:
+        with _translate_disk_full(path):
+            os.makedirs(path, exist_ok=True)
+
+    def rmdir(self, path: Path) -> None:
+        os.rmdir(path)
+
+    def set_mtime(self, path: Path, mtime_ms: int) -> None:
+        os.utime(path, ns=(mtime_ms * 1_000_000, mtime_ms * 1_000_000))
+
+    def free_bytes(self, path: Path) -> int:
+        stat = os.statvfs(path)
+        return stat.f_bavail * stat.f_frsize
+
+
+def make_directory(disk: Disk, path: Path) -> None:
+    """Durably create *path* and its missing parents. Raises DiskFull, OSError."""
+    missing = [folder for folder in (path, *path.parents) if not folder.exists()]
+    disk.mkdir(path)
+    for folder in reversed(missing):
+        disk.fsync_dir(folder.parent)

@@ -1,0 +1,1 @@
+"""The log of one partition: validation, append, roll, flush and lookup by timestamp."""

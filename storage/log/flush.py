@@ -1,0 +1,204 @@
+"""Flushing a log: a thread runs fsync, then the event loop advances the recovery point."""
+
+import errno
+import logging
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tierd.base.disk import Disk
+from tierd.base.errors import DiskFull, TierdError
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.errors import FlushDeferred, StorageFailed
+from tierd.storage.format.file_names import PARTITION_METADATA, Suffix, snapshot_file
+from tierd.storage.segment.segment import Segment
+from tierd.storage.segment.segment_list import SegmentList
+
+if TYPE_CHECKING:
+    from tierd.storage.log.log import Log
+
+log = logging.getLogger(__name__)
+
+_THREADS = 4
+_NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
+"""These come only from opening a file, so no fsync was attempted."""
+
+
+@dataclass(slots=True)
+class FlushJob:
+    """The fsync calls that make all offsets below `upto` durable."""
+
+    upto: int
+    sealed: int
+    """After the job, closed segments below this offset are durable with their indexes and snapshots."""
+    directory: Path
+    _disk: Disk = field(repr=False)
+    _files: tuple[Path, ...] = field(repr=False)
+    names: bool
+    """Whether the partition directory needs an fsync too."""
+    parent: Path | None = field(repr=False)
+    """The data directory, if its entry for the partition directory may not be durable yet."""
+    stable: int | None = None
+    """The last stable offset after the job, or None if the job does not reach the log end offset."""
+    also: Callable[[], None] | None = field(default=None, repr=False)
+    """Extra work for the same thread. It must not raise."""
+    failed: bool = False
+    put_off: bool = False
+    """Whether the open file limit deferred the job. A later job covers the same files."""
+
+    def run(self) -> None:
+        """Run the job once, in a worker thread. Raise FlushDeferred at the open file limit. Raise StorageFailed if
+        fsync fails: the kernel has then dropped the dirty pages, so a retry would prove nothing."""
+        if self.also is not None:
+            self.also()
+        try:
+            for path in self._files:
+                self._fsync(path, self._disk.fsync_file)
+            if self.names:
+                self._fsync(self.directory, self._disk.fsync_dir)
+            if self.parent is not None:
+                self._disk.fsync_dir(self.parent)
+        except (OSError, DiskFull) as error:
+            if isinstance(error, OSError) and error.errno in _NO_DESCRIPTOR:
+                self.put_off = True
+                raise FlushDeferred(f"flush of {self.directory} is deferred: {error}") from error
+            self.failed = True
+            raise StorageFailed(f"{self.directory}: flush failed: {error}; restart to recover from the disk") from error
+
+    def _fsync(self, path: Path, fsync: Callable[[Path], None]) -> None:
+        try:
+            fsync(path)
+        except FileNotFoundError:
+            return  # the file is optional, or its segment or partition was deleted meanwhile
+
+
+class FlushState:
+    """Tracks how much of one log is durable. Event loop thread only."""
+
+    __slots__ = ("_is_name_durable", "_parent", "_snapshot_base", "flushed_ms", "point", "sealed")
+
+    def __init__(self, point: int, sealed: int, now_ms: int, parent: Path | None) -> None:
+        self.point = point
+        """The recovery point: all batches below it are durable."""
+        self.sealed = sealed
+        """Closed segments below this offset are durable with their indexes and snapshots."""
+        self._parent = parent
+        self._snapshot_base = 0
+        """The base offset of a segment whose snapshot is durable, although it may be above `sealed`."""
+        self._is_name_durable = False
+        """Whether the directory entry of the active segment is durable."""
+        self.flushed_ms = now_ms
+        """Monotonic time of the last flush."""
+
+    def job(
+        self, segments: SegmentList, disk: Disk, *, active_to: int | None = None, closing: bool = False
+    ) -> FlushJob | None:
+        """Return a job for the unflushed closed segments, or None if there is nothing to flush. *active_to*, the log
+        end offset, adds the active `.log`; *closing* adds its other files too."""
+        files: list[Path] = []
+        first = segments.first
+        if first.base > self.sealed:  # unflushed segments were removed; this snapshot has their producer state
+            files.append(first.directory / snapshot_file(first.base))
+        for i in range(segments.find(self.sealed), len(segments) - 1):
+            next_base = segments[i + 1].base
+            if next_base > self.sealed:
+                files += _files(segments[i], next_base)
+        active = segments.active
+        names = bool(files) or closing or not self._is_name_durable
+        upto = max(self.point, active.base)
+        if active_to is not None and active_to > upto:
+            files += _files(active, active_to) if closing else [active.path(Suffix.LOG)]
+            upto = active_to
+        if not files:
+            return None
+        if self._parent is not None:
+            files.append(active.directory / PARTITION_METADATA)
+        return FlushJob(upto, active.base, active.directory, disk, tuple(files), names, self._parent)
+
+    def memory_below(self, segments: SegmentList, disk: Disk, offset: int) -> Callable[[], None] | None:
+        """See `Log.memory_below`."""
+        base = segments[segments.find(offset)].base
+        if base <= max(self.sealed, self._snapshot_base, segments.first.base):
+            return None
+        path = segments.first.directory / snapshot_file(base)
+
+        def flush_snapshot() -> None:
+            try:
+                disk.fsync_file(path)
+            except FileNotFoundError:
+                return  # the log has moved, which made it durable, or there is no snapshot
+            disk.fsync_dir(path.parent)
+            self._snapshot_base = base
+
+        return flush_snapshot
+
+    def restart(self, offset: int) -> None:
+        """Record that the log was reset to one durable, empty segment at *offset*."""
+        self.point = self.sealed = offset
+        self._is_name_durable = True
+
+    def rehome(self, log_end: int, active_base: int) -> None:
+        """Record that the log has moved to a directory where all of it is durable."""
+        self.point, self.sealed = log_end, active_base
+        self._is_name_durable, self._parent = True, None
+
+    def done(self, job: FlushJob, now_ms: int) -> None:
+        """Record that *job* has succeeded."""
+        self.point = max(self.point, job.upto)
+        if job.sealed >= self.sealed:
+            self.sealed = job.sealed
+            self._is_name_durable = self._is_name_durable or job.names
+        self.flushed_ms = now_ms
+        if job.parent is not None:
+            self._parent = None
+
+
+def flush_due(settings: TopicSettings, behind: int, quiet_ms: int) -> bool:
+    """Return whether *behind* unflushed records need a flush, *quiet_ms* after the previous one."""
+    if not behind:
+        return False
+    messages, ms = settings.flush_messages, settings.flush_ms
+    return (
+        settings.visible_when_durable
+        or (messages is not None and behind >= messages)
+        or (ms is not None and quiet_ms >= ms)
+    )
+
+
+def _files(segment: Segment, end: int) -> list[Path]:
+    suffixes = [Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX]
+    if segment.has_txn_index:
+        suffixes.append(Suffix.TXN_INDEX)
+    return [*map(segment.path, suffixes), segment.directory / snapshot_file(end)]
+
+
+def flush_all(logs: Iterable["Log"]) -> bool:
+    """Flush all *logs* for a clean shutdown, and return whether all of them are durable."""
+    all_durable = True
+    jobs: list[tuple[Log, FlushJob]] = []
+    for partition_log in logs:
+        try:
+            job = partition_log.prepare_close()
+        except (TierdError, OSError) as error:
+            log.error("cannot close the log cleanly: %s", error, extra={"partition": str(partition_log.name)})
+            all_durable = False
+            continue
+        all_durable = all_durable and partition_log.failed is None
+        if job is not None:
+            jobs.append((partition_log, job))
+    with ThreadPoolExecutor(_THREADS, thread_name_prefix="flush") as threads:
+        all_durable = all(list(threads.map(_run, [job for _, job in jobs]))) and all_durable
+    for partition_log, job in jobs:
+        partition_log.flushed(job)
+    return all_durable
+
+
+def _run(job: FlushJob) -> bool:
+    try:
+        job.run()
+    except TierdError as error:
+        log.error("%s", error)
+        return False
+    return True

@@ -1,0 +1,714 @@
+"""The local log of one partition: append, read, roll, flush and removal of old segments.
+
+Invariant: log_start <= local_start <= last_stable <= high_watermark <= log_end. `local_start` is above `log_start` when
+older segments exist only in the bucket. The high watermark lags if the topic exposes only flushed records.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.offset_ranges import uncovered
+from tierd.config.topic_precedence import is_internal
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.errors import OffsetOutOfRange, ReadOnly, StorageFailed, TransactionRefused
+from tierd.storage.format.batch import BatchHeader, ControlType, assign_offset_and_epoch, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.storage.log.append import AppendResult, apply_timestamp_type, write_batch
+from tierd.storage.log.batch_validation import check_batch
+from tierd.storage.log.flush import FlushJob, FlushState, flush_due
+from tierd.storage.log.log_compaction import LogCompaction
+from tierd.storage.log.record_validation import RecordValidator, validate_records
+from tierd.storage.log.remote_seed import (
+    SeedFiles,
+    load_seed,
+    quarantine_segments,
+    replay_from_seed,
+    reset_to_empty_segment,
+)
+from tierd.storage.log.roll import must_roll, roll_segments
+from tierd.storage.log.time_lookup import OffsetAndTimestamp, Search, TimeLookup
+from tierd.storage.recovery.lazy_validation import validate_closed_segment
+from tierd.storage.recovery.log_loader import LoadedLog
+from tierd.storage.recovery.segment_recovery import Truncation
+from tierd.storage.retention import active_has_expired
+from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
+from tierd.storage.segment.segment import Segment
+from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.state.log_context import LogContext
+from tierd.storage.state.offset_gaps import Gap, GapTracker
+from tierd.storage.state.producer_state import aborted_entry, apply_batch
+from tierd.storage.view import EMPTY_SLICE, AbortedTxn, LogSlice, PartitionView, SegmentView, TimestampOffset
+
+log = logging.getLogger(__name__)
+
+_NO_EPOCH = -1
+
+
+class Log:
+    """Use it only on the event loop; the jobs that it returns for other threads do not touch its state. Assigning
+    `settings` takes effect immediately."""
+
+    def __init__(
+        self, context: LogContext, name: TopicPartition, topic_id: Uuid, directory: Path, settings: TopicSettings,
+        loaded: LoadedLog,
+    ) -> None:  # fmt: skip
+        self._context = context
+        self.name = name
+        self.topic_id = topic_id
+        self.directory = directory
+        self._settings = settings
+        self._wait_for_flush = settings.visible_when_durable
+        self.commits = self._wait_for_flush or settings.flush_messages is not None
+        """Whether a producer may have to wait for a flush after an append."""
+        self._segments = loaded.segments
+        self._producers = loaded.producers
+        self._epoch_cache = loaded.lineage
+        self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
+        self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
+        # If the recovery point came from a flush of the then active segment, only that segment's batches are known to
+        # be durable. `sealed` is below the first segment if older ones were removed before they were flushed.
+        before = max(loaded.recovery_point - 1, 0)
+        sealed = min(self._segments[self._segments.find(before)].base, before)
+        now_ms = context.clock.monotonic_ms()
+        self._flush_state = FlushState(loaded.recovery_point, sealed, now_ms, directory.parent)
+        self._gaps = GapTracker(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
+        self.cuts: list[Truncation] = loaded.cuts
+        """The truncations made by recovery and repairs since startup."""
+        self.on_loss: Callable[[], None] | None = None
+        """Called when a gap is found after startup, so that the owner calls `judge_gaps`."""
+        self.forgetful = loaded.forgetful
+        """Whether the producer state or leader epochs below `local_start` are missing; `recall` restores them."""
+        latest = self._epoch_cache.latest
+        self.leader_epoch = _NO_EPOCH if latest is None else latest
+        self.log_start = loaded.log_start
+        self.start_known = loaded.start_known
+        """False if the checkpoint entry was lost and the bucket has not been consulted yet. Meanwhile the offset is
+        left out of the checkpoint, because the next startup would trust it."""
+        self.log_end = loaded.log_end
+        self.local_start = max(self._segments.first.base, self.log_start)
+        self.high_watermark = max(self.recovery_point, self.local_start)
+        self.last_stable = self.local_start
+        self._update_last_stable()
+        self._update_visible_offsets()
+        self._where = str(name)
+        self._snapshots = loaded.snapshots
+        self._txn_inventory = loaded.listed
+        self.compaction = LogCompaction(self, self._segments, self._snapshots, context, lambda: self._producers)
+        self.failed: str | None = None
+        """Why appends are rejected after a write or flush with an unknown outcome."""
+        self.read_only: str | None = None
+        """Why the log is read-only, or None if it is writable."""
+        self._begun = False
+
+    def __repr__(self) -> str:
+        return f"Log({self.directory}, [{self.log_start}, {self.log_end}), local from {self.local_start})"
+
+    @property
+    def gaps(self) -> tuple[Gap, ...]:
+        """The offset ranges that were lost between intact segments. Reads skip them."""
+        return self._gaps.within(self.log_start, self.log_end)
+
+    @property
+    def settings(self) -> TopicSettings:
+        return self._settings
+
+    @settings.setter
+    def settings(self, settings: TopicSettings) -> None:
+        self._settings = settings
+        self._wait_for_flush = settings.visible_when_durable
+        self.commits = self._wait_for_flush or settings.flush_messages is not None
+        self._update_visible_offsets()
+
+    def remote_end(self, offset: int, *, committed: bool) -> int:
+        """Return the offset at which a remote read from *offset*, which is below `local_start`, must stop."""
+        return min(self.local_start, self.last_stable) if committed else self.local_start
+
+    @property
+    def may_lag(self) -> bool:
+        """Whether another broker may have records of this partition beyond `log_end`."""
+        return False
+
+    @property
+    def recovery_point(self) -> int:
+        """The offset below which all batches are durable."""
+        return self._flush_state.point
+
+    @property
+    def sealed(self) -> int:
+        """The offset below which closed segments are durable with their indexes and snapshots."""
+        return self._flush_state.sealed
+
+    @property
+    def commit_due(self) -> bool:
+        """Whether a waiting producer needs a flush now. Meaningful only if `commits` is true."""
+        messages = self._settings.flush_messages
+        return self._wait_for_flush or (messages is not None and self.log_end - self._flush_state.point >= messages)
+
+    def _update_last_stable(self) -> None:
+        oldest = self._producers.first_open
+        self._stable = self.log_end if oldest is None else min(max(oldest[0], self.log_start), self.log_end)
+
+    def _update_visible_offsets(self) -> None:
+        """Advance the high watermark and last stable offset, unless they advance only in `flushed`."""
+        if not self._wait_for_flush:
+            self.high_watermark = self.log_end
+            self.last_stable = self._stable
+        else:
+            self.high_watermark = max(self.high_watermark, self.local_start)
+            self.last_stable = max(self.last_stable, self.local_start)
+
+    @property
+    def epochs(self) -> tuple[EpochEntry, ...]:
+        return self._epoch_cache.entries
+
+    def epoch_at(self, offset: int) -> int | None:
+        return self._epoch_cache.epoch_at(offset)
+
+    def epoch_end(self, epoch: int) -> tuple[int, int] | None:
+        """Return the largest leader epoch <= *epoch* and its end offset, or None if there is none."""
+        return self._epoch_cache.end_of(epoch, self.log_end)
+
+    @property
+    def largest_producer_id(self) -> int | None:
+        """The largest producer id in the log. Newly allocated ids must be larger."""
+        return self._producers.largest_id
+
+    @property
+    def first_open(self) -> tuple[int, int] | None:
+        """(first offset, producer id) of the oldest open transaction, or None."""
+        return self._producers.first_open
+
+    @property
+    def pinned_by(self) -> str | None:
+        """A description of the open transaction that holds back the last stable offset."""
+        oldest = self.first_open
+        return None if oldest is None else f"producer {oldest[1]} has had a transaction open since offset {oldest[0]}"
+
+    def in_transaction(self, producer_id: int, epoch: int) -> bool:
+        """Return whether the producer has an open transaction here in exactly this epoch."""
+        return self._producers.in_transaction(producer_id, epoch)
+
+    def knows_producer(self, producer_id: int) -> bool:
+        return self._producers.knows(producer_id)
+
+    @property
+    def producers(self) -> list[ProducerEntry]:
+        return self._producers.entries()
+
+    @property
+    def start_must_be_kept(self) -> bool:
+        """Whether the log start offset must be checkpointed: the topic is tiered, or it is inside a segment."""
+        if not self.start_known:
+            return False
+        return self._settings.remote_storage_enable or self.log_start > self._segments.first.base
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the local segments, without indexes and preallocated space."""
+        return sum(segment.size_bytes for segment in self._segments)
+
+    def closed(self) -> tuple[SegmentView, ...]:
+        """Return the closed segments, oldest first."""
+        return closed_views(self._segments)
+
+    def view(self) -> PartitionView:
+        """Return the complete partition state that the tierer needs for planning. Raises OSError."""
+        return partition_view(self, self._segments, self.pinned_by)
+
+    # -- reading --
+
+    def read(self, offset: int, max_bytes: int, *, committed: bool) -> LogSlice:
+        """Return complete batches, starting with the one that contains or follows *offset*.
+
+        The first batch is returned even if it exceeds *max_bytes*. The slice is empty if nothing is readable yet, and
+        must be released after sending. Raises OffsetOutOfRange, RepairInProgress, CorruptFile, OSError.
+        """
+        end = self.log_end
+        if not self.local_start <= offset <= end:
+            raise OffsetOutOfRange(offset, self.local_start, end)
+        stop = self.last_stable if committed else self.high_watermark
+        while offset >= self.local_start and not self._is_in_unresolved_gap(offset):
+            first, last = self._gaps.pass_by(offset, stop) if self._gaps else (offset, stop)
+            try:
+                found = self._reader.read(first, max_bytes, last, end, committed=committed)
+            except SegmentsChanged:  # happens at most once per segment
+                continue
+            if found.length or last == stop:
+                return found
+            offset = last  # compaction has removed everything up to the next gap
+        return EMPTY_SLICE  # the next read of this offset goes to the bucket
+
+    def _is_in_unresolved_gap(self, offset: int) -> bool:
+        """Return whether *offset* is in a local gap that has not been compared with the bucket yet."""
+        if not self._gaps or self.on_loss is None:
+            return False
+        return any(start <= offset < stop for start, stop in self._gaps.found)
+
+    @property
+    def found_gaps(self) -> tuple[Gap, ...]:
+        """The local gaps that have not been compared with the bucket yet."""
+        return self._gaps.found
+
+    @property
+    def reserved_end(self) -> int:
+        """See `PartitionView.reserved_end`."""
+        return self._gaps.reserved_end
+
+    def _validate_segment(self, at: int) -> bool:
+        """Validate the closed segment with index *at* before its first use; see `validate_closed_segment`."""
+        return validate_closed_segment(self._context, self.name, self._segments, self._gaps, at, self._on_repaired)
+
+    def settled(self, base: int) -> bool:
+        """Validate the closed segment at *base*, and return False if that had to repair it. Raises RepairInProgress,
+        CorruptFile, DiskFull, OSError."""
+        return self._reader.is_settled(self._segments.find(base))
+
+    def _on_repaired(self, cut: Truncation | None, lost: Gap | None) -> None:
+        if cut is not None:
+            self.cuts.append(cut)
+        if lost is not None and self.on_loss is not None:
+            self.on_loss()
+
+    @property
+    def repairing(self) -> bool:
+        """Whether a background thread is repairing a segment of this log."""
+        return self._context.repairs.busy(self.directory)
+
+    @property
+    def repairs(self) -> int:
+        """The number of finished background repairs in the whole data directory."""
+        return self._context.repairs.ended
+
+    def batches(self, start: int | None = None, stop: int | None = None) -> Iterator[tuple[BatchHeader, bytes]]:
+        """Yield the local batches in offsets [start, stop), oldest first. Raises CorruptFile, OSError."""
+        begin = max(self.local_start, start or 0)
+        return self._reader.batches(begin, self.log_end if stop is None else min(stop, self.log_end))
+
+    def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
+        """Return the aborted transactions that overlap offsets [start, stop), according to the local indexes."""
+        return self._reader.aborted(start, stop)
+
+    def by_time(self, timestamp_ms: int, *, committed: bool = False) -> Search[TimestampOffset | None]:
+        """Search for the first visible local record whose timestamp is at least *timestamp_ms*."""
+        stop = self.last_stable if committed else self.high_watermark
+        return self._with_leader_epoch(self._time_lookup.first_at(timestamp_ms, self.local_start, stop))
+
+    def largest_timestamp(self, *, committed: bool = False) -> Search[TimestampOffset | None]:
+        """Search for the earliest visible local record that has the largest timestamp."""
+        stop = self.last_stable if committed else self.high_watermark
+        return self._with_leader_epoch(self._time_lookup.largest(self.local_start, stop))
+
+    def _with_leader_epoch(self, search: Search[OffsetAndTimestamp | None]) -> Search[TimestampOffset | None]:
+        record = yield from search
+        if record is None:
+            return None
+        return TimestampOffset(record[0], record[1], self._epoch_cache.epoch_at(record[0]))
+
+    # -- startup --
+
+    def recall(self, seed: SeedFiles, at: int) -> None:
+        """Restore lost producer state and leader epochs from *seed*, which covers the batches below *at*. Call it
+        before `begin`, in any thread, with exclusive use of the log. Raises CorruptFile, DiskFull, OSError."""
+        self._producers = replay_from_seed(
+            self._context, self.name, self._segments, self._snapshots, self._epoch_cache, seed, at
+        )
+        self._update_last_stable()
+        self._update_visible_offsets()
+        self.forgetful = False
+
+    def judge_gaps(self, start: int, stop: int, asked: Collection[Gap] | None = None) -> tuple[Gap, ...]:
+        """Compare the gaps in *asked* (default: `found_gaps`) with the remote offset range [start, stop).
+
+        Return the gaps that the bucket covers; `local_start` moves past them. The others are recorded as lost. Call it
+        before `begin` and promptly after `on_loss`, because later the truncated segment itself may have been uploaded.
+        Raises DiskFull, OSError.
+        """
+        asked = self._gaps.found if asked is None else asked
+        within = self._gaps.found_within(start, stop) if start <= self.local_start else ()
+        healed = tuple(gap for gap in within if gap in asked)
+        if healed and healed[-1][1] > self.local_start:
+            self._checkpoint_log_start()
+            self._delete_segments_below(healed[-1][1])
+        self._gaps.judge(asked, healed)
+        return healed
+
+    def begin(self, epoch: int, first_append: int, seed: SeedFiles | None = None, *, over: bool = False) -> None:
+        """Durably enter leader epoch *epoch*. This is required before the first append.
+
+        *first_append* is the remote end offset. If the local log ends below it, or has diverged from the bucket
+        (*over*), its segments are quarantined and it restarts empty there with the state in *seed*. Offsets that were
+        assigned but are in neither tier become a gap. Raises EpochRefused, DiskFull, OSError.
+        """
+        first_append = max(first_append, self.log_start)
+        if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
+            self._gaps.cancel_reserved()
+        if over or first_append > self.log_end:
+            self._reset_to(first_append, seed, over=over)
+        if self._gaps.reserved_end > self.log_end:
+            self._skip_lost_offsets()
+        self._delete_segments_below(self.log_start)  # segments whose deletion a power failure undid
+        self._epoch_cache.enter(epoch, self.log_end)
+        self.leader_epoch = epoch
+        self._begun = True
+
+    def _skip_lost_offsets(self) -> None:
+        """Start a segment after the lost offsets. Consumers may have seen them, so they are never assigned again."""
+        end = self._gaps.reserved_end
+        self._gaps.lose_reserved(self.log_end)
+        log.error("offsets are lost", extra={"partition": self._where, "start": self.log_end, "stop": end})
+        self._roll_to(end)
+        self.log_end = end
+        self._update_last_stable()
+        self._update_visible_offsets()
+
+    def _reset_to(self, offset: int, seed: SeedFiles | None, *, over: bool) -> None:
+        starts_after_end = offset == self.log_start > self.log_end  # Kafka deletes all segments then
+        log.log(
+            logging.WARNING if self.log_end else logging.INFO,  # an empty log loses nothing
+            "the log start offset is above the log end offset; resetting the local log to it"
+            if starts_after_end and not over and seed is None
+            else "resetting the local log to the remote end offset",
+            extra={"partition": self._where, "end": self.log_end, "to": offset},
+        )
+        self._checkpoint_log_start()
+        if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
+            quarantine_segments(self._context, self.name, self._segments, self._snapshots, newest_first=True)
+            self.high_watermark = self.last_stable = self.log_start
+        if seed is not None:
+            self._producers = load_seed(seed, self._epoch_cache, self._context.clock.now_ms())
+        reset_to_empty_segment(
+            self._context, self.name, self._segments, self._snapshots, self._producers, offset, self._settings
+        )
+        self.log_end = self.local_start = offset
+        self._flush_state.restart(offset)
+        self._update_last_stable()
+        self._update_visible_offsets()
+
+    # -- appending --
+
+    def append(
+        self,
+        records: memoryview,
+        *,
+        now_ms: int,
+        internal: bool = False,
+        in_transaction: bool = False,
+        looking: RecordValidator = validate_records,
+    ) -> AppendResult:
+        """Append the single batch in *records*, assigning its offset and leader epoch in place.
+
+        *internal* marks a batch from tierd itself, whose sequence numbers are ignored. *in_transaction* means that the
+        coordinator has added this partition to the producer's transaction. *looking* validates the records if needed.
+        Raises AppendRefused, DiskFull, StorageFailed and the errors of *looking*; the batch is then not in the log.
+        """
+        settings = self._settings
+        header = check_batch(records, settings, now_ms, internal=internal, where=self._where, looking=looking)
+        if internal:
+            self._producers.check_epoch(header)
+        elif header.attributes & TRANSACTIONAL and not (in_transaction and header.producer_id >= 0):
+            raise TransactionRefused(f"producer {header.producer_id} has no transaction that includes this partition")
+        elif header.producer_id >= 0:
+            duplicate = self._producers.check(header)
+            if duplicate is not None:
+                return AppendResult(duplicate.first_offset, duplicate.last_offset + 1, duplicate.timestamp_ms, True)
+        self._check_appendable(header.size_bytes, internal=internal)
+        batch = records if records.nbytes == header.size_bytes else records[: header.size_bytes]
+        log_append_time_ms = apply_timestamp_type(batch, header, settings, now_ms)
+        base = self.log_end
+        if must_roll(self._segments.active, header, base, settings):
+            self.roll()
+        active = self._segments.active
+        assign_offset_and_epoch(batch, 0, base, self.leader_epoch)
+        header.base_offset = base
+        self._write(active, batch)
+        active.note(header, now_ms, settings.index_interval_bytes)
+        self.log_end = header.next_offset
+        if header.producer_id >= 0:
+            self._update_producer_state(header, batch, active, now_ms)
+        elif self._producers.first_open is None:
+            self._stable = self.log_end
+        if not self._wait_for_flush:
+            self.high_watermark = self.log_end
+            self.last_stable = self._stable
+        return AppendResult(base, self.log_end, log_append_time_ms)
+
+    def end_transaction(
+        self,
+        producer_id: int,
+        epoch: int,
+        coordinator_epoch: int,
+        *,
+        commit: bool,
+        now_ms: int,
+        raised: bool = False,
+        decided: bool = False,
+    ) -> bool:
+        """Append a commit or abort marker. Return False if the log already has it.
+
+        *raised* means that ending the transaction bumped the producer epoch, which fences the old one. *decided* means
+        that the caller is the only coordinator, so a higher coordinator epoch left by an admin tool is adopted. Raises
+        ProducerFenced, CoordinatorFenced, DiskFull, StorageFailed.
+        """
+        if decided:
+            coordinator_epoch = max(coordinator_epoch, self._producers.coordinator_epoch(producer_id))
+        if not self._producers.check_marker(producer_id, epoch, coordinator_epoch, raised=raised):
+            return False
+        marker = encode_control_batch(
+            0,
+            ControlType.COMMIT if commit else ControlType.ABORT,
+            producer_id=producer_id,
+            producer_epoch=epoch,
+            timestamp_ms=now_ms,
+            coordinator_epoch=coordinator_epoch,
+        )
+        self.append(memoryview(bytearray(marker)), now_ms=now_ms, internal=True)
+        return True
+
+    def _check_appendable(self, size_bytes: int, *, internal: bool) -> None:
+        if self.failed is not None:
+            raise StorageFailed(f"{self.failed}; restart to recover from the disk")
+        if self.read_only is not None:
+            raise ReadOnly(self.read_only)
+        if not self._begun:
+            reason = "the leader epoch is not initialized; check that the bucket is reachable"
+            raise StorageFailed(f"cannot append to {self.directory}: {reason}")
+        self._context.reserve.take(size_bytes, internal=internal)
+
+    def _write(self, active: Segment, batch: memoryview) -> None:
+        try:
+            write_batch(active, batch)
+        except StorageFailed as error:
+            self.failed = str(error)
+            raise
+
+    def _update_producer_state(self, header: BatchHeader, batch: memoryview, active: Segment, now_ms: int) -> None:
+        entry = aborted_entry(apply_batch(self._producers, header, batch, now_ms))
+        if entry is not None:
+            active.note_aborted(entry)
+        self._update_last_stable()
+
+    def roll(self) -> bool:
+        """Start a new segment, or return False if the active one is empty. Readers keep their descriptors. After
+        DiskFull or OSError the old segment is still active."""
+        if not self._segments.active.size_bytes:
+            return False
+        self._roll_to(self.log_end)
+        return True
+
+    def _roll_to(self, base: int) -> None:
+        context = self._context
+        roll_segments(
+            self._segments, base, context.fds, context.disk, context.indexes, self._snapshots,
+            self._producers, self._settings,
+        )  # fmt: skip
+
+    def maybe_roll(self, now_ms: int) -> bool:
+        """Roll if the first append to the active segment was more than `segment.ms` ago."""
+        first_ms, segment_ms = self._segments.active.first_append_ms, self._settings.roll_ms
+        if first_ms is None or segment_ms is None or now_ms - first_ms <= segment_ms:
+            return False
+        return self.roll()
+
+    def roll_if_expired(self, now_ms: int, copied_to: int | None, *, tiered: bool) -> bool:
+        """Roll if time retention has expired the active segment. Raises DiskFull, OSError."""
+        active = self._segments.active
+        if not active.size_bytes or self.read_only is not None or not self._begun:
+            return False
+        largest = active.largest_timestamp()
+        segment = SegmentView(
+            base=active.base,
+            next_base=self.log_end,
+            size_bytes=active.size_bytes,
+            largest_timestamp_ms=None if largest is None else largest[0],
+            append_ms=active.append_ms,
+        )
+        return active_has_expired(self.view(), segment, copied_to, tiered=tiered, now_ms=now_ms) and self.roll()
+
+    def expire_producers(self, now_ms: int, after_ms: int) -> int:
+        """Remove producers without an open transaction that were idle for *after_ms*, and return their number."""
+        return self._producers.expire(now_ms, after_ms)
+
+    # -- durability --
+
+    def unflushed(self, *, active: bool = False) -> FlushJob | None:
+        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable."""
+        if self.failed is not None:
+            return None
+        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end if active else None)
+        if job is not None and job.upto == self.log_end:
+            job.stable = self._stable
+        if job is not None and job.sealed > self._flush_state.sealed:
+            job.also = self._txn_inventory.update(self._segments.closed)
+        return job
+
+    def flush_due(self, now_monotonic_ms: int) -> bool:
+        """Return whether the topic's flush settings call for `unflushed(active=True)` now."""
+        behind = self.log_end - self.recovery_point
+        return flush_due(self._settings, behind, now_monotonic_ms - self._flush_state.flushed_ms)
+
+    def flushed(self, job: FlushJob) -> None:
+        """Advance the recovery point after *job* has run, or reject further appends if it failed."""
+        if job.directory != self.directory:
+            return  # the log moved to another data directory, which made all of it durable
+        if job.put_off:
+            return
+        if job.failed:
+            self.failed = "fsync failed, so the state of the log on disk is unknown"
+            return
+        self._flush_state.done(job, self._context.clock.monotonic_ms())
+        if self._wait_for_flush:
+            self.high_watermark = max(self.high_watermark, min(job.upto, self.log_end))
+            if job.stable is not None:
+                self.last_stable = max(self.last_stable, min(job.stable, self.high_watermark))
+
+    # -- removing segments --
+
+    def move_log_start(self, offset: int) -> int:
+        """Durably advance the log start offset to *offset*, then delete the segments below it. Return it."""
+        offset = min(offset, self.log_end)
+        if offset > self.log_start:
+            self._flush_snapshot_for(offset)
+            self._context.persist_start(self.name, offset)  # after DiskFull nothing has changed
+            self.start_moved(offset)()
+        return self.log_start
+
+    def _checkpoint_log_start(self) -> None:
+        if self.start_known:
+            self._context.persist_start(self.name, self.log_start)
+
+    def memory_below(self, offset: int) -> Callable[[], None] | None:
+        """Return a function that makes the producer snapshot durable which replaces the segments below *offset*, or
+        None if it is durable. Run it, in any thread, before removing them. It raises DiskFull, OSError."""
+        return self._flush_state.memory_below(self._segments, self._context.disk, offset)
+
+    def _flush_snapshot_for(self, offset: int) -> None:
+        flush_snapshot = self.memory_below(offset)
+        if flush_snapshot is not None:
+            flush_snapshot()
+
+    def start_moved(self, offset: int) -> Callable[[], None]:
+        """Apply a new log start offset that is already checkpointed, and delete the closed segments below it. Return a
+        function that saves the truncated leader epochs in any thread. Both raise DiskFull, OSError."""
+        self.log_start = offset
+        self.start_known = True
+        self._delete_segments_below(offset)
+        self._update_last_stable()
+        self._update_visible_offsets()
+        return self._epoch_cache.saving() if self._epoch_cache.cut_start(offset) else lambda: None
+
+    def evict(self, local_start: int) -> int:
+        """Delete the closed segments that end at or below *local_start*, and return the new local start offset. The log
+        start offset is checkpointed first. Unflushed segments and those of open transactions are kept."""
+        self._checkpoint_log_start()
+        self._delete_segments_below(min(local_start, self.recovery_point, self.last_stable))
+        return self.local_start
+
+    def _delete_segments_below(self, offset: int) -> None:
+        removed = self._segments.below(offset)
+        if removed:
+            self._flush_snapshot_for(offset)  # usually a thread has already done this
+            self._segments.drop(len(removed))
+            for segment in removed:
+                self._context.indexes.forget(segment)
+                self._snapshots.forget(segment.base)
+            self._context.trash.throw(removed, self._settings.file_delete_delay_ms)
+        self.local_start = max(self._segments.first.base, self.log_start)
+
+    def prepare_close(self) -> FlushJob | None:
+        """Trim the active segment and write a final snapshot. Run the returned job, then call `flushed`."""
+        active = self._segments.active
+        if self.failed is not None or active.builder is None:
+            return None
+        active.seal(self._context.disk)
+        if self.log_end > self._segments.first.base and self.log_end not in self._snapshots:
+            self._snapshots.write(self.log_end, self._producers)
+        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end, closing=True)
+        save_inventory = self._txn_inventory.update(self._segments, anew=True)
+        if job is not None:
+            job.also = save_inventory
+        elif save_inventory is not None:
+            save_inventory()
+        return job
+
+    # -- moving to another data directory --
+
+    def active_log(self) -> tuple[str, int]:
+        """Return the file name of the active segment and the number of valid bytes in it."""
+        active = self._segments.active
+        return active.handle.path.name, active.size_bytes
+
+    def settle_files(self) -> None:
+        """Write the buffered index entries, so that the files can be copied. Raises DiskFull, OSError."""
+        self._segments.active.write_indexes(self._context.disk, trim=False)
+
+    def rehome(self, context: LogContext, directory: Path) -> None:
+        """Switch to the durable copy of the files in *directory*. Outstanding slices keep the old files open."""
+        for segment in self._segments:
+            self._context.indexes.forget(segment)
+            segment.rehome(directory, context.fds, context.disk)
+        self._snapshots.rehome(directory, context.disk)
+        self._epoch_cache.rehome(directory, context.disk)
+        self._context, self.directory = context, directory
+        self._reader = LogReader(self._segments, context.indexes, self._validate_segment)
+        self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
+        self.compaction = self.compaction.rehomed(context)
+        self._flush_state.rehome(self.log_end, self._segments.active.base)
+        self.high_watermark, self.last_stable = self.log_end, self._stable
+
+    def forget(self) -> None:
+        """Remove the log's transaction index inventory, because the partition is being deleted."""
+        self._txn_inventory.forget()
+
+    def close(self) -> None:
+        """Close the files. Outstanding slices keep their descriptors."""
+        for segment in self._segments:
+            segment.gone = True
+            self._context.indexes.forget(segment)
+            segment.handle.drop()
+
+
+def closed_views(segments: SegmentList) -> tuple[SegmentView, ...]:
+    """Return views of the closed segments, oldest first. Raises OSError."""
+    return tuple(_segment_view(segment, next_base) for segment, next_base in segments.ranges())
+
+
+def _segment_view(segment: Segment, next_base: int) -> SegmentView:
+    if segment.view is None:
+        largest = segment.largest_timestamp()
+        segment.view = SegmentView(
+            base=segment.base,
+            next_base=next_base,
+            size_bytes=segment.size_bytes,
+            largest_timestamp_ms=None if largest is None else largest[0],
+            append_ms=segment.append_ms,
+        )
+    return segment.view
+
+
+def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> PartitionView:
+    active = segments.active
+    return PartitionView(
+        name=log.name,
+        id=PartitionId(log.topic_id, log.name.partition),
+        directory=log.directory,
+        settings=log.settings,
+        log_start=log.log_start,
+        local_start=log.local_start,
+        log_end=log.log_end,
+        last_stable=log.last_stable,
+        recovery_point=log.recovery_point,
+        leader_epoch=log.leader_epoch,
+        closed=closed_views(segments),
+        active_base=active.base,
+        active_bytes=active.size_bytes,
+        active_append_ms=active.first_append_ms,
+        pinned_by=pinned_by,
+        cleaned_to=log.compaction.cleaned_to,
+        cleaning=log.compaction.running,
+        lost=tuple(lost for gap in log.gaps for lost in uncovered(log.found_gaps, *gap)),
+        reserved_end=log.reserved_end,
+    )

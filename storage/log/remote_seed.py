@@ -1,0 +1,118 @@
+"""Resets or completes a local log's state from the bucket, before its first append (ENGINE.md, "Recovery")."""
+
+from pathlib import Path
+from typing import Protocol
+
+from tierd.base.ids import TopicPartition
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.log.roll import new_segment
+from tierd.storage.recovery.segment_recovery import SegmentRecovery
+from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
+from tierd.storage.state.log_context import LogContext
+from tierd.storage.state.producer_snapshots import ProducerSnapshots
+from tierd.storage.state.producer_state import ProducerStateManager
+
+_CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
+
+
+class SeedFiles(Protocol):
+    """The producer snapshot and leader epoch checkpoint of the last remote segment."""
+
+    @property
+    def snapshot(self) -> bytes: ...
+
+    @property
+    def leader_epochs(self) -> bytes: ...
+
+
+def load_seed(seed: SeedFiles, lineage: LeaderEpochCache, now_ms: int) -> ProducerStateManager:
+    """Return the producer state in *seed*, and save its epochs in *lineage*. Raises CorruptFile, OSError.
+
+    Call it before resetting the log. After a crash in between, startup drops the epochs beyond the old log end offset
+    and repeats this step.
+    """
+    producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
+    lineage.replace(parse_epochs(seed.leader_epochs, "leader epochs in the bucket"))
+    lineage.save()
+    return producers
+
+
+def replay_from_seed(
+    context: LogContext,
+    name: TopicPartition,
+    segments: SegmentList,
+    snapshots: ProducerSnapshots,
+    lineage: LeaderEpochCache,
+    seed: SeedFiles,
+    at: int,
+) -> ProducerStateManager:
+    """Return the producer state at the log end: *seed* covers the batches below *at*, and local ones are replayed.
+    Snapshots and leader epochs are corrected too. Safe in any thread. Raises CorruptFile, DiskFull, OSError."""
+    now_ms = context.clock.now_ms()
+    producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
+    older = parse_epochs(seed.leader_epochs, "leader epochs in the bucket")
+    if lineage.precede(older):
+        lineage.save()
+    recovery = SegmentRecovery(name, context.disk, context.set_aside, producers, lineage, now_ms)
+    kept = set()
+    for i, segment in enumerate(segments):
+        next_base = segments.next_base(i)
+        if next_base is not None and next_base <= at:
+            continue  # it has been uploaded together with its snapshot
+        if segment.base >= at:
+            snapshots.write(segment.base, producers)
+            kept.add(segment.base)
+        recovery.replay(segment, at)
+    snapshots.sweep(kept)
+    return producers
+
+
+def quarantine_segments(
+    context: LogContext,
+    name: TopicPartition,
+    segments: SegmentList,
+    snapshots: ProducerSnapshots,
+    *,
+    newest_first: bool = False,
+) -> None:
+    """Move all segment files to quarantine, working from one end so that a crash leaves no hole. Idempotent. An empty
+    `.log` and its indexes are deleted instead."""
+    for segment in reversed(list(segments)) if newest_first else segments:
+        context.indexes.forget(segment)
+        segment.handle.drop()
+        blank = not segment.size_bytes and _is_blank(context, segment.handle.path)
+        for path in segment.files():
+            if not path.exists():
+                continue
+            if blank and path.suffix in _CREATED_WITH_SEGMENT:
+                context.disk.unlink(path)
+            else:
+                context.set_aside.move(name, path)
+            snapshots.forget(segment.base)
+
+
+def _is_blank(context: LogContext, path: Path) -> bool:
+    return path.exists() and not context.set_aside.holds(path)
+
+
+def reset_to_empty_segment(
+    context: LogContext,
+    name: TopicPartition,
+    segments: SegmentList,
+    snapshots: ProducerSnapshots,
+    producers: ProducerStateManager,
+    offset: int,
+    settings: TopicSettings,
+) -> None:
+    """Quarantine all segments and durably create one empty segment at *offset*."""
+    quarantine_segments(context, name, segments, snapshots)
+    snapshots.sweep(set())
+    fresh = new_segment(segments.active, offset, context.fds, context.disk, settings)
+    snapshots.write(offset, producers)
+    context.disk.fsync_file(snapshots.path(offset))
+    context.disk.fsync_dir(fresh.directory)
+    segments.restart(fresh)

@@ -1,0 +1,1 @@
+"""A data directory: loads its logs, writes its checkpoints, and creates, moves and deletes partitions."""

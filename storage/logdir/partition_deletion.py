@@ -1,0 +1,87 @@
+"""Deletion of partition directories: they get a `-delete` name at once and are removed after a delay."""
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from uuid import uuid4
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.errors import DiskFull
+from tierd.base.ids import TopicPartition
+from tierd.storage.format import file_names
+
+
+@dataclass(frozen=True, slots=True)
+class PendingDeletion:
+    """A partition directory to delete, with its current name and the delay before its files are removed."""
+
+    partition: TopicPartition
+    folder: str
+    delay_ms: int
+
+
+class PartitionDeleter:
+    """Deletes the partition directories of one data directory. Usable from any thread."""
+
+    def __init__(self, path: Path, disk: Disk, clock: Clock) -> None:
+        self._path = path
+        self._disk = disk
+        self._clock = clock
+        self._waiting: deque[tuple[int, Path]] = deque()
+
+    def found(self, directory: Path) -> None:
+        """Queue a `-delete` directory left by an earlier run."""
+        self._waiting.append((0, directory))
+
+    def doom(self, leaving: PendingDeletion) -> None:
+        """Durably rename the directory and queue it for `purge`. Raises DiskFull, OSError."""
+        self._rename(leaving)
+        self._disk.fsync_dir(self._path)
+
+    def doom_all(self, leaving: Iterable[PendingDeletion]) -> dict[TopicPartition, DiskFull | OSError]:
+        """Like `doom` for many directories with one fsync. Return the errors of those not durably renamed."""
+        failed: dict[TopicPartition, DiskFull | OSError] = {}
+        renamed = []
+        for deletion in leaving:
+            try:
+                self._rename(deletion)
+            except (DiskFull, OSError) as error:
+                failed[deletion.partition] = error
+            else:
+                renamed.append(deletion.partition)
+        try:
+            self._disk.fsync_dir(self._path)
+        except (DiskFull, OSError) as error:
+            failed |= dict.fromkeys(renamed, error)
+        return failed
+
+    def _rename(self, leaving: PendingDeletion) -> None:
+        target = self._path / file_names.marked_directory(leaving.partition, uuid4(), file_names.DirectoryMark.DELETE)
+        self._disk.replace(self._path / leaving.folder, target)
+        self._waiting.append((self._clock.monotonic_ms() + leaving.delay_ms, target))
+
+    def purge(self) -> int:
+        """Remove the directories whose delay has passed, and return the number of files. One call at a time."""
+        count = 0
+        now_ms = self._clock.monotonic_ms()
+        for _ in range(len(self._waiting)):
+            due_ms, directory = self._waiting.popleft()
+            if due_ms > now_ms:
+                self._waiting.append((due_ms, directory))
+            else:
+                count += self._remove(directory)
+        return count
+
+    def _remove(self, directory: Path) -> int:
+        """Recurse into foreign subdirectories, because a failed unlink would take the data directory offline."""
+        count = 0
+        for path in list(directory.iterdir()):
+            if path.is_dir() and not path.is_symlink():
+                count += self._remove(path)
+            else:
+                self._disk.unlink(path)
+                count += 1
+        self._disk.rmdir(directory)
+        return count

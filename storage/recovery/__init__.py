@@ -1,0 +1,1 @@
+"""Loading a partition directory, and repairing it after a crash or corruption."""

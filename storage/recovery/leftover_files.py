@@ -1,0 +1,91 @@
+"""Cleans up the temporary, `.cleaned`, `.swap` and `.deleted` files of an interrupted run (ENGINE.md, "Recovery").
+
+Cleans up the temporary, `.cleaned`, `.swap` and `.deleted` files of an interrupted run (ENGINE.md, "Recovery").
+"""
+
+import logging
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tierd.base.disk import Disk
+from tierd.storage.format.file_names import TMP, SegmentFile, Suffix, parse_segment_file, segment_file
+from tierd.storage.recovery.directory_inspection import ResolvedFiles, resolve_files
+from tierd.storage.segment.log_reader import iter_batch_positions
+
+
+def apply_repairs(resolved: ResolvedFiles, disk: Disk) -> dict[Suffix, set[int]]:
+    """Give the authoritative files their plain names, remove the others, and return the offsets of what remains."""
+    for file, keep in resolved.repairs:
+        path = resolved.directory / segment_file(file.offset, file.suffix, file.mark)
+        if keep:
+            disk.replace(path, resolved.directory / segment_file(file.offset, file.suffix))
+        else:
+            disk.unlink(path)
+    return {suffix: set(offsets) for suffix, offsets in resolved.present.items()}
+
+
+def settle_swaps(
+    directory: Path,
+    disk: Disk,
+    present: dict[Suffix, set[int]],
+    cleaned: Iterable[SegmentFile],
+    swaps: Iterable[SegmentFile],
+) -> None:
+    """Resolve the given files and update *present*. Deprecated: use `clean_up_leftovers`. Raises OSError."""
+    listing = [segment_file(offset, suffix) for suffix, offsets in present.items() for offset in offsets]
+    listing += (segment_file(file.offset, file.suffix, file.mark) for file in (*cleaned, *swaps))
+    present.update(apply_repairs(resolve_files(directory, listing), disk))
+
+
+def read_end_offset(path: Path, base: int) -> int:
+    """Return the offset after the last batch of the `.log` at *path*."""
+    end = base + 1
+    with path.open("rb") as file:
+        for _, _, last, _ in iter_batch_positions(file.fileno(), 0, path.stat().st_size, str(path)):
+            end = last + 1
+    return end
+
+
+log = logging.getLogger(__name__)
+
+_INDEXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
+_NO_FILE = ".no-file"
+"""Appended to the name of a directory that occupies a segment file's name, so that it is ignored."""
+
+
+@dataclass(slots=True)
+class PartitionFiles:
+    """The offsets in a partition's file names, by suffix."""
+
+    of: dict[Suffix, set[int]] = field(default_factory=lambda: {suffix: set() for suffix in Suffix})
+    vanished: set[int] = field(default_factory=set)
+    """The base offsets that have used indexes but no `.log`, which means that it was lost."""
+
+    @property
+    def logs(self) -> set[int]:
+        return self.of[Suffix.LOG]
+
+
+def clean_up_leftovers(directory: Path, disk: Disk) -> PartitionFiles:
+    """Finish or undo interrupted swaps and deletions, and return the remaining files. Raises OSError."""
+    with os.scandir(directory) as listing:
+        entries = list(listing)
+    resolved = resolve_files(directory, [entry.name for entry in entries if not entry.is_dir()])
+    for entry in entries:
+        if entry.is_dir() and parse_segment_file(entry.name) is not None:
+            log.warning("renaming a directory that has the name of a segment file", extra={"folder": entry.path})
+            disk.replace(Path(entry.path), directory / f"{entry.name}{_NO_FILE}")
+        elif entry.name.endswith(TMP) and not entry.is_dir():
+            disk.unlink(directory / entry.name)
+    return PartitionFiles(apply_repairs(resolved, disk), set(resolved.vanished))
+
+
+def remove_orphaned_indexes(directory: Path, disk: Disk, files: PartitionFiles) -> None:
+    """Delete the index files that have no `.log`."""
+    for base in set().union(*(files.of[suffix] for suffix in _INDEXES)) - files.logs:
+        for suffix in _INDEXES:
+            if base in files.of[suffix]:
+                disk.unlink(directory / segment_file(base, suffix))
+                files.of[suffix].discard(base)

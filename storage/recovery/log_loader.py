@@ -1,0 +1,475 @@
+"""Loads partition directories at startup, and recovers them after an unclean shutdown.
+
+After a clean shutdown, only the end of the active segment and the newest snapshot are read. Otherwise the segments from
+the recovery point on are scanned. Older segments are validated on first use (`lazy_validation`).
+
+Loads the logs of a data directory in parallel.
+"""
+
+import logging
+import os
+from bisect import bisect_right
+from collections.abc import Sequence
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tierd.base.disk import write_atomically
+from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.errors import UnknownFormat
+from tierd.storage.format.batch import BatchHeader
+from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
+from tierd.storage.format.file_names import PARTITION_METADATA, Mark, Suffix, parse_segment_file, segment_file
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
+from tierd.storage.recovery.format_check import check_formats
+from tierd.storage.recovery.leftover_files import (
+    PartitionFiles,
+    clean_up_leftovers,
+    read_end_offset,
+    remove_orphaned_indexes,
+)
+from tierd.storage.recovery.producer_history import load_recent_batches
+from tierd.storage.recovery.segment_recovery import SegmentRecovery, Truncation
+from tierd.storage.segment.index_rebuild import rebuild_indexes, walk_segment
+from tierd.storage.segment.load_progress import LoadProgressMeter
+from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batch_positions
+from tierd.storage.segment.segment import Segment, is_sealed, read_aborted, read_indexes, remove_files
+from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.segment.sparse_index import IndexBuilder
+from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
+from tierd.storage.state.log_context import LogContext
+from tierd.storage.state.offset_gaps import Gap
+from tierd.storage.state.producer_snapshots import ProducerSnapshots
+from tierd.storage.state.producer_state import ProducerStateManager
+from tierd.storage.state.txn_index_inventory import TxnIndexInventory
+
+log = logging.getLogger(__name__)
+
+_LOG = (Suffix.LOG, Mark.NONE)
+
+
+@dataclass(slots=True)
+class LoadedLog:
+    """The state read from a partition directory, from which a Log is constructed."""
+
+    segments: SegmentList
+    producers: ProducerStateManager
+    lineage: LeaderEpochCache
+    snapshots: ProducerSnapshots
+    log_start: int
+    log_end: int
+    recovery_point: int
+    listed: TxnIndexInventory
+    cuts: list[Truncation] = field(default_factory=list)
+    start_known: bool = True
+    """False if only the bucket may have the log start offset."""
+    forgetful: bool = False
+    """Whether the producer state or leader epochs below the first local segment are missing."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionCheckpoints:
+    """One partition's entries in the checkpoint files, and whether the last shutdown was clean."""
+
+    clean: bool
+    recovery_point: int = 0
+    log_start: int | None = None
+
+
+def load_log(
+    context: LogContext,
+    directory: Path,
+    name: TopicPartition,
+    topic_id: Uuid,
+    settings: TopicSettings,
+    checkpoints: PartitionCheckpoints,
+    meter: LoadProgressMeter | None = None,
+) -> LoadedLog:
+    """Load one partition. Corrupt files are repaired or quarantined. Safe in any thread, because it does not use the
+    descriptor or index cache. Raises OSError, and StartRefused for an unknown message format."""
+    try:
+        check_formats(directory, None if checkpoints.clean else checkpoints.recovery_point)
+        return _Loader(
+            context, directory, name, topic_id, settings, checkpoints, meter or LoadProgressMeter(directory, 1)
+        ).load()
+    except UnknownFormat as error:
+        raise StartRefused(
+            f"cannot open partition {name}: {error}. The file was not changed. Upgrade tierd, or move {directory} "
+            "out of the data directory"
+        ) from error
+
+
+def estimate_recovery(directory: Path, checkpoints: PartitionCheckpoints) -> tuple[int, int]:
+    """Return the number of segments and bytes to recover, estimated from file names and sizes."""
+    if checkpoints.clean:
+        return 0, 0
+    files = (parse_segment_file(entry.name) for entry in os.scandir(directory))
+    bases = sorted(file.offset for file in files if file is not None and (file.suffix, file.mark) == _LOG)
+    bases = bases[max(bisect_right(bases, checkpoints.recovery_point) - 1, 0) :]
+    return len(bases), sum((directory / segment_file(base, Suffix.LOG)).stat().st_size for base in bases)
+
+
+class _Loader:
+    def __init__(
+        self,
+        context: LogContext,
+        directory: Path,
+        name: TopicPartition,
+        topic_id: Uuid,
+        settings: TopicSettings,
+        given: PartitionCheckpoints,
+        meter: LoadProgressMeter,
+    ) -> None:
+        self._context = context
+        self._disk = context.disk
+        self._directory = directory
+        self._name = name
+        self._settings = settings
+        self._checkpoints = given
+        self._meter = meter
+        self._now_ms = context.clock.now_ms()
+        self._gaps = context.set_aside.gap_file(name, topic_id)
+        self._txn_inventory = context.set_aside.txn_listed(name, topic_id)
+
+    def load(self) -> LoadedLog:
+        files = clean_up_leftovers(self._directory, self._disk)
+        self._record_missing_segments(files)
+        remove_orphaned_indexes(self._directory, self._disk, files)
+        if not files.logs:
+            return self._create_empty(files)
+        segments = SegmentList([self._open_segment(base, files) for base in sorted(files.logs)])
+        snapshots = ProducerSnapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
+        lineage = LeaderEpochCache.load(self._directory, self._disk)
+        log_end = self._open_active(segments.active, files) if self._checkpoints.clean else None
+        first = len(segments) if log_end is not None else self._first_to_recover(segments)
+        for segment in segments.since(0)[:first]:
+            self._check_txn_index(segment)
+        self._rebuild_missing_indexes(segments, files, first)
+        rebuilt = lineage is None
+        if lineage is None:
+            lineage = self._rebuild_epochs(segments, first)
+        old_epochs = lineage.entries
+        start = segments[first].base if log_end is None else log_end
+        recovery, has_snapshot = self._producers_at(start, segments, snapshots, lineage)
+        load_recent_batches(recovery.producers, segments, start)
+        reread = log_end is None
+        if log_end is None:
+            log_end = self._recover(recovery, segments, snapshots, first)
+        self._finish_active(segments.active)
+        lineage.cut_end(log_end)
+        if rebuilt or lineage.entries != old_epochs:
+            lineage.save()
+        snapshots.sweep({segment.base for segment in segments} | {log_end})
+        if log_end > segments.first.base and (reread or log_end not in snapshots):
+            snapshots.write(log_end, recovery.producers)
+        recovery_point = log_end if self._checkpoints.clean else min(self._checkpoints.recovery_point, log_end)
+        if log_end < self._checkpoints.recovery_point:
+            fields = {"partition": str(self._name), "log_end": log_end, "was_durable": self._checkpoints.recovery_point}
+            log.error("the log ends below its recovery point; appends continue after the lost offsets", extra=fields)
+            self._gaps.reserve(self._checkpoints.recovery_point)
+        log_start = self._log_start(segments.first.base)
+        forgetful = segments.first.base > 0 and (rebuilt or not has_snapshot)
+        return LoadedLog(
+            segments,
+            recovery.producers,
+            lineage,
+            snapshots,
+            log_start,
+            log_end,
+            recovery_point,
+            self._txn_inventory,
+            recovery.cuts,
+            self._start_known,
+            forgetful,
+        )
+
+    def _record_missing_segments(self, files: PartitionFiles) -> None:
+        """Record a gap for each `.log` that is missing between others, unless the preceding one covers it."""
+        logs = sorted(files.logs)
+        for base in sorted(files.vanished):
+            log.error(
+                "a segment has index files but its .log is missing", extra={"partition": str(self._name), "base": base}
+            )
+            at = bisect_right(logs, base)
+            if not 0 < at < len(logs):
+                continue
+            try:
+                end = read_end_offset(self._directory / segment_file(logs[at - 1], Suffix.LOG), logs[at - 1])
+            except CorruptFile:
+                continue  # validating that segment records the gap
+            if end <= base:
+                self._gaps.add((base, logs[at]))
+                self._keep_aborted(files, base, logs[at - 1])
+
+    def _keep_aborted(self, files: PartitionFiles, lost_base: int, previous_base: int) -> None:
+        """Append the aborts of the lost segment to the preceding one's index, so that their records stay hidden."""
+        merged: list[AbortedEntry] = []
+        for base in (previous_base, lost_base):
+            if base in files.of[Suffix.TXN_INDEX]:
+                path = self._directory / segment_file(base, Suffix.TXN_INDEX)
+                try:
+                    entries = parse_txn_index(path.read_bytes(), str(path))
+                except CorruptFile:
+                    return  # the index will be rebuilt from the log as far as possible
+                merged += (entry for entry in entries if not merged or entry.marker_offset > merged[-1].marker_offset)
+        if merged and merged[-1].marker_offset >= lost_base:
+            write_atomically(
+                self._disk, self._directory / segment_file(previous_base, Suffix.TXN_INDEX), encode_txn_index(merged)
+            )
+            files.of[Suffix.TXN_INDEX].add(previous_base)
+
+    def _first_to_recover(self, segments: SegmentList) -> int:
+        if self._checkpoints.clean:
+            return len(segments) - 1  # only the active segment was inconsistent
+        first = segments.find(self._checkpoints.recovery_point)
+        while first > 0 and not is_sealed(segments[first - 1]):
+            first -= 1  # its batches were flushed while it was active, but its indexes were not
+        return first
+
+    def _open_segment(self, base: int, files: PartitionFiles) -> Segment:
+        segment = Segment(self._directory, base, self._context.fds)
+        stat = segment.handle.path.stat()
+        segment.size_bytes = stat.st_size
+        segment.append_ms = stat.st_mtime_ns // 1_000_000
+        segment.has_txn_index = base in files.of[Suffix.TXN_INDEX]
+        return segment
+
+    def _check_txn_index(self, segment: Segment) -> None:
+        """Schedule a missing or altered transaction index for a rebuild on first use."""
+        if self._txn_inventory.misses(segment):
+            if segment.has_txn_index:
+                self._context.set_aside.move(self._name, segment.path(Suffix.TXN_INDEX))
+            segment.has_txn_index = True
+
+    def _create_empty(self, files: PartitionFiles) -> LoadedLog:
+        """Create an empty segment at the log start offset, for a directory without segments."""
+        start = self._checkpoints.log_start or 0
+        if start < self._checkpoints.recovery_point:
+            self._gaps.reserve(self._checkpoints.recovery_point)
+        segment = Segment(self._directory, start, self._context.fds)
+        segment.create_files(
+            self._disk,
+            self._settings.segment_index_bytes,
+            self._settings.roll_bytes if self._settings.preallocate else None,
+        )
+        snapshots = ProducerSnapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
+        lineage = LeaderEpochCache.load(self._directory, self._disk) or LeaderEpochCache(
+            self._directory, self._disk, []
+        )
+        if lineage.cut_end(start):
+            lineage.save()
+        snapshot = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
+        producers = snapshot[1] if snapshot is not None and snapshot[0] == start else ProducerStateManager()
+        snapshots.sweep({start})
+        known, segments = self._start_known, SegmentList([segment])
+        return LoadedLog(
+            segments, producers, lineage, snapshots, start, start, start, self._txn_inventory, start_known=known
+        )  # fmt: skip
+
+    def _open_active(self, segment: Segment, files: PartitionFiles) -> int | None:
+        """Reopen the active segment after a clean shutdown. Return the log end offset, or None if it is
+        inconsistent."""
+        if self._txn_inventory.misses(segment):
+            return None
+        try:
+            loaded = read_indexes(segment, None)
+            builder = IndexBuilder(segment.base)
+            builder.offsets, builder.times = loaded.offsets, loaded.times
+            last = loaded.times.last
+            if last is not None:
+                builder.max_timestamp_ms, builder.max_offset = last
+            end = segment.base
+            with segment.handle.path.open("rb") as file:
+                if segment.size_bytes:
+                    first = parse_header(file.read(HEADER_BYTES), 0, segment.where)
+                    builder.first_timestamp_ms = first.max_timestamp_ms
+                    if first.base_offset < segment.base or not is_last_time_entry_valid(
+                        segment, file.fileno(), loaded.offsets, last
+                    ):
+                        return None
+                position = loaded.offsets.positions[-1] if len(loaded.offsets) else 0
+                for _, _, last_offset, _ in iter_batch_positions(
+                    file.fileno(), position, segment.size_bytes, segment.where
+                ):
+                    end = last_offset + 1
+            aborted = read_aborted(segment, None)
+        except CorruptFile:
+            return None
+        segment.activate(self._disk, builder, aborted)
+        return end
+
+    def _rebuild_missing_indexes(self, segments: SegmentList, files: PartitionFiles, stop: int) -> None:
+        """Rebuild the missing index files of segments that are not recovered, because an upload needs them."""
+        for i in range(min(stop, len(segments) - 1)):
+            if not all(segments[i].base in files.of[suffix] for suffix in (Suffix.INDEX, Suffix.TIME_INDEX)):
+                self._meter.expect(1, segments[i].size_bytes)
+                rebuild_indexes(
+                    segments[i], self._disk, self._settings.index_interval_bytes, self._meter, segments.next_base(i)
+                )
+
+    def _rebuild_epochs(self, segments: SegmentList, stop: int) -> LeaderEpochCache:
+        """Rebuild the leader epochs from the first *stop* segments. Recovery adds those of the rest."""
+        lineage = LeaderEpochCache(self._directory, self._disk, [])
+
+        def on_batch(_: int, __: int, header: BatchHeader) -> None:
+            lineage.note(header.leader_epoch, header.base_offset)
+
+        for i in range(min(stop, len(segments))):
+            self._meter.expect(1, segments[i].size_bytes)
+            walk_segment(segments[i], on_batch, meter=self._meter)
+        return lineage
+
+    def _producers_at(
+        self, start: int, segments: SegmentList, snapshots: ProducerSnapshots, lineage: LeaderEpochCache
+    ) -> tuple[SegmentRecovery, bool]:
+        """Load the producer state below *start* from the newest valid snapshot and the batches after it. Also return
+        whether there was a snapshot."""
+        snapshot = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
+        offset, producers = (segments.first.base, ProducerStateManager()) if snapshot is None else snapshot
+        recovery = SegmentRecovery(
+            self._name,
+            self._disk,
+            self._context.set_aside,
+            producers,
+            lineage,
+            self._now_ms,
+            self._meter,
+            self._gaps.add,
+            self._gaps.reserve,
+        )
+        if offset >= start:
+            return recovery, snapshot is not None
+        for i, segment in enumerate(segments):
+            next_base = segments.next_base(i)
+            if segment.base >= start or (next_base is not None and next_base <= offset):
+                continue
+            if segment.base > offset and segment.base not in snapshots:
+                snapshots.write(segment.base, producers)
+            self._meter.expect(1, segment.size_bytes)
+            recovery.replay(segment, offset)
+        return recovery, snapshot is not None
+
+    def _recover(
+        self, recovery: SegmentRecovery, segments: SegmentList, snapshots: ProducerSnapshots, first: int
+    ) -> int:
+        """Recover the segments from index *first* on, and return the log end offset."""
+        ends: list[int] = []
+        """The end offset of each recovered segment."""
+        earlier_states: list[ProducerStateManager] = []
+        """The producer state at the end of each one's predecessor."""
+        closed = first
+        for i in range(first, len(segments)):
+            segment, next_base = segments[i], segments.next_base(i)
+            earlier_states.append(recovery.producers)
+            if segment.base > segments.first.base:
+                if ends and ends[-1] < segment.base:
+                    self._resume_after_hole(recovery, segments, snapshots, segment.base)
+                snapshots.write(segment.base, recovery.producers)
+            ends.append(recovery.recover(segment, next_base, self._settings.index_interval_bytes))
+            while segment.size_bytes and closed < i:
+                closed = self._close(segments, closed)  # no earlier segment can become the active one again
+        lost = self._find_gaps(recovery, ends, [segment.base for segment in segments.since(first + 1)])
+        while lost and lost[-1] and not segments.active.size_bytes and not self._gaps.load().is_lost(lost[-1]):
+            # The offsets before this empty segment are missing, and the bucket may have some of them. End the log
+            # before them until `Log.begin` has compared it with the bucket.
+            self._gaps.reserve(segments.active.base)
+            lost.pop()
+            ends.pop()
+            remove_files(segments.drop_last(), self._disk)
+            recovery.producers = earlier_states.pop()
+            recovery.forget_aborted(segments.active, ends[-1])
+        while closed < len(segments) - 1:
+            closed = self._close(segments, closed)
+        for gap in lost:
+            if gap is not None:
+                self._gaps.add(gap)
+        return ends[-1]
+
+    def _resume_after_hole(
+        self, recovery: SegmentRecovery, segments: SegmentList, snapshots: ProducerSnapshots, base: int
+    ) -> None:
+        """Continue with the snapshot at *base*, because the missing offsets before it may have ended transactions."""
+        producers = snapshots.at(base, self._now_ms)
+        if producers is not None:
+            load_recent_batches(producers, segments, base)
+            recovery.producers = producers
+
+    def _find_gaps(self, recovery: SegmentRecovery, ends: list[int], bases: list[int]) -> list[Gap | None]:
+        """Return the gap after each segment but the last, or None. In a compacted log, a hole counts as a gap only if a
+        truncation has recorded it."""
+        dense = not self._settings.compacted and not recovery.sparse
+        noted = self._gaps.load()
+        return [
+            (end, base) if end < base and (dense or noted.holds((end, base))) else None
+            for end, base in zip(ends, bases, strict=False)
+        ]
+
+    def _close(self, segments: SegmentList, i: int) -> int:
+        """Close segment *i* and return the next index."""
+        segments[i].close()
+        segments[i].loaded = None  # the index cache loads them on first use
+        return i + 1
+
+    def _finish_active(self, segment: Segment) -> None:
+        segment.extend_indexes(self._disk, self._settings.segment_index_bytes)
+        if segment.size_bytes:
+            segment.first_append_ms = self._created_ms(segment)
+
+    def _created_ms(self, segment: Segment) -> int:
+        """Return a time at or before the first append. The snapshot at the base offset is written by the roll."""
+        for path in (segment.path(Suffix.SNAPSHOT), self._directory / PARTITION_METADATA):
+            if path.exists():
+                return min(path.stat().st_mtime_ns // 1_000_000, segment.append_ms)
+        return segment.append_ms
+
+    @property
+    def _start_known(self) -> bool:
+        return self._checkpoints.log_start is not None or not self._settings.remote_storage_enable
+
+    def _log_start(self, first_base: int) -> int:
+        """Return the checkpointed log start offset, at least *first_base* unless the topic is tiered. A tiered
+        partition without a checkpoint entry starts at 0 until the bucket supplies the offset."""
+        given = self._checkpoints.log_start
+        if self._settings.remote_storage_enable:
+            return given or 0
+        return first_base if given is None else max(given, first_base)
+
+
+LOAD_THREADS = 4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionToLoad:
+    """A partition directory and the inputs needed to load it."""
+
+    name: TopicPartition
+    topic_id: Uuid
+    directory: Path
+    settings: TopicSettings
+    given: PartitionCheckpoints
+
+
+def load_logs(context: LogContext, found: Sequence[PartitionToLoad], meter: LoadProgressMeter) -> list[LoadedLog]:
+    """Load the partitions in parallel; CRC checks and disk reads release the GIL. The first error cancels the other
+    loads and is raised."""
+    for partition in found:
+        meter.expect(*estimate_recovery(partition.directory, partition.given))
+    meter.begin()
+
+    def load(partition: PartitionToLoad) -> LoadedLog:
+        loaded = load_log(
+            context, partition.directory, partition.name, partition.topic_id, partition.settings, partition.given, meter
+        )
+        meter.log_done()
+        return loaded
+
+    with ThreadPoolExecutor(LOAD_THREADS, thread_name_prefix="open") as threads:
+        futures = [threads.submit(load, partition) for partition in found]
+        done, _ = wait(futures, return_when=FIRST_EXCEPTION)
+        if any(future.exception() for future in done):
+            meter.stop()
+            threads.shutdown(wait=False, cancel_futures=True)
+    failed = [future for future in done if future.exception()]
+    return [future.result() for future in failed or futures]

@@ -1,0 +1,1 @@
+"""Local segments: their files, in-memory indexes, reads and index rebuilds."""

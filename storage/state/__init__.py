@@ -1,0 +1,1 @@
+"""State kept with a log: producers, leader epochs, offset gaps and quarantined files."""

@@ -1,0 +1,212 @@
+"""Tracks the offset ranges that a local log has lost, in a JSON file in the state directory.
+
+The segments cannot distinguish a lost offset from one that was never assigned, so a gap is recorded when it is found.
+It is compared with the bucket once, before the truncated segment can be uploaded.
+"""
+
+import json
+import logging
+import threading
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from tierd.base.disk import Disk, write_atomically
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.storage.format.file_names import partition_directory
+from tierd.storage.fs.posix_disk import make_directory
+
+log = logging.getLogger(__name__)
+
+Gap = tuple[int, int]
+"""Offsets [start, stop)."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedGaps:
+    """The contents of a gap file."""
+
+    found: tuple[Gap, ...] = ()
+    """Gaps that have not been compared with the bucket yet."""
+    lost: tuple[Gap, ...] = ()
+    """Gaps that the bucket does not cover either."""
+    reserved_end: int = 0
+    """Offsets below this were assigned before the log lost its end. Appends must not start below it."""
+
+    def within(self, log_start: int, log_end: int) -> "RecordedGaps":
+        """Return a copy without the gaps that are entirely outside the log."""
+        reserved_end = self.reserved_end if self.reserved_end > log_end else 0
+        return RecordedGaps(
+            _within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end
+        )
+
+    def is_lost(self, gap: Gap) -> bool:
+        return any(start <= gap[0] and gap[1] <= stop for start, stop in self.lost)
+
+    def holds(self, gap: Gap) -> bool:
+        return any(start <= gap[0] and gap[1] <= stop for start, stop in (*self.found, *self.lost))
+
+
+@dataclass(frozen=True, slots=True)
+class GapFile:
+    """The gap file of one partition. A re-created topic has a new id and therefore a new file."""
+
+    root: Path
+    disk: Disk = field(repr=False)
+    name: TopicPartition
+    topic_id: Uuid
+
+    @property
+    def _path(self) -> Path:
+        return self.root / partition_directory(self.name) / f"gaps-{self.topic_id}.json"
+
+    def load(self) -> RecordedGaps:
+        """Read the file. A missing or corrupt file has no gaps."""
+        try:
+            document = json.loads(self._path.read_text())
+            return RecordedGaps(
+                _pairs(document["found"]), _pairs(document["lost"]), int(document.get("reserved_end", 0))
+            )
+        except FileNotFoundError:
+            return RecordedGaps()
+        except (ValueError, KeyError, TypeError) as error:
+            log.warning("ignoring a corrupt gap file", extra={"file": str(self._path), "why": str(error)})
+            return RecordedGaps()
+
+    def add(self, gap: Gap) -> None:
+        """Durably record a newly found gap. Raises DiskFull, OSError."""
+        recorded = self.load()
+        if not recorded.holds(gap):
+            self.save(replace(recorded, found=_merge_overlapping((*recorded.found, gap))))
+
+    def reserve(self, end: int) -> None:
+        """Record that offsets below *end* were assigned; durable when it returns. Raises DiskFull, OSError."""
+        recorded = self.load()
+        if end > recorded.reserved_end:
+            self.save(replace(recorded, reserved_end=end))
+
+    def take_over(self, other: "GapFile") -> None:
+        """Merge the gaps of *other* into this file and delete *other*. Raises DiskFull, OSError."""
+        if other._path.exists():
+            mine, theirs = self.load(), other.load()
+            found, lost = _merge_overlapping((*mine.found, *theirs.found)), merge_gaps((*mine.lost, *theirs.lost))
+            self.save(RecordedGaps(found, lost, max(mine.reserved_end, theirs.reserved_end)))
+            other.forget()
+
+    def forget(self) -> None:
+        """Delete the file if it exists. Raises OSError."""
+        if self._path.exists():
+            self.disk.unlink(self._path)
+
+    def save(self, gaps: RecordedGaps) -> None:
+        """Durably replace the file. Raises DiskFull, OSError."""
+        make_directory(self.disk, self._path.parent)
+        document = {"found": gaps.found, "lost": gaps.lost, "reserved_end": gaps.reserved_end}
+        write_atomically(self.disk, self._path, json.dumps(document).encode())
+
+
+class GapTracker:
+    """The gaps of one log. Event loop thread only, except for `keep`."""
+
+    def __init__(self, file: GapFile, log_start: int, log_end: int) -> None:
+        self._file = file
+        self._lock = threading.Lock()
+        self._saved = self._current = file.load()
+        self._replace(self._current.within(log_start, log_end))
+
+    def within(self, log_start: int, log_end: int) -> tuple[Gap, ...]:
+        """Return the gaps that overlap [log_start, log_end)."""
+        return _within(merge_gaps((*self._current.found, *self._current.lost)), log_start, log_end)
+
+    def pass_by(self, offset: int, stop: int) -> tuple[int, int]:
+        """Narrow [offset, stop) to its first range without a gap.
+
+        A fetch response must not span a gap. The gap may contain an abort marker, and without it the consumer would
+        treat the producer's later records as aborted too.
+        """
+        for begin, end in sorted((*self._current.found, *self._current.lost)):
+            if begin <= offset < end:
+                offset = end
+            elif offset < begin < stop:
+                return offset, begin
+        return offset, stop
+
+    def found_within(self, start: int, stop: int) -> tuple[Gap, ...]:
+        """Return the gaps inside [start, stop) that have not been compared with the bucket yet."""
+        return tuple(gap for gap in self._current.found if start <= gap[0] and gap[1] <= stop)
+
+    def __bool__(self) -> bool:
+        return bool(self._current.found or self._current.lost)
+
+    def holds(self, gap: Gap) -> bool:
+        """Return whether *gap* is durably recorded."""
+        return self._saved.holds(gap)
+
+    @property
+    def found(self) -> tuple[Gap, ...]:
+        """The gaps that have not been compared with the bucket yet, in ascending order."""
+        return tuple(sorted(self._current.found))
+
+    def note(self, gap: Gap) -> None:
+        """Add a gap in memory. Call `keep` before changing any file that is evidence of it."""
+        self._current = replace(self._current, found=_merge_overlapping((*self._current.found, gap)))
+
+    @property
+    def reserved_end(self) -> int:
+        """See `RecordedGaps.reserved_end`."""
+        return self._current.reserved_end
+
+    def lose_reserved(self, log_end: int) -> None:
+        """Record the offsets from *log_end* to `reserved_end` as lost; durable when it returns."""
+        self._replace(
+            replace(self._current, lost=merge_gaps((*self._current.lost, (log_end, self._current.reserved_end))))
+        )
+
+    def cancel_reserved(self) -> None:
+        """Allow the reserved offsets to be assigned again; durable when it returns."""
+        self._replace(replace(self._current, reserved_end=0))
+
+    def keep(self) -> None:
+        """Durably save the gaps added by `note`. Safe in any thread. Raises DiskFull, OSError."""
+        with self._lock:
+            self._save(self._current)
+
+    def judge(self, asked: Collection[Gap], healed: Collection[Gap]) -> None:
+        """Durably resolve the gaps in *asked*: remove those in *healed*, and record the others as lost."""
+        lost = (gap for gap in self._current.found if gap in asked and gap not in healed)
+        left = tuple(gap for gap in self._current.found if gap not in asked)
+        self._replace(replace(self._current, found=left, lost=merge_gaps((*self._current.lost, *lost))))
+
+    def _replace(self, gaps: RecordedGaps) -> None:
+        with self._lock:
+            self._save(gaps)
+            self._current = gaps
+
+    def _save(self, gaps: RecordedGaps) -> None:
+        if gaps != self._saved:
+            self._file.save(gaps)
+            self._saved = gaps
+
+
+def _within(gaps: tuple[Gap, ...], log_start: int, log_end: int) -> tuple[Gap, ...]:
+    return tuple((start, stop) for start, stop in gaps if stop > log_start and start < log_end)
+
+
+def _pairs(rows: list[list[int]]) -> tuple[Gap, ...]:
+    return tuple((int(start), int(stop)) for start, stop in rows)
+
+
+def _merge_overlapping(gaps: tuple[Gap, ...]) -> tuple[Gap, ...]:
+    """Keep adjacent gaps separate: they belong to two segments, and the bucket may have only one of them."""
+    return merge_gaps(gaps, touching=False)
+
+
+def merge_gaps(gaps: tuple[Gap, ...], *, touching: bool = True) -> tuple[Gap, ...]:
+    """Sort *gaps* and join those that overlap, and with *touching* also those that are adjacent."""
+    joined: list[Gap] = []
+    for start, stop in sorted(gaps):
+        if joined and (start < joined[-1][1] or (touching and start == joined[-1][1])):
+            joined[-1] = joined[-1][0], max(stop, joined[-1][1])
+        else:
+            joined.append((start, stop))
+    return tuple(joined)

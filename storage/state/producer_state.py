@@ -1,0 +1,326 @@
+"""Per-partition producer state: duplicate detection, sequence checks, fencing and open transactions.
+
+There is no I/O here. `check` validates a batch before it is written, and `update` records it afterwards. Recovery calls
+only `update`, because the batches in the log were validated when they were appended.
+
+Applies the batches of a log to its producer state.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from operator import attrgetter
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.errors import CoordinatorFenced, InTransaction, OutOfOrderSequence, ProducerFenced
+from tierd.storage.format.batch import BatchHeader, ControlType, parse_control
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.storage.format.txn_index import AbortedEntry
+
+RETAINED_BATCHES = 5
+"""The number of batches per producer kept for duplicate detection: a client's maximum of in-flight requests."""
+_SEQUENCES = 2**31
+
+
+@dataclass(slots=True)
+class BatchMetadata:
+    """The sequence numbers and offsets of an appended batch."""
+
+    first_sequence: int
+    last_sequence: int
+    last_offset: int
+    offset_delta: int
+    timestamp_ms: int
+
+    @property
+    def first_offset(self) -> int:
+        return self.last_offset - self.offset_delta
+
+
+@dataclass(frozen=True, slots=True)
+class CompletedTxn:
+    """A transaction that a marker has just ended."""
+
+    producer_id: int
+    first_offset: int
+    marker_offset: int
+    aborted: bool
+    last_stable: int
+    """The last stable offset after the marker."""
+
+
+class ProducerState:
+    """The state of one producer id."""
+
+    __slots__ = ("batches", "coordinator_epoch", "epoch", "producer_id", "seen_ms", "timestamp_ms", "txn_first_offset")
+
+    def __init__(self, producer_id: int, epoch: int) -> None:
+        self.producer_id = producer_id
+        self.epoch = epoch
+        self.batches: deque[BatchMetadata] = deque(maxlen=RETAINED_BATCHES)
+        self.timestamp_ms = -1
+        self.coordinator_epoch: int | None = None
+        self.txn_first_offset: int | None = None
+        self.seen_ms = 0
+        """The wall clock time of its last activity. Record timestamps are not used, because they may be old."""
+
+    def enter_epoch(self, epoch: int) -> None:
+        if epoch != self.epoch:
+            self.epoch = epoch
+            self.batches.clear()
+
+    def find(self, first_sequence: int, last_sequence: int) -> BatchMetadata | None:
+        for batch in self.batches:
+            if batch.first_sequence == first_sequence and batch.last_sequence == last_sequence:
+                return batch
+        return None
+
+    @property
+    def next_sequence(self) -> int:
+        return (self.batches[-1].last_sequence + 1) % _SEQUENCES if self.batches else 0
+
+    def entry(self) -> ProducerEntry:
+        last = self.batches[-1] if self.batches else None
+        return ProducerEntry(
+            producer_id=self.producer_id,
+            epoch=self.epoch,
+            last_sequence=last.last_sequence if last else None,
+            last_offset=last.last_offset if last else None,
+            offset_delta=last.offset_delta if last else 0,
+            timestamp_ms=self.timestamp_ms,
+            coordinator_epoch=self.coordinator_epoch,
+            txn_first_offset=self.txn_first_offset,
+        )
+
+
+class ProducerStateManager:
+    """The state of all producers of one partition. Event loop thread only."""
+
+    def __init__(self) -> None:
+        self._producers: dict[int, ProducerState] = {}
+        self._open: dict[int, int] = {}
+        """The first offset of each producer's open transaction. Insertion order is offset order."""
+
+    def __len__(self) -> int:
+        return len(self._producers)
+
+    @property
+    def producers(self) -> Iterable[ProducerState]:
+        return self._producers.values()
+
+    @property
+    def first_open(self) -> tuple[int, int] | None:
+        """(first offset, producer id) of the oldest open transaction, or None."""
+        for producer_id, first_offset in self._open.items():
+            return first_offset, producer_id
+        return None
+
+    @property
+    def largest_id(self) -> int | None:
+        return max(self._producers, default=None)
+
+    def check(self, header: BatchHeader) -> BatchMetadata | None:
+        """Return the stored batch if *header* is a duplicate, or None if it is new and may be appended. Raises
+        ProducerFenced, OutOfOrderSequence, InTransaction."""
+        producer = self._producers.get(header.producer_id)
+        if producer is None:
+            return None  # its state may have expired, so any sequence number is accepted
+        first = header.base_sequence
+        duplicate = None
+        _check_epoch(producer, header.producer_epoch)
+        if header.producer_epoch > producer.epoch:
+            if first != 0:
+                raise OutOfOrderSequence(
+                    f"producer {header.producer_id} started epoch {header.producer_epoch} at sequence {first}, not 0"
+                )
+        else:
+            duplicate = producer.find(first, last_sequence(header))
+            if duplicate is None and first != producer.next_sequence:
+                raise OutOfOrderSequence(
+                    f"producer {header.producer_id} sent sequence {first}, expected {producer.next_sequence}"
+                )
+        if producer.txn_first_offset is not None and duplicate is None and not header.transactional:
+            raise InTransaction(
+                f"producer {header.producer_id} sent a non-transactional batch, but has had a transaction open since "
+                f"offset {producer.txn_first_offset}"
+            )
+        return duplicate
+
+    def knows(self, producer_id: int) -> bool:
+        return producer_id in self._producers
+
+    def in_transaction(self, producer_id: int, epoch: int) -> bool:
+        """Return whether the producer has an open transaction in exactly this epoch."""
+        producer = self._producers.get(producer_id)
+        return producer is not None and producer.txn_first_offset is not None and producer.epoch == epoch
+
+    def coordinator_epoch(self, producer_id: int) -> int:
+        """Return the coordinator epoch of the producer's last marker, or -1 if it is unknown."""
+        producer = self._producers.get(producer_id)
+        return -1 if producer is None or producer.coordinator_epoch is None else producer.coordinator_epoch
+
+    def check_epoch(self, header: BatchHeader) -> None:
+        """Check only the producer epoch, as for the broker's own batches. Raises ProducerFenced."""
+        producer = self._producers.get(header.producer_id)
+        if producer is not None:
+            _check_epoch(producer, header.producer_epoch)
+
+    def check_marker(self, producer_id: int, epoch: int, coordinator_epoch: int, *, raised: bool) -> bool:
+        """Return whether the marker must be written, or False if it is a duplicate.
+
+        *raised* means that every marker bumps the epoch (transaction protocol v2), so an open transaction must have an
+        older epoch than its marker. Raises ProducerFenced, CoordinatorFenced.
+        """
+        producer = self._producers.get(producer_id)
+        if producer is None:
+            return True
+        is_open = producer.txn_first_offset is not None
+        _check_epoch(producer, epoch, rise=int(raised and is_open))
+        known = producer.coordinator_epoch
+        if known is not None and known > coordinator_epoch:
+            raise CoordinatorFenced(
+                f"producer {producer_id}: coordinator epoch {coordinator_epoch} is fenced by epoch {known}"
+            )
+        return is_open or producer.epoch != epoch or known != coordinator_epoch
+
+    def update(self, header: BatchHeader, seen_ms: int) -> None:
+        """Record an appended data batch that has a producer id."""
+        producer = self._get_or_create(header.producer_id, header.producer_epoch, seen_ms)
+        producer.batches.append(_batch_metadata(header))
+        producer.timestamp_ms = header.max_timestamp_ms
+        if header.transactional and producer.txn_first_offset is None:
+            producer.txn_first_offset = header.base_offset
+            self._open[header.producer_id] = header.base_offset
+
+    def end_txn(self, header: BatchHeader, kind: int, coordinator_epoch: int, seen_ms: int) -> CompletedTxn | None:
+        """Record a transaction marker. Return the transaction that it ends, or None if none was open."""
+        producer = self._get_or_create(header.producer_id, header.producer_epoch, seen_ms)
+        producer.timestamp_ms = header.max_timestamp_ms
+        producer.coordinator_epoch = coordinator_epoch
+        first_offset, producer.txn_first_offset = producer.txn_first_offset, None
+        self._open.pop(header.producer_id, None)
+        if first_offset is None:
+            return None
+        oldest = self.first_open
+        return CompletedTxn(
+            producer_id=header.producer_id,
+            first_offset=first_offset,
+            marker_offset=header.base_offset,
+            aborted=kind == ControlType.ABORT,
+            last_stable=oldest[0] if oldest else header.base_offset + 1,
+        )
+
+    def recall(self, earlier: Iterable[BatchHeader]) -> None:
+        """Add older data batches, oldest first, for duplicate detection. Unknown producers and epochs are ignored."""
+        by_producer: dict[int, list[BatchMetadata]] = {}
+        for header in earlier:
+            producer = self._producers.get(header.producer_id)
+            if (
+                producer is not None
+                and producer.batches
+                and producer.epoch == header.producer_epoch
+                and header.last_offset < producer.batches[0].first_offset
+            ):
+                by_producer.setdefault(header.producer_id, []).append(_batch_metadata(header))
+        for producer_id, batches in by_producer.items():
+            producer = self._producers[producer_id]
+            free_slots = RETAINED_BATCHES - len(producer.batches)
+            producer.batches.extendleft(reversed(batches[-free_slots:] if free_slots else []))
+
+    def _get_or_create(self, producer_id: int, epoch: int, seen_ms: int) -> ProducerState:
+        producer = self._producers.get(producer_id)
+        if producer is None:
+            producer = self._producers[producer_id] = ProducerState(producer_id, epoch)
+        else:
+            producer.enter_epoch(epoch)
+        producer.seen_ms = seen_ms
+        return producer
+
+    def expire(self, now_ms: int, after_ms: int) -> int:
+        """Remove producers without an open transaction that were idle for *after_ms*, and return their number."""
+        expired = [
+            producer.producer_id
+            for producer in self._producers.values()
+            if producer.txn_first_offset is None and now_ms - producer.seen_ms > after_ms
+        ]
+        for producer_id in expired:
+            del self._producers[producer_id]
+        return len(expired)
+
+    def entries(self) -> list[ProducerEntry]:
+        """Return the entries for a snapshot, which holds only the last batch of each producer."""
+        return [producer.entry() for producer in self._producers.values()]
+
+    @classmethod
+    def from_entries(cls, entries: Iterable[ProducerEntry], seen_ms: int) -> "ProducerStateManager":
+        """Load a snapshot, treating all producers as active at *seen_ms*. Kafka instead drops producers whose record
+        timestamps are old, and so accepts their retries as new. Keeping them is safer, and `expire` bounds it."""
+        self = cls()
+        for entry in entries:
+            producer = self._producers[entry.producer_id] = ProducerState(entry.producer_id, entry.epoch)
+            producer.timestamp_ms = entry.timestamp_ms
+            producer.coordinator_epoch = entry.coordinator_epoch
+            producer.txn_first_offset = entry.txn_first_offset
+            producer.seen_ms = seen_ms
+            if entry.last_offset is not None and entry.last_sequence is not None:
+                producer.batches.append(
+                    BatchMetadata(
+                        (entry.last_sequence - entry.offset_delta) % _SEQUENCES,
+                        entry.last_sequence,
+                        entry.last_offset,
+                        entry.offset_delta,
+                        entry.timestamp_ms,
+                    )
+                )
+        in_txn = [p for p in self._producers.values() if p.txn_first_offset is not None]
+        for producer in sorted(in_txn, key=attrgetter("txn_first_offset")):
+            assert producer.txn_first_offset is not None
+            self._open[producer.producer_id] = producer.txn_first_offset
+        return self
+
+
+def _check_epoch(producer: ProducerState, epoch: int, *, rise: int = 0) -> None:
+    if epoch < producer.epoch + rise:
+        raise ProducerFenced(f"producer {producer.producer_id}: epoch {epoch} is fenced; the log has {producer.epoch}")
+
+
+def _batch_metadata(header: BatchHeader) -> BatchMetadata:
+    return BatchMetadata(
+        header.base_sequence,
+        last_sequence(header),
+        header.last_offset,
+        header.last_offset_delta,
+        header.max_timestamp_ms,
+    )
+
+
+def last_sequence(header: BatchHeader) -> int:
+    """Return the sequence number of the batch's last record. Sequence numbers wrap from 2^31-1 to 0."""
+    return (header.base_sequence + header.last_offset_delta) % _SEQUENCES
+
+
+def apply_batch(
+    producers: ProducerStateManager, header: BatchHeader, batch: bytes | memoryview, seen_ms: int
+) -> CompletedTxn | None:
+    """Apply a stored batch to *producers*, and return the transaction that it ends, if any. *batch* is read only for
+    control batches. One with a valid CRC but an undecodable record is ignored."""
+    if not header.has_producer:
+        return None
+    if not header.control:
+        producers.update(header, seen_ms)
+        return None
+    try:
+        kind, coordinator_epoch = parse_control(next(iter_records(batch, header)))
+    except (CorruptFile, StopIteration):
+        return None
+    if kind not in (0, 1):
+        return None  # not a transaction marker
+    return producers.end_txn(header, kind, coordinator_epoch, seen_ms)
+
+
+def aborted_entry(txn: CompletedTxn | None) -> AbortedEntry | None:
+    """Return the `.txnindex` entry for *txn*, or None unless it was aborted."""
+    if txn is None or not txn.aborted:
+        return None
+    return AbortedEntry(txn.producer_id, txn.first_offset, txn.marker_offset, txn.last_stable)

@@ -1,0 +1,116 @@
+"""The quarantine: the `set-aside` directory, which keeps files and bytes that were removed from a log. Recovery
+truncates nothing that it has not copied here first."""
+
+import errno
+import os
+import threading
+from pathlib import Path
+
+from tierd.base.disk import Disk, write_atomically
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.storage.format.file_names import partition_directory
+from tierd.storage.fs.posix_disk import make_directory
+from tierd.storage.state.offset_gaps import GapFile
+from tierd.storage.state.txn_index_inventory import TxnIndexInventory
+
+TXN_INVENTORY_DIRECTORY = "txnindexes"
+"""The name of the inventory directory, a sibling of the quarantine directory."""
+_CHUNK_BYTES = 1024 * 1024
+
+
+class Quarantine:
+    """Has one subdirectory of *root* per partition. File names show the origin of the bytes. Thread-safe."""
+
+    def __init__(self, root: Path, disk: Disk) -> None:
+        self._root = root
+        self._disk = disk
+        self._lock = threading.Lock()
+        self.count = 0
+        """The number of files quarantined since startup."""
+
+    def cut(self, tp: TopicPartition, path: Path, position: int, size_bytes: int) -> Path | None:
+        """Durably copy bytes [position, size_bytes) of *path*. Return None if they are all zeros."""
+        with path.open("rb") as source:
+            if _only_zeros(source.fileno(), position, size_bytes):
+                return None
+            return self._copy(tp, f"{path.name}.{position}-{size_bytes}", source.fileno(), position, size_bytes)
+
+    def holds(self, path: Path) -> bool:
+        """Return whether *path* contains any non-zero byte. Raises OSError."""
+        with path.open("rb") as source:
+            return not _only_zeros(source.fileno(), 0, path.stat().st_size)
+
+    def move(self, tp: TopicPartition, path: Path) -> Path:
+        """Move the file *path* into quarantine."""
+        folder = self._folder(tp)
+        target = _unused_path(folder, path.name)
+        try:
+            self._disk.replace(path, target)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            with path.open("rb") as source:
+                self._copy(tp, path.name, source.fileno(), 0, path.stat().st_size)
+            self._disk.unlink(path)
+        else:
+            self._disk.fsync_dir(folder)
+            self._count()
+        return target
+
+    def keep(self, tp: TopicPartition, name: str, raw: bytes) -> Path:
+        """Durably store *raw* under *name*, with a number appended if the name is taken."""
+        folder = self._folder(tp)
+        target = _unused_path(folder, name)
+        write_atomically(self._disk, target, raw)
+        self._count()
+        return target
+
+    def gap_file(self, tp: TopicPartition, topic_id: Uuid) -> GapFile:
+        """Return the file that records the partition's lost offsets."""
+        return GapFile(self._root, self._disk, tp, topic_id)
+
+    def txn_listed(self, tp: TopicPartition, topic_id: Uuid) -> TxnIndexInventory:
+        """Return the inventory of the partition's transaction indexes."""
+        folder = self._root.parent / TXN_INVENTORY_DIRECTORY / partition_directory(tp)
+        return TxnIndexInventory(folder / f"{topic_id}.json", self._disk)
+
+    def _copy(self, tp: TopicPartition, name: str, fd: int, position: int, stop: int) -> Path:
+        folder = self._folder(tp)
+        target = _unused_path(folder, name)
+        file = self._disk.open(target, create=True)
+        try:
+            written = 0
+            while chunk := os.pread(fd, min(_CHUNK_BYTES, stop - position - written), position + written):
+                file.pwrite(chunk, written)
+                written += len(chunk)
+            file.fsync()
+        finally:
+            file.close()
+        self._disk.fsync_dir(folder)
+        self._count()
+        return target
+
+    def _count(self) -> None:
+        with self._lock:
+            self.count += 1
+
+    def _folder(self, tp: TopicPartition) -> Path:
+        folder = self._root / partition_directory(tp)
+        make_directory(self._disk, folder)
+        return folder
+
+
+def _only_zeros(fd: int, position: int, stop: int) -> bool:
+    while chunk := os.pread(fd, min(_CHUNK_BYTES, stop - position), position):
+        if chunk.count(0) != len(chunk):
+            return False
+        position += len(chunk)
+    return True
+
+
+def _unused_path(folder: Path, name: str) -> Path:
+    target, number = folder / name, 1
+    while target.exists():
+        target = folder / f"{name}.{number}"
+        number += 1
+    return target

@@ -1,0 +1,121 @@
+"""An inventory, in the state directory, of which segments have a `.txnindex` and of its checksum.
+
+A segment without aborts has no such file, so the partition directory cannot reveal that one is missing, truncated or
+altered. Startup detects this with the inventory, and the index is rebuilt on first use (`txn_index_rebuild`).
+"""
+
+import json
+import logging
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import astuple, dataclass, fields
+from functools import partial
+from pathlib import Path
+from zlib import crc32
+
+from tierd.base.disk import Disk, write_atomically
+from tierd.base.errors import DiskFull
+from tierd.storage.format.file_names import Suffix
+from tierd.storage.fs.posix_disk import make_directory
+from tierd.storage.segment.segment import Segment
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class TxnIndexChecksum:
+    """Valid only while the `.log` has `log_bytes`, since compaction changes the index. The field order is stored."""
+
+    log_bytes: int
+    index_bytes: int
+    crc: int
+    """The CRC-32 of the index file."""
+
+
+_FIELDS = len(fields(TxnIndexChecksum))
+
+
+class TxnIndexInventory:
+    """The inventory of one log. Event loop thread only, except for the function that `update` returns."""
+
+    def __init__(self, path: Path, disk: Disk) -> None:
+        self._path = path
+        self._disk = disk
+        self._lock = threading.Lock()
+        self._listed = _load(path)
+        """The stored entries. None means that the checksum is unknown."""
+        self._wanted: Mapping[int, Segment] = {}
+        self.bases = frozenset(self._listed)
+        """The base offsets of the segments that are in the inventory or are about to be saved."""
+
+    def misses(self, segment: Segment) -> bool:
+        """Return whether the segment's index is missing or altered. An empty one is detected when it is read."""
+        if not segment.has_txn_index:
+            return segment.base in self.bases
+        known, raw = self._listed.get(segment.base), segment.path(Suffix.TXN_INDEX).read_bytes()
+        if known is None or known.log_bytes != segment.size_bytes or not raw:
+            return False
+        return (known.index_bytes, known.crc) != (len(raw), crc32(raw))
+
+    def update(self, segments: Iterable[Segment], *, anew: bool = False) -> Callable[[], None] | None:
+        """Set the inventory to those *segments* that have an index. Return a function that saves it in any thread, or
+        None if nothing changed. With *anew*, all checksums are recomputed."""
+        wanted = {segment.base: segment for segment in segments if segment.has_txn_index}
+        if wanted.keys() == self.bases and not (anew and wanted):
+            return None
+        self.bases, self._wanted = frozenset(wanted), wanted
+        return partial(self._save, anew)
+
+    def _checksum(self, segment: Segment, known: TxnIndexChecksum | None) -> TxnIndexChecksum | None:
+        """Return *known* if the log's size is unchanged, the stored entry if a file is missing, or a new checksum."""
+        if known is not None and known.log_bytes == segment.size_bytes:
+            return known
+        try:
+            raw = segment.path(Suffix.TXN_INDEX).read_bytes()
+            return TxnIndexChecksum(segment.path(Suffix.LOG).stat().st_size, len(raw), crc32(raw))
+        except FileNotFoundError:
+            return self._listed.get(segment.base)
+
+    def forget(self) -> None:
+        """Delete the inventory file of a deleted log."""
+        try:
+            if self._path.exists():
+                self._disk.unlink(self._path)
+        except OSError as error:
+            log.warning(
+                "cannot delete the transaction index inventory", extra={"file": str(self._path), "why": str(error)}
+            )
+
+    def _save(self, recompute: bool) -> None:
+        """After a write error, the next change retries. Without an inventory, tierd merely behaves like Kafka."""
+        with self._lock:
+            try:
+                known = {} if recompute else self._listed
+                listed = {base: self._checksum(segment, known.get(base)) for base, segment in self._wanted.items()}
+                if listed != self._listed:
+                    make_directory(self._disk, self._path.parent)
+                    write_atomically(self._disk, self._path, _encode(listed))
+                    self._listed = listed
+            except (DiskFull, OSError) as error:
+                log.warning(
+                    "cannot save the transaction index inventory", extra={"file": str(self._path), "why": str(error)}
+                )
+
+
+def _encode(listed: Mapping[int, TxnIndexChecksum | None]) -> bytes:
+    """Encode one row per segment: its base offset, followed by the checksum fields if they are known."""
+    return json.dumps(
+        [[base, *(astuple(entry) if entry is not None else ())] for base, entry in sorted(listed.items())]
+    ).encode()
+
+
+def _load(path: Path) -> dict[int, TxnIndexChecksum | None]:
+    """Also accept the older format, which is a list of base offsets."""
+    try:
+        rows = [row if isinstance(row, list) else [row] for row in json.loads(path.read_bytes())]
+        return {int(base): TxnIndexChecksum(*map(int, rest)) if len(rest) == _FIELDS else None for base, *rest in rows}
+    except FileNotFoundError:
+        return {}
+    except (ValueError, TypeError) as error:
+        log.warning("ignoring a corrupt transaction index inventory", extra={"file": str(path), "why": str(error)})
+        return {}

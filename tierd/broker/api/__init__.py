@@ -1,0 +1,1 @@
+"""Request dispatch, and the handlers of the metadata and admin APIs."""

@@ -1,0 +1,228 @@
+"""Handlers for the config APIs. Topic settings can be changed at run time; broker settings are read-only."""
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from tierd.base.errors import DiskFull
+from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.network.acceptor import AdvertisedAddress
+from tierd.broker.partitions.manager import PartitionManager, Topic
+from tierd.broker.topics.manager import TopicError, TopicManager
+from tierd.config.location_types import Secret
+from tierd.config.model import Settings, daemon_settings
+from tierd.config.topic_definitions import BY_NAME
+from tierd.config.topic_precedence import Source
+from tierd.wire.errors import ErrorCode
+from tierd.wire.header import RequestHeader
+
+log = logging.getLogger(__name__)
+
+TOPIC, BROKER = 2, 4
+"""Resource types on the wire."""
+_CLIENT_METRICS = 16
+_LISTABLE_TYPES = frozenset({TOPIC, BROKER, 8, _CLIENT_METRICS, 32})
+"""The types that Kafka lists. tierd has no logger (8), client metrics or group (32) resources."""
+_RESOURCES_PER_YIELD = 10
+_SET, _DELETE, _APPEND, _SUBTRACT = range(4)
+_THROTTLES = ("leader.replication.throttled.replicas", "follower.replication.throttled.replicas")
+"""Kafka settings that tierd does not have. Deleting them succeeds all the same."""
+_DYNAMIC_TOPIC, _STATIC_BROKER, _DEFAULT = 1, 4, 5
+_SOURCES = {Source.TOPIC: _DYNAMIC_TOPIC, Source.BUILT_IN: _DEFAULT}
+_STRING = 2
+_LISTS = frozenset(
+    {"cleanup.policy", "leader.replication.throttled.replicas", "follower.replication.throttled.replicas"}
+)
+
+
+class DescribeConfigs:
+    """Describes topic and broker settings. A resource that is requested more than once is returned once."""
+
+    def __init__(self, partitions: PartitionManager, settings: Settings, advertised: AdvertisedAddress) -> None:
+        self._partitions = partitions
+        self._settings = settings
+        self._advertised = advertised
+
+    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        documented = getattr(request, "include_documentation", False)
+        resources = iter_yielding(dict.fromkeys(request.resources), _RESOURCES_PER_YIELD)
+        return {
+            "results": [
+                self._handle_resource(resource, request.include_synonyms, documented) async for resource in resources
+            ]
+        }
+
+    def _handle_resource(self, resource: Any, synonyms: bool, documented: bool) -> dict[str, object]:
+        try:
+            rows = self._rows(resource, synonyms, documented)
+        except TopicError as error:
+            return _result(resource, error.code, error.message, configs=())
+        wanted = resource.configuration_keys
+        configs = [row for row in rows if wanted is None or row["name"] in wanted]
+        return _result(resource, ErrorCode.NONE, "", configs=configs)
+
+    def _rows(self, resource: Any, synonyms: bool, documented: bool) -> list[dict[str, object]]:
+        if resource.resource_type == TOPIC:
+            return self._topic_rows(_topic(self._partitions, resource.resource_name), synonyms, documented)
+        if resource.resource_type == BROKER:
+            if resource.resource_name not in ("", str(self._settings.node_id)):
+                raise TopicError(ErrorCode.INVALID_REQUEST, f"Unexpected broker id: {resource.resource_name}")
+            return list(self._broker_rows(documented)) if resource.resource_name else []
+        raise TopicError(ErrorCode.INVALID_REQUEST, f"Resource type {resource.resource_type} is not supported.")
+
+    def _topic_rows(self, topic: Topic, synonyms: bool, documented: bool) -> list[dict[str, object]]:
+        rows = []
+        for setting in self._partitions.defaults.in_force(topic.name, topic.row.config, adopted=topic.row.adopted):
+            rule, source = BY_NAME[setting.name], _SOURCES.get(setting.source, _STATIC_BROKER)
+            synonym_rows = [{"name": setting.name, "value": setting.text, "source": source}] if synonyms else ()
+            row = _setting(setting.name, setting.text, source, rule.wire_type, rule.doc if documented else None)
+            rows.append({**row, "synonyms": synonym_rows})
+        return rows
+
+    def _broker_rows(self, documented: bool) -> Iterable[dict[str, object]]:
+        doc = "The address that each listener advertises to clients." if documented else None
+        row = _setting("advertised.listeners", self._advertised_listeners(), _STATIC_BROKER, _STRING, doc)
+        yield {**row, "read_only": True, "is_sensitive": False}
+        for entry in daemon_settings():
+            value: Any = self._settings
+            for attribute in entry.attributes:
+                value = getattr(value, attribute)
+            secret = isinstance(entry.setting.kind, Secret)
+            text = None if value is None or secret else entry.setting.kind.show(value)
+            source = _DEFAULT if value == entry.default and not entry.required else _STATIC_BROKER
+            row = _setting(entry.setting.path, text, source, _STRING, entry.setting.doc if documented else None)
+            yield {**row, "read_only": True, "is_sensitive": secret}
+
+    def _advertised_listeners(self) -> str:
+        """Format the listeners as Kafka does: comma-separated `NAME://host:port`."""
+        addresses = ((name, *self._advertised(name)) for name in self._settings.endpoints)
+        return ",".join(f"{name}://{host}:{port}" for name, host, port in addresses)
+
+
+class AlterConfigs:
+    """Handles IncrementalAlterConfigs and the older AlterConfigs, which replaces all settings at once."""
+
+    def __init__(self, topics: TopicManager, partitions: PartitionManager) -> None:
+        self._topics = topics
+        self._partitions = partitions
+
+    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        resources = iter_yielding(request.resources, _RESOURCES_PER_YIELD)
+        return {
+            "responses": [await self._handle_resource(resource, request.validate_only) async for resource in resources]
+        }
+
+    async def _handle_resource(self, resource: Any, validate_only: bool) -> dict[str, object]:
+        try:
+            if resource.resource_type == BROKER and all(_is_delete(change) for change in resource.configs):
+                # Nothing is ever set on the broker, but kafka-reassign-partitions deletes its throttles.
+                return _result(resource, ErrorCode.NONE, None)
+            if resource.resource_type != TOPIC:
+                raise TopicError(ErrorCode.INVALID_REQUEST, "Only topic configs can be changed at run time.")
+            topic = _topic(self._partitions, resource.resource_name)
+            config = _apply_changes(topic.row.config, resource.configs, self._list_values(topic))
+            await self._topics.reconfigure(topic, config, check_only=validate_only)
+        except TopicError as error:
+            return _result(resource, error.code, error.message)
+        except (DiskFull, OSError) as error:
+            log.error("cannot change topic configuration", extra={"topic": resource.resource_name, "why": str(error)})
+            return _result(resource, ErrorCode.KAFKA_STORAGE_ERROR, str(error))
+        return _result(resource, ErrorCode.NONE, None)
+
+    def _list_values(self, topic: Topic) -> dict[str, str]:
+        """Return the effective value of each list setting. APPEND and SUBTRACT apply to it, whatever its source."""
+        found = self._partitions.defaults.in_force(topic.name, topic.row.config, adopted=topic.row.adopted)
+        return {setting.name: setting.text for setting in found if setting.name in _LISTS and setting.text is not None}
+
+
+class ListConfigResources:
+    """Lists the resources that DescribeConfigs can describe."""
+
+    def __init__(self, partitions: PartitionManager, node_id: int) -> None:
+        self._partitions = partitions
+        self._node_id = node_id
+
+    async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
+        requested = getattr(request, "resource_types", (_CLIENT_METRICS,))
+        wanted = frozenset(requested) or _LISTABLE_TYPES
+        if not wanted <= _LISTABLE_TYPES:
+            return {"error_code": ErrorCode.UNSUPPORTED_VERSION, "config_resources": ()}
+        names = [(topic.name, TOPIC) for topic in self._partitions.topics()] if TOPIC in wanted else []
+        if BROKER in wanted:
+            names.append((str(self._node_id), BROKER))
+        rows = [{"resource_name": name, "resource_type": kind} for name, kind in names]
+        return {"error_code": ErrorCode.NONE, "config_resources": rows}
+
+
+def _is_delete(change: Any) -> bool:
+    return getattr(change, "config_operation", _SET) == _DELETE
+
+
+def _apply_changes(config: Mapping[str, str], changes: Sequence[Any], lists: Mapping[str, str]) -> dict[str, str]:
+    """Return *config* with the changes applied. *lists* are the effective list values. Raise TopicError if invalid."""
+    names = [change.name for change in changes]
+    if len(set(names)) != len(names):
+        raise TopicError(ErrorCode.INVALID_REQUEST, "Error due to duplicate config keys")
+    if not all(hasattr(change, "config_operation") for change in changes):
+        return {change.name: _required_value(change) for change in changes}
+    changed = dict(config)
+    for change in changes:
+        if change.config_operation == _DELETE:
+            if change.name not in BY_NAME and change.name not in _THROTTLES:
+                raise TopicError(ErrorCode.INVALID_CONFIG, f"Unknown topic config name: {change.name}")
+            changed.pop(change.name, None)
+        elif change.config_operation == _SET:
+            changed[change.name] = _required_value(change)
+        else:
+            changed[change.name] = _apply_list_change(change, lists.get(change.name))
+    return changed
+
+
+def _apply_list_change(change: Any, current: str | None) -> str:
+    """Apply APPEND or SUBTRACT to the comma-separated list *current*."""
+    if change.name not in _LISTS or change.config_operation not in (_APPEND, _SUBTRACT):
+        raise TopicError(
+            ErrorCode.INVALID_CONFIG, f"Can't {change.config_operation} to config {change.name}: it is not a list"
+        )
+    items = [item for item in (current or "").split(",") if item]
+    operands = [item.strip() for item in _required_value(change).split(",")]
+    if change.config_operation == _APPEND:
+        return ",".join([*items, *(item for item in operands if item not in items)])
+    return ",".join(item for item in items if item not in operands)
+
+
+def _required_value(change: Any) -> str:
+    if change.value is None:
+        raise TopicError(ErrorCode.INVALID_REQUEST, f"Null value not supported for : {change.name}")
+    value: str = change.value
+    return value
+
+
+def _topic(partitions: PartitionManager, name: str) -> Topic:
+    topic = partitions.topic(name)
+    if topic is None:
+        raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
+    return topic
+
+
+def _setting(name: str, text: str | None, source: int, kind: int, doc: str | None) -> dict[str, object]:
+    return {
+        "name": name,
+        "value": text,
+        "read_only": False,
+        "config_source": source,
+        "is_sensitive": False,
+        "synonyms": (),
+        "config_type": kind,
+        "documentation": doc,
+    }
+
+
+def _result(resource: Any, code: ErrorCode, message: str | None, **fields: object) -> dict[str, object]:
+    return {
+        "error_code": code,
+        "error_message": message,
+        "resource_type": resource.resource_type,
+        "resource_name": resource.resource_name,
+        **fields,
+    }

@@ -1,0 +1,156 @@
+"""Routes each request frame to its handler and encodes the response.
+
+Large requests are decoded, and large responses encoded, in threads so that the event loop can serve other clients. Only
+a few run at once, because a decoded request takes many times the memory of its frame.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+from kio.static.protocol import RequestPayload, ResponsePayload
+
+from tierd.broker.api.api_versions import api_versions
+from tierd.broker.api.large_response_limiter import LARGE_RESPONSE_ROWS, LargeResponseLimiter
+from tierd.broker.common.counters import Counters
+from tierd.broker.common.handler_types import ControlHandler
+from tierd.broker.fetch.handler import FetchHandler
+from tierd.broker.network.connection import Connection, HandlerResult
+from tierd.broker.network.sender import Reply
+from tierd.broker.produce.handler import ProduceHandler
+from tierd.wire.api_versions import ApiKey, is_served
+from tierd.wire.errors import BadFrame, ErrorCode
+from tierd.wire.fetch import FetchRequest, decode_fetch
+from tierd.wire.generic_codec import decode_control, encode_control, make_response
+from tierd.wire.header import RequestHeader, parse_request_header
+from tierd.wire.produce_fast_path import ProduceTemplateCache
+
+LARGE_REQUEST_BYTES = 16 * 1024
+"""Larger requests are decoded in a thread."""
+_MAX_CONCURRENT_LARGE = 2
+_BLOCKING_APIS = frozenset({int(ApiKey.JOIN_GROUP), int(ApiKey.SYNC_GROUP), int(ApiKey.FETCH)})
+"""APIs whose response waits for other clients. They must not hold a decoding slot while they wait."""
+
+# Plain ints avoid an enum lookup on every request.
+_PRODUCE, _FETCH, _API_VERSIONS = int(ApiKey.PRODUCE), int(ApiKey.FETCH), int(ApiKey.API_VERSIONS)
+
+
+class RequestDispatcher:
+    """Implements `FrameHandler` for all APIs."""
+
+    def __init__(
+        self,
+        produce: ProduceHandler,
+        fetch: FetchHandler,
+        control: Mapping[ApiKey, ControlHandler],
+        counters: Counters,
+        listings: LargeResponseLimiter,
+    ) -> None:
+        self._produce = produce
+        self._fetch = fetch
+        self._control = {int(key): handler for key, handler in control.items()}
+        self._counters = counters
+        self._limiter = listings
+        self._decode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
+        self._encode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
+
+    def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
+        response = self._try_fast_path(frame, connection)
+        if response is not None:
+            return response
+        header, position = parse_request_header(frame, connection.session)
+        key = header.api_key
+        self._counters.requests[key] += 1
+        if not is_served(key, header.version):
+            return self._handle_unsupported(header)
+        connection.sweep_state.api_key = key
+        if key == _PRODUCE:
+            shapes = connection.produce_shapes
+            if shapes is None:
+                shapes = connection.produce_shapes = ProduceTemplateCache()
+            return self._produce(header, frame, position, shapes, connection.hold_frame)
+        if len(frame) > LARGE_REQUEST_BYTES:
+            connection.hold_frame()
+            return self._handle_large(header, frame, position, connection)
+        if key == _FETCH:
+            return self._fetch(header, frame, position, connection)
+        request = decode_control(key, header.version, frame[position:])
+        if key == _API_VERSIONS:
+            return _encode(header, api_versions(header.version))
+        return self._handle(header, request)
+
+    def _try_fast_path(self, frame: memoryview, connection: Connection) -> HandlerResult:
+        """Serve a request that has the shape of an earlier one on its connection; None if it needs the normal path."""
+        fetched, produced = connection.fetch_fast_path, connection.produce_shapes
+        if fetched is not None and (reply := fetched.answer(frame, connection.session)) is not None:
+            self._counters.requests[_FETCH] += 1
+            return reply
+        if (
+            produced is not None
+            and (response := self._produce.try_fast_path(frame, produced, connection.session)) is not None
+        ):
+            self._counters.requests[_PRODUCE] += 1
+            if type(response) is not bytes:
+                connection.sweep_state.api_key = _PRODUCE
+            return response
+        return None
+
+    async def _handle(self, header: RequestHeader, request: RequestPayload) -> Reply:
+        semaphore = self._limiter.semaphore_for(header, request)
+        if semaphore is None:
+            return await self._call_handler(header, request)
+        async with semaphore:
+            return await self._call_handler(header, request)
+
+    async def _call_handler(self, header: RequestHeader, request: RequestPayload) -> Reply:
+        if header.api_key == _API_VERSIONS:
+            return _encode(header, api_versions(header.version))
+        response = await self._control[header.api_key](header, request)
+        if not _is_large(response):
+            return _encode(header, response)
+        async with self._encode_slots:
+            return await asyncio.to_thread(_encode, header, response)
+
+    async def _handle_large(
+        self, header: RequestHeader, frame: memoryview, position: int, connection: Connection
+    ) -> Reply | None:
+        async with self._decode_slots:
+            request: Any = await asyncio.to_thread(_decode, header, frame, position)
+            connection.release_frame()
+            if header.api_key == _FETCH:
+                await self._fetch.limiter.wait_for_capacity(request.rows)
+            elif header.api_key not in _BLOCKING_APIS:
+                return await self._handle(header, request)
+        if header.api_key != _FETCH:
+            return await self._handle(header, request)
+        response = self._fetch.handle(header, request)
+        return await response if asyncio.iscoroutine(response) else response
+
+    def _handle_unsupported(self, header: RequestHeader) -> Reply:
+        """Reply to ApiVersions in version 0, so that the client can negotiate. Other APIs close the connection."""
+        if header.api_key != ApiKey.API_VERSIONS:
+            raise BadFrame(
+                f"api key {header.api_key} version {header.version} is not supported (client {header.client_id})"
+            )
+        oldest = header._replace(version=0)
+        return _encode(oldest, api_versions(0, ErrorCode.UNSUPPORTED_VERSION))
+
+
+def _decode(header: RequestHeader, frame: memoryview, position: int) -> RequestPayload | FetchRequest:
+    if header.api_key == _FETCH:
+        return decode_fetch(frame, position, header.version)
+    return decode_control(header.api_key, header.version, frame[position:])
+
+
+def _is_large(response: Mapping[str, object] | ResponsePayload) -> bool:
+    if not isinstance(response, Mapping):
+        return False
+    rows = [row for value in response.values() if isinstance(value, (list, tuple)) for row in value]
+    nested = [value for row in rows if isinstance(row, Mapping) for value in row.values()]
+    return len(rows) + sum(len(value) for value in nested if isinstance(value, (list, tuple))) > LARGE_RESPONSE_ROWS
+
+
+def _encode(header: RequestHeader, response: Mapping[str, object] | ResponsePayload) -> bytes:
+    if isinstance(response, Mapping):
+        response = make_response(header.api_key, header.version, **response)
+    return encode_control(header.correlation_id, header.version, response)

@@ -1,0 +1,1 @@
+"""Interfaces and small utilities shared by all broker packages."""

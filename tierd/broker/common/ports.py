@@ -1,0 +1,90 @@
+"""The broker's interfaces to its child processes: the tierer and the workers. `tierd.daemon` supplies them."""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.status.views import Claim, RemotePartition, RemoteStatus
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
+from tierd.storage.log.record_validation import RecordChecks, ValidationResult
+from tierd.storage.view import LogSeed, LogSlice, PartitionView, TimestampOffset
+
+
+class Worker(Protocol):
+    """The worker process that compacts logs. Event loop thread only."""
+
+    async def clean(self, job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:
+        """Run *job*, calling *take* for each cleaned segment in offset order until it returns False.
+
+        Raise CorruptFile, DiskFull, WorkerGone or another TierdError.
+        """
+
+    async def close(self) -> None: ...
+
+
+class BatchValidator(Protocol):
+    """Validates the records of large batches off the event loop, normally in a worker process."""
+
+    async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
+        """Raise WorkerGone or another TierdError."""
+
+    async def close(self) -> None: ...
+
+
+class RemoteTier(Protocol):
+    """The tierer as the broker sees it. Event loop thread only. Any call may raise RemoteUnavailable or CorruptFile."""
+
+    @property
+    def claim(self) -> Claim: ...
+
+    def remote_partition(self, part: PartitionId) -> RemotePartition | None:
+        """Return the remote state that the tierer last pushed, or None if it is unknown."""
+
+    async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
+        """Read whole remote batches below *stop*, starting with the first whose last offset is at least *offset*.
+
+        The first batch is always returned; more follow, across segments, up to *max_bytes* in total. The result is
+        empty if compaction has removed the whole range, and the caller then continues at *stop*. If the call is
+        cancelled, the download continues into the cache.
+        """
+
+    async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
+        """Return the first remote record in [start, stop) with a timestamp of at least *timestamp_ms*."""
+
+    async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
+        """Return the first remote record that has the largest timestamp in [start, stop)."""
+
+    async def seed(self, part: PartitionId) -> LogSeed:
+        """Return the producer snapshot and the leader epochs at the remote end offset."""
+
+    async def publish_head(self, part: PartitionId) -> None:
+        """Wait until the head in the bucket has the log start offset of the last `partition_changed`."""
+
+    async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
+        """Return whether a fresh LIST shows intact copies of all offsets in [start, stop)."""
+
+    async def check_topic_name(self, topic: str) -> str | None:
+        """Explain why the object store cannot hold a topic with this name, or return None if it can."""
+
+    async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
+        """Wait until no upload of *part* is in progress, then return its remote state.
+
+        First report `cleaning` through `partition_changed`. No upload starts until that is cleared.
+        """
+
+    def partition_changed(self, view: PartitionView) -> None:
+        """Send a partition's full state: after it opens, rolls, flushes closed segments, evicts or changes settings.
+
+        It is not called per append, so the tierer's log end and last stable offsets may lag until the next change or
+        the next one-second tick.
+        """
+
+    def topic_changed(
+        self, topic: str, topic_id: Uuid, partitions: int, config: dict[str, str], created_ms: int
+    ) -> None:
+        """Report a new topic or changed settings. The tierer writes the topic file."""
+
+    def topic_deleted(self, topic: str, topic_id: Uuid, partitions: int, deleted_ms: int) -> None:
+        """Report a durable deletion. The tierer writes the tombstone, calls `tombstone_written`, and deletes later."""
+
+    async def status(self) -> dict[PartitionId, RemoteStatus]: ...

@@ -1,0 +1,84 @@
+"""asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work.
+
+asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from typing import Any, TypeVar
+
+from tierd.base.errors import TierdError
+
+_T = TypeVar("_T")
+
+
+def _report_to_loop(error: BaseException) -> None:
+    asyncio.get_running_loop().call_exception_handler({"message": "background task failed", "exception": error})
+
+
+class BackgroundTasks:
+    """Tasks that continue if their caller is cancelled, so that a disconnect cannot leave a topic half created.
+
+    The owner drains them at shutdown. An error that is not *expected* is a bug and goes to *broken* (by default the
+    loop's exception handler), even if the caller is gone. Event loop thread only.
+    """
+
+    def __init__(
+        self,
+        broken: Callable[[BaseException], None] = _report_to_loop,
+        expected: tuple[type[BaseException], ...] = (TierdError, OSError),
+    ) -> None:
+        self._broken = broken
+        self._expected = expected
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
+        """Start *work*. Cancelling a caller that awaits the returned task also cancels the task."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_done)
+        return task
+
+    async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
+        """Run *work* and return its result. Cancelling the caller does not cancel the work."""
+        return await asyncio.shield(self.spawn(work))
+
+    async def drain(self, timeout_s: float | None = None) -> None:
+        """Wait for all tasks, including those started meanwhile. Cancel any that are still running after
+        *timeout_s*."""
+        while self._tasks:
+            _, late = await asyncio.wait(set(self._tasks), timeout=timeout_s)
+            for task in late:
+                task.cancel()
+
+    def _on_done(self, task: "asyncio.Task[Any]") -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, self._expected):
+            self._broken(error)
+
+
+_Item = TypeVar("_Item")
+
+
+async def iter_yielding(items: Iterable[_Item], batch_size: int) -> AsyncIterator[_Item]:
+    """Iterate over *items*, yielding to the event loop after every *batch_size* of them.
+
+    Other tasks run in between, so check each item's state when it is reached, and do not pass a dict or set that they
+    may change.
+    """
+    for number, item in enumerate(items, 1):
+        yield item
+        if number % batch_size == 0:
+            await asyncio.sleep(0)
+
+
+async def wait_until(deadline: float, tasks: "Sequence[asyncio.Task[Any]]") -> None:
+    """Wait until all *tasks* are done or the loop's clock reaches *deadline*. Without tasks, sleep until then."""
+    remaining_s = deadline - asyncio.get_running_loop().time()
+    if not tasks:
+        await asyncio.sleep(max(remaining_s, 0))
+    elif remaining_s > 0:
+        await asyncio.wait(tasks, timeout=remaining_s)
+    else:
+        await asyncio.sleep(0)

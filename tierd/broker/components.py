@@ -1,0 +1,241 @@
+"""Constructs the broker's components and wires them together, in dependency order."""
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import Protocol
+
+from tierd.base.clock import Clock
+from tierd.base.errors import StartRefused
+from tierd.base.ids import TopicPartition
+from tierd.broker.api.delete_records import DeleteRecords
+from tierd.broker.common.audit_log import AuditFileSink, AuditLogSink, Auditor, Denial
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.common.counters import Counters
+from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
+from tierd.broker.fetch.handler import FetchHandler
+from tierd.broker.fetch.remote_reads import RemoteReadManager
+from tierd.broker.fetch.sessions import FetchSessionCache
+from tierd.broker.groups.broker_adapters import BrokerTopicLookup
+from tierd.broker.groups.classic.model import GroupLimits
+from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.offset_backup import OffsetBackup, OffsetBackupStore
+from tierd.broker.groups.offset_expiration import OffsetExpiration
+from tierd.broker.groups.transactional_offsets import TransactionalOffsets
+from tierd.broker.maintenance.housekeeping import Housekeeping
+from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
+from tierd.broker.maintenance.log_dir_moves import LogDirMover
+from tierd.broker.network.sasl.credential_store import CredentialStore
+from tierd.broker.partitions.disk_throttle import DiskThrottle
+from tierd.broker.partitions.group_commit import GroupCommitter
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.partitions.segment_repair import SegmentRepairer
+from tierd.broker.produce.deferred_validation import DeferredAppendQueue, ThreadValidator
+from tierd.broker.produce.handler import DeferredResult, ProduceHandler
+from tierd.broker.quotas.manager import ClientQuotaManager
+from tierd.broker.security.acl_quota_backup import AccessBackup, AccessBackupStore
+from tierd.broker.security.authorizer import Authorizer
+from tierd.broker.topics.internal_topic import InternalTopic
+from tierd.broker.topics.manager import TopicManager
+from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
+from tierd.broker.transactions.marker_writer import MarkerWriter
+from tierd.broker.transactions.ports import STATE_TOPIC
+from tierd.broker.transactions.producer_ids import ProducerIdManager
+from tierd.config.model import Settings
+
+
+class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):
+    """Stores backups of group offsets, ACLs and quotas in the bucket, for recovery after the disks are lost."""
+
+
+class BrokerComponents:
+    """Only constructs the components. `Broker` starts and stops them."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        registry: Registry,
+        partitions: PartitionManager,
+        tier: RemoteTier | None,
+        clock: Clock,
+        *,
+        worker: Worker | None,
+        looker: BatchValidator | None,
+        files: MetadataBackupTier | None = None,
+    ) -> None:
+        self.settings, self.partitions, self.tier, self._clock = settings, partitions, tier, clock
+        self.counters = Counters()
+        self.housekeeping = self._housekeeping()
+        self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
+        self.commits = GroupCommitter(
+            self.counters, committed=self.housekeeping.appended, broken=self.housekeeping.fail
+        )
+        self.read_threads = ThreadPoolExecutor(4, "reads")
+        self.lookup_threads = ThreadPoolExecutor(2, "lookups")
+
+        self.users = CredentialStore(registry)
+        self.topics = TopicManager(partitions, tier, clock)
+        self.moves = LogDirMover(partitions, tier)
+        self.delete_records = DeleteRecords(partitions, tier)
+        self.log_cleaner = None if worker is None else self._cleaning(worker)
+
+        self.remote_reads = None if tier is None else RemoteReadManager(tier, clock, self.counters)
+        self.audit = _audit(settings, clock)
+        self.authorizer = self._authorizer(registry)
+        self.quotas = ClientQuotaManager(
+            registry, clock, windows=settings.access.quota_windows, window_s=settings.access.quota_window_s
+        )
+        self.fetch_sessions = FetchSessionCache(clock, settings.fetch_session_slots, partitions.names)
+        self.fetch = FetchHandler(partitions, self.remote_reads, self.counters, self.authorizer, self.fetch_sessions)
+
+        self.topic_ids = BrokerTopicLookup(partitions)
+        self.offsets = self._internal(OFFSETS_TOPIC, settings.offsets_topic_partitions)
+        self._legacy_values = any(directory.zookeeper_mode for directory in partitions.directories)
+        self.coordinator = GroupCoordinator(
+            self.offsets, clock, limits=_group_limits(settings), legacy_values=self._legacy_values
+        )
+        self.consumer_groups = ConsumerGroupManager(self.coordinator, self.topic_ids)
+        self.expiry = self._expiry()
+        self.exports = () if files is None else self._exports(registry, files)
+
+        self.producer_ids = ProducerIdManager(registry, clock, self._largest_producer_id)
+        self.markers = self._markers()
+        self.transactions = self._transactions()
+
+        self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(looker or ThreadValidator())
+        self.disk_throttle = DiskThrottle(
+            partitions.data_dirs, clock, settings.disk_slow_bytes, settings.disk_reserve_bytes
+        )
+        self.produce = self._produce()
+
+    def _housekeeping(self) -> Housekeeping:
+        return Housekeeping(
+            self.partitions,
+            self.tier,
+            self._clock,
+            retention_check_ms=self.settings.retention_check_ms,
+            producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
+        )
+
+    def _cleaning(self, worker: Worker) -> LogCleaner:
+        cleaner = self.settings.cleaner
+        limits = CleanerLimits(
+            memory_bytes=cleaner.memory_bytes,
+            reserve_bytes=self.settings.disk_reserve_bytes,
+            backoff_ms=cleaner.backoff_ms,
+        )
+        return LogCleaner(
+            self.partitions, worker, self.tier, self._clock, self.counters, limits, changed=self.housekeeping.appended
+        )
+
+    def _authorizer(self, registry: Registry) -> Authorizer | None:
+        access = self.settings.access
+        if not access.authorizer:
+            return None
+        return Authorizer(
+            registry, super_users=access.super_users, allow_without=access.allow_without_acl, tell=self._denied
+        )
+
+    def _denied(self, denied: Denial) -> None:
+        self.counters.denied += 1
+        if self.audit is not None:
+            self.audit.denied(denied)
+
+    def _internal(self, name: str, default_partitions: int) -> InternalTopic:
+        return InternalTopic(
+            name,
+            self.topics,
+            self.partitions,
+            self._clock,
+            self.read_threads,
+            appended=self.housekeeping.appended,
+            commits=self.commits,
+            default_partitions=default_partitions,
+        )
+
+    def _exports(self, registry: Registry, files: MetadataBackupTier) -> tuple[OffsetBackup | AccessBackup, ...]:
+        every_ms, enforced = self.settings.remote.groups_interval_ms, self.settings.access.authorizer
+        return (
+            OffsetBackup(self.coordinator, self.offsets, files, every_ms),
+            AccessBackup(registry, files, self._clock, every_ms, enforced=enforced),
+        )
+
+    def _expiry(self) -> OffsetExpiration:
+        groups = self.settings.groups
+        return OffsetExpiration(
+            self.coordinator, keep_ms=groups.retention_minutes * 60_000, every_ms=groups.expiry_check_ms
+        )
+
+    def _markers(self) -> MarkerWriter:
+        return MarkerWriter(
+            self.partitions,
+            self.tier,
+            self._clock,
+            self.commits,
+            TransactionalOffsets(self.coordinator),
+            appended=self.housekeeping.appended,
+        )
+
+    def _transactions(self) -> TransactionCoordinator:
+        txn_settings = self.settings.transactions
+        return TransactionCoordinator(
+            self._internal(STATE_TOPIC, txn_settings.topic_partitions),
+            self.markers,
+            self._clock,
+            self.producer_ids.next_id,
+            epoch=lambda: self.partitions.epoch,
+            on_disk=self._on_disk,
+            limits=TransactionLimits(
+                max_timeout_ms=txn_settings.max_timeout_ms,
+                unused_ms=txn_settings.unused_ms,
+                memory_bytes=txn_settings.memory_bytes,
+            ),
+            legacy_values=self._legacy_values,
+            broken=self.housekeeping.fail,
+        )
+
+    def _produce(self) -> ProduceHandler:
+        return ProduceHandler(
+            self.partitions,
+            self.tier,
+            self._clock,
+            self.counters,
+            self.commits,
+            self.deferred_appends,
+            verifier=self.transactions,
+            appended=self.disk_throttle.wrap_append_callback(self.housekeeping.appended),
+            authorizer=self.authorizer,
+        )
+
+    def _on_disk(self, name: TopicPartition) -> bool:
+        """Return whether the partition's acknowledged writes are durable."""
+        found = self.partitions.get(name.topic, name.partition)
+        return found is not None and found.log.commits
+
+    def _largest_producer_id(self) -> int | None:
+        ids = [largest for partition in self.partitions if (largest := partition.log.largest_producer_id) is not None]
+        return max(ids, default=None)
+
+
+def _audit(settings: Settings, clock: Clock) -> Auditor | None:
+    """Return None if auditing is disabled. Raise StartRefused if the audit file cannot be opened."""
+    sinks: list[AuditFileSink | AuditLogSink] = [AuditLogSink()] if settings.access.audit_log else []
+    if settings.access.audit_file is not None:
+        try:
+            sinks.append(AuditFileSink(settings.access.audit_file))
+        except OSError as error:
+            raise StartRefused(f"cannot open tierd.audit.file: {error}") from error
+    return Auditor(sinks, clock) if sinks else None
+
+
+def _group_limits(settings: Settings) -> GroupLimits:
+    groups = settings.groups
+    return GroupLimits(
+        initial_delay_ms=groups.initial_delay_ms,
+        max_size=groups.max_size,
+        offset_metadata=groups.offset_metadata,
+        consumer_session_ms=groups.consumer_session_ms,
+        consumer_heartbeat_ms=groups.consumer_heartbeat_ms,
+        consumer_max_size=groups.consumer_max_size,
+        memory_bytes=groups.memory_bytes,
+    )

@@ -1,0 +1,143 @@
+"""Disaster recovery: recreates topics and restores group offsets from the bucket after the disks were lost.
+
+Topics are created empty, and `PartitionManager.begin` then advances them to their remote end offsets. Every step is
+idempotent, so an interrupted startup can be repeated. Event loop thread only.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from dataclasses import replace
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.groups.coordinator import GroupCoordinator
+from tierd.broker.groups.offset_backup import RestoreCounts, restore
+from tierd.broker.partitions.create_delete import LogCreation
+from tierd.broker.partitions.manager import PartitionManager, Topic
+from tierd.broker.partitions.offline import NO_DIRECTORY
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.partitions.registry import INHERITED, TopicRow
+from tierd.broker.transactions.ports import Marker, MarkerChannel
+from tierd.config.topic_definitions import TopicConfigError
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
+from tierd.storage.log.log import Log
+
+log = logging.getLogger(__name__)
+
+_CREATE_BATCH = 64
+"""Partitions created concurrently."""
+
+
+async def restore_topics(partitions: PartitionManager, rows: Iterable[TopicRow]) -> None:
+    """Create the topics of *rows* that do not exist locally. Raise DiskFull or OSError.
+
+    If several have the same name, the newest is restored and the others stay untouched in the bucket.
+    """
+    for row in sorted(rows, key=lambda row: (row.name, -row.created_ms, row.id)):
+        topic = partitions.topic(row.name)
+        if topic is None:
+            topic = await _restore_topic(partitions, _with_valid_config(partitions, row))
+        if topic.id == row.id:
+            _mark_restored(topic)
+        else:
+            fields = {"topic": row.name, "topic_id": str(row.id), "taken": str(topic.id)}
+            log.warning(
+                "not restoring topic: a newer one has the same name; its data stays in the bucket", extra=fields
+            )
+
+
+def _mark_restored(topic: Topic) -> None:
+    """This includes the empty partitions that an interrupted startup created."""
+    for partition in topic.partitions.values():
+        partition.restored = not partition.log.log_end
+
+
+async def clear_adopted_flags(partitions: PartitionManager, topic_ids: Iterable[Uuid], tier: RemoteTier) -> None:
+    """Unmark topics that were adopted after the registry was lost, but that tierd created according to the bucket.
+    Their unset settings then use the normal defaults again."""
+    for topic in filter(None, map(partitions.topic_by_id, topic_ids)):
+        if topic.row.adopted and not topic.read_only:
+            await asyncio.to_thread(partitions.registry.clear_adopted, topic.id)
+            topic.row = replace(topic.row, adopted=False)
+            partitions.configure(topic, topic.row.config, tier)
+            log.info(
+                "adopted topic matches a topic in the bucket; default settings apply again", extra={"topic": topic.name}
+            )
+
+
+def _with_valid_config(partitions: PartitionManager, row: TopicRow) -> TopicRow:
+    """Invalid settings are all ignored, and the topic is treated as adopted so that retention deletes nothing."""
+    try:
+        return replace(row, config=partitions.defaults.check(row.name, row.config, adopted=row.adopted))
+    except TopicConfigError as error:
+        log.error("ignoring invalid topic configuration", extra={"topic": row.name, "why": str(error)})
+        return replace(row, config={}, adopted=True)
+
+
+async def _restore_topic(partitions: PartitionManager, row: TopicRow) -> Topic:
+    registry, numbers = partitions.registry, range(row.partitions)
+    # Placements first: a startup that finds the topic then creates all its partitions, even if it is adopted.
+    await asyncio.to_thread(registry.place, {PartitionId(row.id, number): NO_DIRECTORY for number in numbers})
+    await asyncio.to_thread(registry.add, row)
+    topic = partitions.add(row)
+    for at in range(0, len(numbers), _CREATE_BATCH):
+        jobs = partitions.plan_creation(topic, numbers[at : at + _CREATE_BATCH])
+        logs = await asyncio.gather(*(asyncio.to_thread(_create_log, job) for job in jobs))
+        placements = {
+            PartitionId(row.id, created.name.partition): partitions.data_dirs.of(created).id or "" for created in logs
+        }
+        await asyncio.to_thread(registry.place, placements)
+        partitions.add_logs(topic, logs, None)
+    fields = {"topic": row.name, "topic_id": str(row.id), "partitions": row.partitions}
+    log.info("topic restored from the bucket", extra=fields)
+    return topic
+
+
+def _create_log(job: LogCreation) -> Log:
+    return replace(job, epoch=None).run()  # The bucket determines the first offset.
+
+
+async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partitions: PartitionManager) -> RestoreCounts:
+    """Durably commit the group offsets in *file*. Raise TierdError or OSError."""
+
+    def end_of(offset: GroupOffset) -> int | None:
+        found = partitions.get(offset.topic, offset.partition)
+        return None if found is None or offset.topic_id not in (None, found.id.topic_id) else _end_offset(found)
+
+    restored = await restore(file, coordinator, end_of)
+    topic = partitions.topic(OFFSETS_TOPIC)
+    for partition in topic.partitions.values() if topic is not None else ():
+        await _flush(partition)
+    return restored
+
+
+async def abort_inherited_transactions(partitions: PartitionManager, markers: MarkerChannel) -> None:
+    """Durably abort the open transactions of restored logs (`INHERITED`), before any client is served.
+
+    They have no coordinator, so they would block consumers and uploads forever. Raise TierdError or OSError.
+    """
+    if not partitions.registry.get(INHERITED):
+        return
+    for partition in [partition for partition in partitions if partition.log.first_open is not None]:
+        for producer in (producer for producer in partition.log.producers if producer.txn_first_offset is not None):
+            marker = Marker(producer.producer_id, producer.epoch, 0, commit=False, from_local_coordinator=True)
+            error = (await markers.write(marker, [partition.name]))[partition.name]
+            fields = {"partition": str(partition), "producer": producer.producer_id, "first": producer.txn_first_offset}
+            log.warning(
+                "restored transaction without an end marker %s", "stays open" if error else "is aborted", extra=fields
+            )
+        await _flush(partition)
+    partitions.registry.put(INHERITED, "")
+
+
+async def _flush(partition: Partition) -> None:
+    if (job := partition.log.unflushed(active=True)) is not None:
+        await asyncio.to_thread(job.run)
+        partition.log.flushed(job)
+
+
+def _end_offset(partition: Partition) -> int:
+    """Return the log end offset, or the remote end offset if the partition has yet to advance to it."""
+    return max(partition.log.log_end, partition.copied_to or 0)

@@ -1,0 +1,1 @@
+"""The Fetch and ListOffsets APIs: reads from local logs and from remote storage."""

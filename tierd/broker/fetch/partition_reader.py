@@ -1,0 +1,292 @@
+"""Reads the partitions of a Fetch request: takes the local data and plans the remote reads.
+
+One byte budget covers both tiers. The first batch of the first partition with data is returned even if it exceeds the
+budget. An error affects only its own partition.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.broker.common.counters import Counters
+from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest
+from tierd.broker.fetch.sessions import FetchContext
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
+from tierd.storage.view import LogSlice
+from tierd.wire.errors import ErrorCode
+from tierd.wire.fetch import FetchPartition, PartitionFetched
+from tierd.wire.primitives import TopicKey
+
+MAX_REMOTE_READS = 16
+"""Per request. Further remote partitions are left for the next request."""
+PARTITIONS_PER_YIELD = 100
+
+
+@dataclass(slots=True)
+class ReadPass:
+    """The result of one pass over the partitions of a request."""
+
+    remaining_bytes: int
+    rows: list[list[PartitionFetched]] = field(default_factory=list)
+    slices: dict[tuple[int, int], LogSlice] = field(default_factory=dict)
+    """The records, by (topic, partition) position in `rows`."""
+    remote: list[tuple[int, int, RemoteReadRequest]] = field(default_factory=list)
+    """The position and request of each planned remote read. Its bytes are deducted from the budget in advance."""
+    probes: int = 0
+    """Reads started although the bucket is unavailable, to detect its recovery."""
+    read_bytes: int = 0
+    failed: bool = False
+
+    def put(self, slot: tuple[int, int], row: PartitionFetched, records: LogSlice) -> None:
+        topic, index = slot
+        self.rows[topic][index] = row
+        self.slices[slot] = records
+        self.read_bytes += records.length
+        self.remaining_bytes -= records.length
+
+    def release(self) -> None:
+        for records in self.slices.values():
+            records.release()
+        self.slices.clear()
+
+
+class PartitionReader:
+    """Event loop thread only."""
+
+    def __init__(self, partitions: PartitionManager, reads: RemoteReadManager | None, counters: Counters) -> None:
+        self._partitions = partitions
+        self._reads = reads
+        self._counters = counters
+
+    def read_all(self, context: FetchContext) -> ReadPass:
+        request = context.request
+        state = ReadPass(request.max_bytes)
+        for topic, (_, wanted) in enumerate(request.topics):
+            state.rows.append([])
+            self._read_partitions(state, topic, wanted, context)
+        return state
+
+    async def read_all_yielding(self, context: FetchContext) -> ReadPass:
+        """Like `read_all`, but yield to the event loop if there are many partitions."""
+        request = context.request
+        if request.rows <= PARTITIONS_PER_YIELD:
+            return self.read_all(context)
+        state = ReadPass(request.max_bytes)
+        handled = 0
+        try:
+            for topic, (_, wanted) in enumerate(request.topics):
+                state.rows.append([])
+                for at in range(0, len(wanted), PARTITIONS_PER_YIELD):
+                    chunk = wanted[at : at + PARTITIONS_PER_YIELD]
+                    self._read_partitions(state, topic, chunk, context)
+                    handled += len(chunk)
+                    if handled >= PARTITIONS_PER_YIELD:
+                        handled = 0
+                        await asyncio.sleep(0)
+        except BaseException:
+            state.release()
+            raise
+        return state
+
+    def existing_partitions(self, context: FetchContext) -> list[Partition]:
+        return [
+            partition
+            for topic, wanted in context.request.topics
+            if (name := self._partitions.topic_name(topic)) is not None
+            for want in wanted
+            if (partition := self._partitions.get(name, want.partition)) is not None
+        ]
+
+    def _read_partitions(
+        self, state: ReadPass, topic: int, wanted: Sequence[FetchPartition], context: FetchContext
+    ) -> None:
+        rows = state.rows[topic]
+        key = context.request.topics[topic][0]
+        name = self._partitions.topic_name(key)
+        if name is None:
+            state.failed = True
+            rows += [
+                PartitionFetched(want.partition, self._unknown_id_error(key, want.partition, context))
+                for want in wanted
+            ]
+            return
+        if context.may_read is not None and not context.may_read(name):
+            state.failed = True
+            rows += [PartitionFetched(want.partition, ErrorCode.TOPIC_AUTHORIZATION_FAILED) for want in wanted]
+            return
+        for want in wanted:
+            partition = self._partitions.get(name, want.partition)
+            slot = (topic, len(rows))
+            rows.append(_EMPTY)
+            if partition is None:
+                state.failed = True
+                rows[-1] = PartitionFetched(want.partition, self._partitions.missing_error(name, want.partition))
+            else:
+                rows[-1] = self._read(state, slot, partition, want, context.request.isolation == 1)
+
+    def _unknown_id_error(self, key: TopicKey, index: int, context: FetchContext) -> ErrorCode:
+        """Return the error code for an unknown topic id. The fetch session may remember the topic's name."""
+        cached = None if context.session is None else context.session.partitions.get((key, index))
+        if cached is None or cached.name is None:
+            return ErrorCode.UNKNOWN_TOPIC_ID
+        if context.may_read is not None and not context.may_read(cached.name):
+            return ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        recreated = self._partitions.get(cached.name, index) is not None
+        return ErrorCode.INCONSISTENT_TOPIC_ID if recreated else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+
+    def _read(
+        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+    ) -> PartitionFetched:
+        error_code = _check_partition(partition, want)
+        if error_code:
+            state.failed = True
+            return PartitionFetched(want.partition, error_code)
+        local_log = partition.log
+        if want.offset < local_log.local_start and self._reads is not None:
+            return self._plan_remote(state, slot, partition, want, committed)
+        if state.remaining_bytes <= 0 and (state.read_bytes > 0 or state.remote):
+            return _row(partition, want, committed, None)
+        try:
+            records = local_log.read(want.offset, min(want.max_bytes, state.remaining_bytes), committed=committed)
+        except RepairInProgress:
+            return _row(partition, want, committed, None)  # The partition wakes its waiters after the repair.
+        except OffsetOutOfRange:
+            # The offset is within the log, so it is in remote storage, but no bucket is configured.
+            state.failed = True
+            return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
+        except (TierdError, OSError) as error:
+            return self._read_error(state, partition, want, error)
+        return self._include(state, slot, partition, want, committed, records)
+
+    def _read_error(
+        self, state: ReadPass, partition: Partition, want: FetchPartition, error: TierdError | OSError
+    ) -> PartitionFetched:
+        state.failed = True
+        code = self._partitions.handle_error(partition, error, "local read failed", at=want.offset)
+        return PartitionFetched(want.partition, code)
+
+    def _include(
+        self,
+        state: ReadPass,
+        slot: tuple[int, int],
+        partition: Partition,
+        want: FetchPartition,
+        committed: bool,
+        records: LogSlice,
+    ) -> PartitionFetched:
+        """Add *records* unless they exceed the budget, which only the first data of a response may do."""
+        if records.length == 0 or (
+            state.read_bytes > 0 and records.length > min(want.max_bytes, state.remaining_bytes)
+        ):
+            records.release()
+            return _row(partition, want, committed, None)
+        row = _row(partition, want, committed, records)
+        state.put(slot, row, records)
+        return row
+
+    def _plan_remote(
+        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+    ) -> PartitionFetched:
+        assert self._reads is not None
+        stop = partition.log.remote_end(want.offset, committed=committed)
+        if want.offset >= stop:
+            # Another broker has yet to upload it, which wakes the waiters.
+            return _row(partition, want, committed, None)
+        if self._reads.is_unavailable(partition):
+            # Start a read anyway, to detect when the bucket is available again.
+            state.failed = True
+            if state.probes < MAX_REMOTE_READS:
+                state.probes += 1
+                self._probe(RemoteReadRequest(partition, want.offset, want.max_bytes, stop, committed))
+            return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
+        limit = max(min(want.max_bytes, state.remaining_bytes), 0)
+        if len(state.remote) < MAX_REMOTE_READS and (limit > 0 or not (state.remote or state.read_bytes)):
+            state.remote.append((*slot, RemoteReadRequest(partition, want.offset, limit, stop, committed)))
+            state.remaining_bytes -= limit
+        return _row(partition, want, committed, None)
+
+    def _probe(self, want: RemoteReadRequest) -> None:
+        assert self._reads is not None
+        self._reads.detach(want, self._reads.begin(want))
+
+    def complete_remote_read(
+        self,
+        state: ReadPass,
+        slot: tuple[int, int],
+        want: RemoteReadRequest,
+        wanted: FetchPartition,
+        committed: bool,
+        task: "asyncio.Task[LogSlice]",
+    ) -> PartitionFetched | None:
+        """Return the response entry for a finished remote read, or None if the bucket was unavailable."""
+        try:
+            records = task.result()
+        except RemoteUnavailable:
+            return None
+        except (TierdError, OSError):  # Logged by RemoteReadManager.
+            state.failed = True
+            return PartitionFetched(wanted.partition, ErrorCode.KAFKA_STORAGE_ERROR)
+        partition = want.partition
+        if records.length == 0 and want.stop > want.offset:
+            # Compaction removed all remote records from here on; continue at the first local offset.
+            records.release()
+            beyond = FetchPartition(wanted.partition, want.stop, wanted.max_bytes)
+            return self._read_beyond(state, slot, partition, beyond, committed)
+        self._counters.fetched_remote_bytes += records.length
+        if committed and records.stop is not None:
+            # The records are remote, but the marker that aborts them may still be only in the local log.
+            try:
+                local = partition.log.aborted(wanted.offset, records.stop)
+            except RepairInProgress:
+                records.release()
+                return _row(partition, wanted, committed, None)
+            except (TierdError, OSError) as error:
+                records.release()
+                return self._read_error(state, partition, wanted, error)
+            records.aborted = tuple(dict.fromkeys((*records.aborted, *local)))
+        return self._include(state, slot, partition, wanted, committed, records)
+
+    def _read_beyond(
+        self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
+    ) -> PartitionFetched:
+        if want.offset < partition.log.local_start:
+            return _row(partition, want, committed, None)  # Evicted meanwhile; the next fetch reads it from the bucket.
+        return self._read(state, slot, partition, want, committed)
+
+
+_EMPTY = PartitionFetched(-1)
+
+
+def _check_partition(partition: Partition, want: FetchPartition) -> ErrorCode:
+    if partition.deleted:
+        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    if partition.offline:
+        return ErrorCode.KAFKA_STORAGE_ERROR
+    local_log = partition.log
+    client_epoch = want.current_leader_epoch
+    # A log without batches, or with only v0 and v1 messages, has epoch -1. librdkafka then sends epoch 0.
+    if (
+        client_epoch is not None
+        and client_epoch != local_log.leader_epoch
+        and client_epoch != max(local_log.leader_epoch, 0)
+    ):
+        return (
+            ErrorCode.FENCED_LEADER_EPOCH if client_epoch < local_log.leader_epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
+        )
+    if not local_log.log_start <= want.offset <= local_log.log_end:
+        # Respond like a Kafka follower (KIP-392): OFFSET_OUT_OF_RANGE would reset the consumer's position.
+        not_yet = want.offset > local_log.log_end and local_log.may_lag
+        return ErrorCode.OFFSET_NOT_AVAILABLE if not_yet else ErrorCode.OFFSET_OUT_OF_RANGE
+    return ErrorCode.NONE
+
+
+def _row(partition: Partition, want: FetchPartition, committed: bool, records: LogSlice | None) -> PartitionFetched:
+    local_log = partition.log
+    aborted = (records.aborted if records is not None else ()) if committed else None
+    length = 0 if records is None else records.length
+    return PartitionFetched(
+        want.partition, 0, local_log.high_watermark, local_log.last_stable, local_log.log_start, aborted, length
+    )

@@ -1,0 +1,1 @@
+"""State and rules of classic groups, which rebalance through JoinGroup and SyncGroup."""

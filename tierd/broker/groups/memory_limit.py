@@ -1,0 +1,82 @@
+"""Memory accounting for groups and offsets. Estimates are measured sizes of the Python objects, rounded up."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, Protocol
+
+from tierd.broker.groups.classic.model import GroupLimits
+from tierd.broker.groups.errors import GroupMemoryFull
+from tierd.broker.groups.record_codec import OffsetCommit
+
+_COMMIT_BYTES: Final = 400
+_MIN_RECORD_BYTES: Final = 41
+"""Minimum size of an offset commit record, excluding the group id."""
+
+Commits = Mapping[tuple[str, int], OffsetCommit]
+"""Committed offsets by (topic, partition)."""
+
+
+class MeasuredGroup(Protocol):
+    """A group of either protocol."""
+
+    counted_bytes: int
+    """The bytes currently charged to the group."""
+
+    def held_bytes(self) -> int: ...
+
+
+class GroupMemory:
+    """Enforces tierd.groups.memory.bytes across all groups. Event loop thread only."""
+
+    def __init__(self, limits: GroupLimits, reclaim: Callable[[str], None]) -> None:
+        """*reclaim* is called at the limit to delete idle groups, except the one whose id it is given."""
+        self.held_bytes = 0
+        self._limits = limits
+        self._reclaim = reclaim
+
+    def reserve(self, growth_bytes: int, group_id: str) -> None:
+        """Charge *growth_bytes* for *group_id*. Raise GroupMemoryFull, charging nothing, if that exceeds the limit."""
+        max_bytes = self._limits.memory_bytes
+        if growth_bytes > 0 and self.held_bytes + growth_bytes > max_bytes:
+            self._reclaim(group_id)
+            if self.held_bytes + growth_bytes > max_bytes:
+                raise GroupMemoryFull(
+                    f"groups use {self.held_bytes} bytes and tierd.groups.memory.bytes is {max_bytes}; delete "
+                    "unused groups or raise the limit"
+                )
+        self.held_bytes += growth_bytes
+
+    def check(self, more_bytes: int, group_id: str) -> None:
+        """Raise GroupMemoryFull if *more_bytes* would exceed the limit. Nothing is charged."""
+        self.reserve(more_bytes, group_id)
+        self.held_bytes -= more_bytes
+
+    def recount(self, group: MeasuredGroup) -> None:
+        """Replace the group's charge with its current estimate, for example after members have left."""
+        now_bytes = group.held_bytes()
+        self.held_bytes += now_bytes - group.counted_bytes
+        group.counted_bytes = now_bytes
+
+
+def commits_bytes(commits: Commits, partitions: Iterable[tuple[str, int]]) -> int:
+    """Estimate the memory of the *commits* for the given *partitions*."""
+    return sum(commit_bytes(tp[0], commits[tp]) for tp in partitions if tp in commits)
+
+
+def offsets_growth_bytes(group_id: str, known: Commits | None, new: Commits) -> int:
+    """Return the memory added by committing *new*. *known* holds the group's current offsets, if it has any."""
+    more = commits_bytes(new, new) - commits_bytes(known or {}, new)
+    return more + (offsets_bytes(group_id) if known is None else 0)
+
+
+def min_records_bytes(group_id: str, count: int) -> int:
+    """Return the minimum encoded size of *count* offset commit records."""
+    return count * (_MIN_RECORD_BYTES + len(group_id))
+
+
+def commit_bytes(topic: str, commit: OffsetCommit) -> int:
+    return _COMMIT_BYTES + len(topic) + len(commit.metadata)
+
+
+def offsets_bytes(group_id: str) -> int:
+    """Estimate the fixed memory overhead of a group that has offsets."""
+    return _COMMIT_BYTES + len(group_id)

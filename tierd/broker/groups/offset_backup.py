@@ -1,0 +1,174 @@
+"""Periodic backup of committed offsets to the bucket, and their restore after the local disks are lost.
+
+Each backup is a consistent snapshot of all groups. It excludes pending transactional commits.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Protocol
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import NO_ID
+from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
+from tierd.broker.groups.record_codec import OffsetCommit
+from tierd.broker.groups.shard import Shard
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.views import Claim, ClaimState
+
+log = logging.getLogger(__name__)
+
+MAX_BYTES = 32 * 1024 * 1024
+"""Maximum size of a backup file. It is more than the groups can reach within their memory limit."""
+_RESTORE_BATCH_SIZE = 100
+"""Offsets per batch during a restore."""
+
+Committed = Mapping[tuple[str, int], OffsetCommit]
+
+
+class OffsetBackupStore(Protocol):
+    """The part of the tierer's interface that the backup uses."""
+
+    @property
+    def claim(self) -> Claim: ...
+
+    async def keep_groups(self, raw: bytes) -> None: ...
+
+
+class OffsetBackup:
+    """Uploads the offsets every *every_ms* if they have changed. Event loop thread only; cancel `run` to stop it."""
+
+    def __init__(
+        self, coordinator: GroupCoordinator, offsets: OffsetsLog, tier: OffsetBackupStore, every_ms: int
+    ) -> None:
+        self._coordinator = coordinator
+        self._offsets = offsets
+        self._tier = tier
+        self._every_ms = every_ms
+        self._exported_ends: tuple[int, ...] = ()
+        """The log end offsets of `__consumer_offsets` at the last backup."""
+        self._exporting = asyncio.Lock()
+        self.failure: Failure | None = None
+        """Set while the offsets are too large to be exported."""
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(self._every_ms / 1000)
+            await self.step()
+
+    async def step(self) -> TierdError | None:
+        """Export the offsets if they have changed. Returns the error if that fails; the next call retries."""
+        if self._tier.claim.state is not ClaimState.HELD:
+            return None
+        try:
+            async with self._exporting:
+                await self._export()
+        except TierdError as error:
+            log.warning("cannot back up committed offsets to the bucket, will retry: %s", error)
+            return error
+        return None
+
+    async def _export(self) -> None:
+        if self._end_offsets() == self._exported_ends:
+            return
+        shards = await self._coordinator.load_all()
+        ends, snapshot = self._end_offsets(), snapshot_offsets(shards)
+        raw = await asyncio.to_thread(encode_groups, self._coordinator.wall_ms(), _groups(snapshot))
+        if len(raw) > MAX_BYTES:
+            log.error("committed offsets are too large to back up", extra={"bytes": len(raw)})
+            error = f"the offsets take {len(raw)} bytes and the limit is {MAX_BYTES}; delete unused consumer groups"
+            self.failure = Failure(operation=Operation.GROUP_FILE, error=error)
+        else:
+            await self._tier.keep_groups(raw)
+            self.failure = None
+        self._exported_ends = ends
+
+    def _end_offsets(self) -> tuple[int, ...]:
+        """Return the log end offsets, which change with every write. May raise TierdError."""
+        return tuple(self._offsets.end(index) for index in range(self._offsets.count() or 0))
+
+
+def snapshot_offsets(shards: Iterable[Shard]) -> list[tuple[str, Committed]]:
+    """Copy the current offsets of every group that has any."""
+    return [(group, dict(commits)) for shard in shards for group, commits in shard.commits.items() if commits]
+
+
+def _groups(snapshot: Iterable[tuple[str, Committed]]) -> Iterator[GroupOffsets]:
+    for group, commits in sorted(snapshot, key=lambda item: item[0]):
+        yield GroupOffsets(group, tuple(_offset(*tp, commit) for tp, commit in commits.items()))
+
+
+def _offset(topic: str, partition: int, commit: OffsetCommit) -> GroupOffset:
+    return GroupOffset(
+        topic,
+        None if commit.topic_id == NO_ID else commit.topic_id,
+        partition,
+        commit.offset,
+        commit.leader_epoch,
+        commit.metadata,
+        commit.commit_ms,
+        commit.expire_ms,
+    )
+
+
+@dataclass(slots=True)
+class RestoreCounts:
+    """Counts of what a restore did."""
+
+    groups: int = 0
+    offsets: int = 0
+    clamped: int = 0
+    """Offsets lowered to the log end offset, because the records after it were never uploaded."""
+    dropped: int = 0
+    """Offsets of partitions that no longer exist."""
+
+
+EndOffsetLookup = Callable[[GroupOffset], int | None]
+"""Returns the log end offset of a committed offset's partition, or None if the partition no longer exists."""
+
+
+async def restore(file: GroupFile, coordinator: GroupCoordinator, end_of: EndOffsetLookup) -> RestoreCounts:
+    """Commit the offsets in *file*, before clients connect. Idempotent; may raise TierdError. An offset beyond the log
+    end offset is lowered to it, or the group would skip the records that are written next."""
+    restored, groups = RestoreCounts(), set[str]()
+    for group in file.groups:
+        commits: dict[tuple[str, int], OffsetCommit] = {}
+        for saved in group.offsets:
+            end = end_of(saved)
+            if end is None:
+                restored.dropped += 1
+                continue
+            restored.clamped += saved.offset > end
+            commits[saved.topic, saved.partition] = _clamped_commit(saved, end)
+        for batch in _batches(commits):
+            coordinator.commit(await coordinator.shard(group.group), group.group, batch)
+        restored.offsets += len(commits)
+        groups |= {group.group} if commits else set()
+    restored.groups = len(groups)
+    return restored
+
+
+def _clamped_commit(saved: GroupOffset, end: int) -> OffsetCommit:
+    commit = to_commit(saved)
+    return commit if saved.offset <= end else replace(commit, offset=end, leader_epoch=None)
+
+
+def to_commit(saved: GroupOffset) -> OffsetCommit:
+    """Convert an offset from a backup file."""
+    return OffsetCommit(
+        offset=saved.offset,
+        leader_epoch=saved.leader_epoch,
+        metadata=saved.metadata,
+        commit_ms=saved.commit_ms,
+        topic_id=saved.topic_id,
+        expire_ms=saved.expire_ms,
+    )
+
+
+def _batches(commits: Mapping[tuple[str, int], OffsetCommit]) -> Iterator[dict[tuple[str, int], OffsetCommit]]:
+    rows = iter(commits.items())
+    while batch := dict(islice(rows, _RESTORE_BATCH_SIZE)):
+        yield batch

@@ -1,0 +1,1 @@
+"""Background work on local logs: flushing, rolling, retention, compaction, moves and eviction."""

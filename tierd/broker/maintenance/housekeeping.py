@@ -1,0 +1,290 @@
+"""Periodic work on the local logs: flushes, time-based rolls, checkpoints and retention of untiered partitions.
+
+State changes happen on the event loop; only fsync and unlink run in a thread.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+
+from tierd.base.clock import Clock
+from tierd.base.errors import DiskFull, TierdError
+from tierd.base.ids import PartitionId
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.maintenance.untiered_retention import log_start_after_retention
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.storage.errors import FlushDeferred, RepairInProgress, StorageFailed
+from tierd.storage.logdir.log_directory import FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS
+
+log = logging.getLogger(__name__)
+
+BUSY_TICK_S = 0.25
+"""Interval while there are appends. It bounds how soon a closed segment is flushed and reported to the tierer."""
+IDLE_TICK_S = 5.0
+FREQUENT_MS, RARE_MS = 5_000, 60_000
+"""Kafka checkpoints high watermarks every 5 s, and recovery points and log start offsets every 60 s."""
+ROLL_CHECK_MS = 10_000
+EXPIRY_CHECK_MS = 600_000
+"""Kafka's interval for expiring idle producers. The expiration time is used instead if it is shorter."""
+PRODUCER_EXPIRY_MS = 86_400_000
+_PARTITIONS_PER_YIELD = 100
+_SEGMENTS_PER_YIELD = 16
+
+
+class Housekeeping:
+    """Event loop thread only. `run` is a single task, which `appended` wakes."""
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        tier: RemoteTier | None,
+        clock: Clock,
+        *,
+        retention_check_ms: int = 30_000,
+        producer_expiry_ms: int = PRODUCER_EXPIRY_MS,
+    ) -> None:
+        self._partitions = partitions
+        self._tier = tier
+        self._clock = clock
+        self._retention_check_ms = retention_check_ms
+        self._producer_expiry_ms = producer_expiry_ms
+        self._thread = ThreadPoolExecutor(1, "flush")
+        self._dirty: dict[Partition, None] = {}
+        self._stopped = asyncio.Event()
+        self._woken = asyncio.Event()
+        self._stale: set[tuple[str, ...]] = set()
+        """Groups of checkpoint files that may have to be written."""
+        self._due: dict[str, int] = {}
+        self._fatal: BaseException | None = None
+
+    def appended(self, partition: Partition) -> None:
+        """Called after every append: wake waiting fetches and mark the partition for the next step."""
+        if not self._dirty:
+            self._woken.set()
+        self._dirty[partition] = None
+        partition.wake()
+
+    def _mark_checkpoints_stale(self) -> None:
+        self._stale |= {FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS}
+
+    def stop(self) -> None:
+        """Make `run` return."""
+        self._stopped.set()
+        self._woken.set()
+
+    def fail(self, error: BaseException) -> None:
+        """Make `run` raise *error*, which terminates the daemon."""
+        self._fatal = self._fatal or error
+        self.stop()
+
+    async def run(self) -> None:
+        """Run until `stop` is called. An unexpected exception must terminate the daemon."""
+        self._dirty.update(dict.fromkeys(self._partitions))  # A crash may have left closed segments unflushed.
+        try:
+            while not self._stopped.is_set():
+                await self.step()
+                if not self._dirty and not self._stopped.is_set():
+                    self._woken.clear()
+                    await _wait(self._woken, IDLE_TICK_S)
+                if self._dirty:
+                    await _wait(self._stopped, BUSY_TICK_S)
+        finally:
+            await self._partitions.log_starts.drain()
+            self._thread.shutdown(wait=True)
+        if self._fatal is not None:
+            raise self._fatal
+
+    async def step(self) -> None:
+        """Do all work that is due."""
+        if self._is_due("rolls", ROLL_CHECK_MS):
+            await self._roll_old()
+        if self._is_due("producers", min(EXPIRY_CHECK_MS, self._producer_expiry_ms)):
+            await self._expire_producers()
+        dirty, self._dirty = self._dirty, {}
+        if dirty:
+            self._mark_checkpoints_stale()
+        await self.flush(dirty)
+        if self._is_due("retention", self._retention_check_ms):
+            await self._roll_expired()
+            await self._apply_retention()
+        await self._checkpoint()
+        for directory in self._partitions.directories:
+            await self._in_thread(directory.purge)
+
+    async def _checkpoint(self) -> None:
+        for files, every_ms in ((FREQUENT_CHECKPOINTS, FREQUENT_MS), (RARE_CHECKPOINTS, RARE_MS)):
+            if files in self._stale and self._is_due(files[0], every_ms):
+                self._stale.discard(files)
+                for directory in self._partitions.directories:
+                    await self._in_thread(directory.checkpoint_job(files))
+
+    async def roll(self, parts: Collection[PartitionId] | None = None) -> int:
+        """Roll and flush the non-empty active segments of the partitions *parts*, or of all tiered partitions.
+
+        Return the number of segments closed. Raise DiskFull or OSError.
+        """
+        rolled = []
+        for partition in self._partitions:
+            if (partition.tiered if parts is None else partition.id in parts) and partition.log.roll():
+                self._dirty[partition] = None
+                rolled.append(partition)
+        await self.flush(rolled)
+        return len(rolled)
+
+    async def catch_up(self) -> None:
+        """Flush the closed segments of all tiered partitions and report them to the tierer without waiting for a
+        tick."""
+        await self.flush([partition for partition in self._partitions if partition.tiered])
+
+    def report_active_segments(self) -> None:
+        """Report the current end of every tiered partition to the tierer, which normally hears only of closed
+        segments."""
+        for partition in self._partitions:
+            if partition.tiered and not partition.deleted and not partition.offline and partition.log.size_bytes:
+                partition.notify_tierer(self._tier)
+
+    async def flush(self, partitions: Iterable[Partition]) -> None:
+        """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
+        for partition in partitions:
+            if partition.deleted or partition.offline:
+                continue
+            local_log = partition.log
+            job = local_log.unflushed(active=local_log.flush_due(self._clock.monotonic_ms()))
+            if job is not None:
+                try:
+                    await asyncio.get_running_loop().run_in_executor(self._thread, job.run)
+                except FlushDeferred as error:
+                    log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
+                    self._dirty[partition] = None
+                except StorageFailed as error:
+                    log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
+                old_watermark = local_log.high_watermark
+                local_log.flushed(job)
+                if local_log.high_watermark != old_watermark:
+                    partition.wake()
+            if job is not None or partition.needs_notification:
+                partition.notify_tierer(self._tier)
+            if local_log.settings.flush_ms is not None and local_log.recovery_point < local_log.log_end:
+                self._dirty[partition] = None  # flush.ms can expire without another append.
+
+    async def _roll_old(self) -> None:
+        now_ms = self._clock.now_ms()
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+            try:
+                rolled = partition.log.maybe_roll(now_ms) or (
+                    self._exceeds_archive_age(partition, now_ms) and partition.log.roll()
+                )
+            except (TierdError, OSError) as error:
+                self._partitions.handle_error(partition, error, "cannot roll segment")
+                continue
+            if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # The flush settings may have changed.
+                self._dirty[partition] = None
+
+    async def _roll_expired(self) -> None:
+        """Retention removes only closed segments, so close the active ones that it is due for."""
+        now_ms = self._clock.now_ms()
+        rolled = []
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+            tiered = self._tier is not None and partition.tiered
+            if partition.deleted or partition.offline or (partition.remote is not None and not tiered):
+                continue
+            try:
+                if partition.log.roll_if_expired(now_ms, partition.copied_to, tiered=tiered):
+                    rolled.append(partition)
+            except (TierdError, OSError) as error:
+                self._partitions.handle_error(partition, error, "cannot roll segment")
+        if rolled:
+            self._mark_checkpoints_stale()
+            await self.flush(rolled)
+
+    async def _expire_producers(self) -> None:
+        now_ms = self._clock.now_ms()
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+            partition.log.expire_producers(now_ms, self._producer_expiry_ms)
+
+    def _exceeds_archive_age(self, partition: Partition, now_ms: int) -> bool:
+        """Return whether tierd.archive.max.age.ms requires a roll. It does not while a closed segment awaits upload."""
+        limit_ms, copied_to = partition.log.settings.tierd_archive_max_age_ms, partition.copied_to
+        if self._tier is None or not partition.tiered or limit_ms is None or copied_to == partition.log.log_end:
+            return False
+        view = partition.view()
+        if view.closed and (copied_to is None or copied_to < view.closed[-1].next_base):
+            return False
+        return view.active_append_ms is not None and now_ms - view.active_append_ms > limit_ms
+
+    async def _apply_retention(self) -> None:
+        """Apply retention to partitions that have no remote storage."""
+        now_ms = self._clock.now_ms()
+        moving: dict[Partition, int] = {}
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+            if partition.deleted or partition.offline or partition.remote is not None:
+                continue
+            if self._tier is not None and partition.tiered:
+                continue
+            view = partition.view()
+            try:
+                start = await self._validated_log_start(partition, now_ms)
+                if start > view.log_start:
+                    moving[partition] = start
+                # It was still active when the log start offset passed it.
+                elif view.closed and view.closed[0].next_base <= start:
+                    await self._in_thread(partition.log.start_moved(start))
+            except (TierdError, OSError) as error:
+                self._retention_failed(partition, error)
+        await self._move_log_starts(moving)
+
+    async def _validated_log_start(self, partition: Partition, now_ms: int) -> int:
+        """Return the log start offset after retention. Segments are validated first, so that a corrupt time index
+        cannot make one expire early."""
+        view = partition.view()
+        start = log_start_after_retention(view, now_ms)
+        async for segment in iter_yielding(
+            [closed_segment for closed_segment in view.closed if view.log_start < closed_segment.next_base <= start],
+            _SEGMENTS_PER_YIELD,
+        ):
+            if partition.deleted or partition.offline:
+                return view.log_start
+            try:
+                partition.log.settled(segment.base)
+            except RepairInProgress:
+                return view.log_start
+            except (TierdError, OSError):
+                continue  # An expired segment is deleted even if it is damaged.
+        return min(start, log_start_after_retention(partition.view(), now_ms))
+
+    async def _move_log_starts(self, targets: Mapping[Partition, int]) -> None:
+        failed = await self._partitions.log_starts.move(targets) if targets else {}
+        for partition, start in targets.items():
+            if partition in failed:
+                self._retention_failed(partition, failed[partition])
+            elif not (partition.deleted or partition.offline):
+                log.info("retention moved the log start", extra={"partition": str(partition), "log_start": start})
+                self._mark_checkpoints_stale()
+
+    def _retention_failed(self, partition: Partition, error: TierdError | OSError) -> None:
+        self._partitions.handle_error(partition, error, "cannot apply retention")
+
+    async def _in_thread(self, work: Callable[[], object]) -> None:
+        """Run *work* in the flush thread. Disk errors are only logged, because the next tick retries."""
+        try:
+            await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        except (DiskFull, OSError) as error:
+            log.error("housekeeping failed", extra={"why": str(error)})
+
+    def _is_due(self, job_name: str, every_ms: int) -> bool:
+        now = self._clock.monotonic_ms()
+        if now < self._due.get(job_name, 0):
+            return False
+        self._due[job_name] = now + every_ms
+        return True
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    try:
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    except TimeoutError:
+        return

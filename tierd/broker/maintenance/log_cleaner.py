@@ -1,0 +1,240 @@
+"""Log compaction: picks the dirtiest partition, has the worker process clean it, and swaps in the result.
+
+The worker writes `.cleaned` files next to the segments; they replace the originals on the event loop. Before a
+partition is cleaned, the tierer is told to suspend its uploads, and the upload in progress is awaited.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId
+from tierd.broker.common.counters import Counters
+from tierd.broker.common.ports import RemoteTier, Worker
+from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.remote.status.views import ClaimState, RemotePartition
+from tierd.storage.compaction.job import CleanedGroup
+from tierd.storage.compaction.planner import CleanPlan
+from tierd.storage.errors import RepairInProgress, StorageFailed
+
+log = logging.getLogger(__name__)
+
+_Result = TypeVar("_Result")
+
+_PARTITIONS_PER_YIELD = 100
+_UPLOAD_WAIT_S = 30.0
+"""How long to wait for an upload in progress before moving on to another partition."""
+_FAILURE_BACKOFF_MS = 300_000
+"""How long a partition is skipped after cleaning it failed."""
+_TRANSIENT_BACKOFF_MS = 30_000
+"""The same, if the bucket was unreachable or a segment was being repaired."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CleanerLimits:
+    memory_bytes: int
+    """For the offset map."""
+    reserve_bytes: int
+    """Disk space that cleaning leaves free."""
+    backoff_ms: int
+    """Delay between scans when no partition needs cleaning."""
+
+
+class LogCleaner:
+    """Event loop thread only. *changed* is called for each partition whose checkpoint must be rewritten."""
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        worker: Worker,
+        tier: RemoteTier | None,
+        clock: Clock,
+        counters: Counters,
+        limits: CleanerLimits,
+        *,
+        changed: Callable[[Partition], None],
+    ) -> None:
+        self._partitions = partitions
+        self._worker = worker
+        self._tier = tier
+        self._clock = clock
+        self._counters = counters
+        self._limits = limits
+        self._changed = changed
+        self._stopped = asyncio.Event()
+        self._stop_task: asyncio.Future[Any] | None = None
+        self._skip_until_ms: dict[PartitionId, int] = {}
+        """The monotonic time until which each partition is skipped."""
+
+    def stop(self) -> None:
+        """Make `run` return, aborting the cleaning in progress."""
+        self._stopped.set()
+
+    async def run(self) -> None:
+        """Clean partitions until `stop` is called. An unexpected exception must terminate the daemon."""
+        stop_task: asyncio.Future[Any] = asyncio.ensure_future(self._stopped.wait())
+        self._stop_task = stop_task
+        try:
+            while not self._stopped.is_set():
+                partition = await self._dirtiest()
+                if partition is not None:
+                    await self._clean(partition)
+                else:
+                    await asyncio.wait({stop_task}, timeout=self._limits.backoff_ms / 1000)
+        finally:
+            stop_task.cancel()
+            await self._worker.close()
+
+    async def _dirtiest(self) -> Partition | None:
+        """Return the partition with the highest dirty ratio among those that are due for cleaning."""
+        best: tuple[float, Partition] | None = None
+        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+            plan = self._plan(partition)
+            if plan is not None and (best is None or plan.ratio > best[0]):
+                best = plan.ratio, partition
+        return None if best is None else best[1]
+
+    def _plan(self, partition: Partition) -> CleanPlan | None:
+        """Plan a cleaning from the last known remote state. Return None if none is due or possible."""
+        local_log = partition.log
+        if not local_log.settings.compacted or partition.deleted or partition.offline or local_log.failed is not None:
+            return None
+        if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
+            return None
+        try:
+            return local_log.compaction.plan(partition.copied_to, self._clock.now_ms())
+        except (CorruptFile, OSError) as error:
+            self._record_failure(partition, error)
+            return None
+
+    def _can_clean(self, partition: Partition) -> bool:
+        """A tiered partition can be cleaned only while its remote end offset can be determined."""
+        if self._tier is None or not partition.tiered:
+            return True
+        return self._tier.claim.state is ClaimState.HELD and partition.id not in self._partitions.waiting
+
+    async def _clean(self, partition: Partition) -> None:
+        compaction = partition.log.compaction
+        compaction.running = True
+        partition.notify_tierer(self._tier)
+        try:
+            remote = await self._suspend_uploads(partition)
+            copied_to = None if remote is None else remote.copied_to
+            plan = compaction.plan(copied_to, self._clock.now_ms())
+            if plan is not None:
+                await self._run_job(partition, plan, remote)
+        except _Stopping:
+            return
+        except CorruptFile as error:
+            if not await self._handle_missing_txn_index(partition, error):
+                self._record_failure(partition, error)
+        except (TierdError, OSError) as error:  # TimeoutError is an OSError
+            self._record_failure(partition, error)
+        finally:
+            compaction.running = False
+            partition.notify_tierer(self._tier)
+
+    async def _handle_missing_txn_index(self, partition: Partition, error: CorruptFile) -> bool:
+        """If *error* was caused by a missing `.txnindex`, register that so that the next attempt succeeds."""
+        check = partition.log.compaction.unindexed(error)
+        if check is None:
+            return False
+        try:
+            found = await asyncio.get_running_loop().run_in_executor(None, check)
+        except (CorruptFile, OSError) as another:
+            log.error(
+                "cannot check for a missing transaction index", extra={"partition": str(partition), "why": str(another)}
+            )
+            return False
+        if found:
+            partition.log.compaction.expect_index(error)
+        return found
+
+    async def _suspend_uploads(self, partition: Partition) -> RemotePartition | None:
+        """Wait until no upload of the partition is in progress, then return its remote state."""
+        if self._tier is None or (partition.remote is None and not partition.tiered):
+            return None
+        return await self._await_or_stop(self._tier.hold_copies(partition.id), _UPLOAD_WAIT_S)
+
+    async def _run_job(self, partition: Partition, plan: CleanPlan, remote: RemotePartition | None) -> None:
+        compaction, started_ms = partition.log.compaction, self._clock.monotonic_ms()
+        job = compaction.job(
+            plan,
+            now_ms=self._clock.now_ms(),
+            keep_deletes=remote is not None and remote.start is not None,
+            memory_bytes=self._limits.memory_bytes,
+            reserve_bytes=self._limits.reserve_bytes,
+        )
+        rejected: list[CleanedGroup] = []
+
+        def take(group: CleanedGroup) -> bool:
+            swapped = self._swap_in(partition, group)
+            if not swapped:
+                rejected.append(group)
+            return swapped
+
+        try:
+            report = await self._await_or_stop(self._worker.clean(job, take))
+        except TierdError:
+            if rejected:
+                return  # The reason was already logged; the remaining segments are planned again.
+            raise
+        if rejected:
+            return
+        await asyncio.get_running_loop().run_in_executor(None, compaction.flush)
+        compaction.finished(report)
+        self._changed(partition)
+        self._counters.cleanings += 1
+        self._counters.cleaned_bytes += report.bytes_before
+        self._counters.kept_bytes += report.bytes_after
+        fields = {"partition": str(partition), "cleaned_to": report.cleaned_to, "bytes": report.bytes_before}
+        took_ms = self._clock.monotonic_ms() - started_ms
+        log.info("partition compacted", extra={**fields, "left": report.bytes_after, "took_ms": took_ms})
+
+    def _swap_in(self, partition: Partition, group: CleanedGroup) -> bool:
+        if partition.deleted or partition.offline:
+            return False
+        try:
+            return partition.log.compaction.swap_in(group)
+        except (StorageFailed, DiskFull, OSError) as error:
+            self._partitions.check_disk_error(partition, error)
+            self._record_failure(partition, error)
+            return False
+
+    def _record_failure(self, partition: Partition, error: BaseException) -> None:
+        """Skip the partition for a while. An unreachable bucket or a running repair does not count as a failure."""
+        transient = isinstance(error, (RemoteUnavailable, TimeoutError, RepairInProgress))
+        self._skip_until_ms[partition.id] = self._clock.monotonic_ms() + (
+            _TRANSIENT_BACKOFF_MS if transient else _FAILURE_BACKOFF_MS
+        )
+        fields = {"partition": str(partition), "why": str(error) or type(error).__name__}
+        if transient:
+            log.warning("compaction postponed", extra=fields)
+            return
+        partition.log.compaction.problem = fields["why"]
+        self._counters.cleanings_failed += 1
+        log.error("compaction failed", extra=fields)
+
+    async def _await_or_stop(self, work: Coroutine[Any, Any, _Result], timeout_s: float | None = None) -> _Result:
+        """Await *work*. Raise _Stopping if `stop` is called first, or TimeoutError."""
+        assert self._stop_task is not None
+        task = asyncio.ensure_future(work)
+        either: set[asyncio.Future[Any]] = {task, self._stop_task}
+        await asyncio.wait(either, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            return task.result()
+        task.cancel()
+        await asyncio.wait({task})
+        if self._stopped.is_set():
+            raise _Stopping
+        raise TimeoutError(f"the tierer did not respond within {timeout_s} s")
+
+
+class _Stopping(Exception):
+    """`stop` was called."""

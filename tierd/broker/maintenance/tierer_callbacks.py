@@ -1,0 +1,179 @@
+"""The tierer's calls into the broker: eviction, log start moves, and remote state changes.
+
+Implements the tierer's `LocalTier` protocol. Offset changes are durable before the call returns.
+"""
+
+import asyncio
+import logging
+from collections.abc import Mapping
+
+from tierd.base.backoff import Backoff
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.tasks import BackgroundTasks, iter_yielding
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.config.topic_definitions import TopicConfigError
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition
+from tierd.storage.errors import RepairInProgress, StorageFailed
+
+log = logging.getLogger(__name__)
+
+BACKOFF = Backoff(1_000, 10_000)
+"""Between attempts to initialize the partitions that wait for the bucket."""
+
+_SEGMENTS_PER_YIELD = 16
+
+
+class TiererCallbacks:
+    """Event loop thread only. For a deleted partition, calls return the requested offset, since no data is left."""
+
+    def __init__(self, partitions: PartitionManager, clock: Clock) -> None:
+        self._partitions = partitions
+        self._clock = clock
+        self.tier: RemoteTier | None = None
+        """Notified of every change. Set after construction, because each side needs the other."""
+        self.unsaved_configs: set[Uuid] = set()
+        """Topics with newer settings from the bucket that are not yet written to the registry."""
+        self._tasks = BackgroundTasks()
+        self._begin_task: asyncio.Task[None] | None = None
+
+    def _check_online(self, part: PartitionId) -> None:
+        """An offline partition still has its data, so it must stay unchanged until its directory is back."""
+        outage = self._partitions.offline_partitions.get(part)
+        if outage is not None:
+            raise StorageFailed(outage.reason)
+
+    async def evict(self, part: PartitionId, local_start: int) -> int:
+        self._check_online(part)
+        partition = self._partitions.by_id(part)
+        if partition is None:
+            return local_start
+        await self._move(partition, partition.log.log_start)  # The log start offset must be durable before eviction.
+        if partition.deleted:
+            return local_start
+        new_start = partition.evict(local_start)
+        partition.notify_tierer(self.tier)
+        return new_start
+
+    async def move_log_start(self, part: PartitionId, log_start: int) -> int:
+        self._check_online(part)
+        partition = self._partitions.by_id(part)
+        if partition is None:
+            return log_start
+        if await self._validate_expiring(partition, log_start):
+            await self._move(partition, log_start)
+        if partition.deleted:
+            return log_start
+        partition.notify_tierer(self.tier)
+        return partition.log.log_start
+
+    async def _validate_expiring(self, partition: Partition, log_start: int) -> bool:
+        """Validate the local-only segments below *log_start*, and return whether they are as the tierer saw them.
+
+        A corrupt time index must not make a segment expire early. Uploaded segments were read in full before.
+        """
+        before = partition.view().closed
+        local_only = [
+            closed_segment
+            for closed_segment in before
+            if (partition.copied_to or 0) < closed_segment.next_base <= log_start
+        ]
+        async for segment in iter_yielding(local_only, _SEGMENTS_PER_YIELD):
+            if partition.deleted or partition.offline:
+                break
+            try:
+                partition.log.settled(segment.base)
+            except RepairInProgress:
+                return False
+            except (TierdError, OSError):
+                continue  # An expired segment is deleted even if it is damaged.
+        return partition.deleted or partition.offline or partition.view().closed == before
+
+    async def _move(self, partition: Partition, log_start: int) -> None:
+        """Raise DiskFull or OSError, or StorageFailed if the partition goes offline meanwhile."""
+        failed = await self._partitions.log_starts.move({partition: log_start})
+        self._check_online(partition.id)
+        if partition in failed:
+            raise failed[partition]
+
+    def remote_changed(self, remote: RemotePartition) -> None:
+        partition = self._partitions.by_id(remote.id)
+        if partition is not None:
+            partition.remote = remote
+
+    def claim_changed(self, claim: Claim) -> None:
+        if claim.state is ClaimState.LOST:
+            log.error("fenced: another instance has claimed the bucket; rejecting Produce", extra={"why": claim.detail})
+        else:
+            log.info("claim changed", extra={"state": str(claim.state), "epoch": claim.epoch, "why": claim.detail})
+        self.begin_waiting()
+
+    def begin_waiting(self) -> None:
+        """If the claim is held, initialize the partitions that wait for the bucket, retrying until they succeed."""
+        tier, in_progress = self.tier, self._begin_task is not None and not self._begin_task.done()
+        if tier is not None and tier.claim.state is ClaimState.HELD and self._partitions.waiting and not in_progress:
+            self._begin_task = self._tasks.spawn(self._begin_waiting(tier))
+
+    async def _begin_waiting(self, tier: RemoteTier) -> None:
+        delays_s = BACKOFF.delays_s()
+        while self._partitions.waiting and tier.claim.state is ClaimState.HELD:
+            try:
+                await self._partitions.begin_waiting(tier)
+            except (TierdError, OSError) as error:
+                log.error("cannot initialize partitions from the bucket, will retry: %s", error)
+                await asyncio.sleep(next(delays_s))
+
+    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
+        """Apply newer topic settings from the bucket immediately, since stale retention limits could delete data.
+
+        The registry is updated in the background. Until then, the tierer reports them again at every startup.
+        """
+        partitions = self._partitions
+        topic = partitions.topic_by_id(topic_id)
+        if topic is None:
+            return
+        fields: dict[str, object] = {"topic": topic.name, "registry": topic.row.config, "bucket": config}
+        try:
+            partitions.configure(topic, config, self.tier)
+        except TopicConfigError as error:
+            fields["why"] = str(error)
+            log.error("ignoring newer topic settings in the bucket because they are invalid", extra=fields)
+            return
+        log.warning(
+            "the state directory has older settings of a topic than the bucket; using the bucket's", extra=fields
+        )
+        self.unsaved_configs.add(topic_id)
+        partitions.changes.submit("saving newer topic settings", self._save_config(topic_id, config))
+
+    async def _save_config(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
+        partitions = self._partitions
+        async with partitions.changes.lock:
+            topic = partitions.topic_by_id(topic_id)
+            if topic is not None and topic.row.config == config:  # Otherwise a client has changed them since.
+                await partitions.changes.in_thread(partitions.registry.set_config, topic_id, config)
+            self.unsaved_configs.discard(topic_id)
+
+    def tombstone_written(self, topic_id: Uuid) -> None:
+        """Queue the removal of a topic whose tombstone is in the bucket."""
+        self._partitions.changes.submit("applying a topic tombstone", self._apply_tombstone(topic_id))
+
+    async def _apply_tombstone(self, topic_id: Uuid) -> None:
+        partitions, registry = self._partitions, self._partitions.registry
+        in_thread = partitions.changes.in_thread
+        async with partitions.changes.lock:
+            topic = partitions.topic_by_id(topic_id)
+            if topic is None:
+                await in_thread(registry.forget, topic_id)
+                return
+            log.warning(
+                "deleting topic: the bucket has its tombstone and the state directory is out of date",
+                extra={"topic": topic.name, "topic_id": str(topic_id)},
+            )
+            deleted_ms = self._clock.now_ms()
+            await in_thread(registry.mark_deleted, topic_id, deleted_ms)
+            await in_thread(registry.unplace, await in_thread(partitions.withdraw(topic).run))
+            if self.tier is not None:  # The tierer responds by reporting the tombstone again.
+                self.tier.topic_deleted(topic.name, topic_id, topic.row.partitions, deleted_ms)

@@ -1,0 +1,1 @@
+"""Partition status and problem reports for `tierd status`, /health and the metrics."""

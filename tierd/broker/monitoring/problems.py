@@ -1,0 +1,151 @@
+"""The list of current partition problems, shared by `tierd status`, /health and the metrics."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import chain
+
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.storage.logdir.log_directory import NO_TOPIC_ID
+from tierd.storage.state.offset_gaps import Gap
+
+_NO_ID = (
+    f"{NO_TOPIC_ID}; if Kafka never assigned one, stop tierd and run `tierd assign-ids`; otherwise start with the "
+    "--state and --remote that belong to this directory, or restore the file (docs/import.md)"
+)
+
+
+class ProblemKind(StrEnum):
+    """Each kind needs a different remedy. The values appear in JSON and in metric labels."""
+
+    OFFLINE = "offline"
+    FAILED = "failed"
+    WAITING = "waiting"
+    UNREADABLE = "unreadable"
+    LOST = "lost"
+    UNDECIDED = "undecided"
+    LOST_IN_BUCKET = "lost in bucket"
+    ROTTEN_HEAD = "rotten head"
+    REFUSED = "refused"
+    UNCLEANABLE = "uncleanable"
+    UNIDENTIFIED = "unidentified"
+    UNARCHIVED = "unarchived"
+    """This kind and the next come from archiving failures, which the daemon adds."""
+    FAILING = "failing"
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One problem of one partition."""
+
+    kind: ProblemKind
+    where: str
+    """The partition, or its directory if it has no topic id."""
+    detail: str
+
+    def row(self) -> dict[str, str]:
+        """Return the entry for `tierd status --json`."""
+        return {"kind": str(self.kind), "where": self.where, "detail": self.detail}
+
+    def __str__(self) -> str:
+        return f"{self.where}: {self.detail}"
+
+
+def list_problems(partitions: PartitionManager) -> list[Problem]:
+    """Return all current problems. Fast and free of side effects. Event loop thread only."""
+    now_ms = partitions.clock.monotonic_ms()
+    served = (*partitions, *partitions.read_only)
+    found = chain(
+        chain.from_iterable(_partition_problems(partition, now_ms) for partition in served),
+        _availability_problems(partitions),
+    )
+    return sorted(found, key=lambda problem: (problem.where, problem.kind))
+
+
+def _partition_problems(partition: Partition, now_ms: int) -> Iterator[Problem]:
+    local_log, name = partition.log, str(partition)
+    if local_log.failed is not None:
+        yield Problem(ProblemKind.FAILED, name, f"rejects writes: {local_log.failed}; restart tierd to recover the log")
+    if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
+        yield Problem(ProblemKind.UNREADABLE, name, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}")
+    yield from (Problem(ProblemKind.UNREADABLE, name, load_error) for load_error in partition.load_errors)
+    yield from gap_problems(partition)
+    for start, stop in partition.remote.lost if partition.remote is not None else ():
+        yield Problem(ProblemKind.LOST_IN_BUCKET, name, _describe_remote_loss(start, stop, partition))
+    if partition.remote is not None and (reason := partition.remote.rotten_head) is not None:
+        yield Problem(
+            ProblemKind.ROTTEN_HEAD, name, f"its head in the bucket cannot be read: {reason}; it will be rewritten"
+        )
+    if partition.is_remote_unavailable(now_ms):
+        yield Problem(
+            ProblemKind.REFUSED, name, "remote reads have gone unanswered for 30 s, so fetches return an error"
+        )
+    if (reason := local_log.compaction.problem) is not None:
+        yield Problem(ProblemKind.UNCLEANABLE, name, f"compaction failed: {reason}")
+
+
+def gap_problems(partition: Partition) -> Iterator[Problem]:
+    """Yield the problems for offsets that are missing from the local log."""
+    found = partition.log.found_gaps
+    for start, stop in permanent_gaps(partition.log.gaps, found):
+        yield Problem(ProblemKind.LOST, str(partition), describe_lost_offsets(start, stop))
+    for start, stop in found:
+        yield Problem(ProblemKind.UNDECIDED, str(partition), _describe_unresolved(start, stop, partition))
+
+
+def permanent_gaps(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
+    """Yield *gaps* without the unresolved gaps *found*, which the bucket may still have."""
+    for start, stop in gaps:
+        for begin, end in sorted(found):
+            if start <= begin < stop:
+                if start < begin:
+                    yield start, begin
+                start = end
+        if start < stop:
+            yield start, stop
+
+
+def _describe_unresolved(start: int, stop: int, partition: Partition) -> str:
+    """Describe an unresolved gap and what blocks it, because its readers may wait for a long time."""
+    begin, remote = partition.log.local_start, partition.remote
+    reason = (
+        f"offsets {start} to {stop - 1} are missing from the disk, and reads there wait until the bucket is checked"
+    )
+    below = [] if remote is None else [lost for lost in remote.lost if lost[0] < stop and begin < lost[1]]
+    if not below:
+        return reason
+    reason += (
+        f": the bucket must cover the local log up to the gap, but has lost offsets {below[0][0]} to {below[0][1] - 1}"
+    )
+    if partition.log.settings.remote_log_copy_disable:
+        return f"{reason}, which are not copied again as long as remote.log.copy.disable=true"
+    return f"{reason}; they will be copied again if they are intact on the disk"
+
+
+def describe_lost_offsets(start: int, stop: int) -> str:
+    return f"offsets {start} to {stop - 1} are lost"
+
+
+def _describe_remote_loss(start: int, stop: int, partition: Partition) -> str:
+    if partition.log.may_lag and partition.log.remote_end(start, committed=False) == start:
+        return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
+    if partition.archived:
+        return f"{describe_lost_offsets(start, stop)} in the bucket: consumers skip them"
+    on_disk = start >= partition.log.local_start
+    outcome = "they will be copied again from the disk" if on_disk else "the disk does not have them either"
+    return f"offsets {start} to {stop - 1} were copied but are now missing or damaged in the bucket: {outcome}"
+
+
+def _availability_problems(partitions: PartitionManager) -> Iterator[Problem]:
+    for topic in partitions.topics():
+        for number, outage in topic.offline.items():
+            yield Problem(ProblemKind.OFFLINE, f"{topic.name}-{number}", f"is offline: {outage.reason}")
+    for part in partitions.waiting:
+        if (partition := partitions.by_id(part)) is not None:
+            yield Problem(ProblemKind.WAITING, str(partition), "rejects writes until the bucket is reachable")
+    for directory in partitions.directories:
+        for name, path in directory.unidentified.items():
+            served = partitions.get(name.topic, name.partition)
+            opened = served is not None and served.log.directory == path
+            yield Problem(ProblemKind.UNIDENTIFIED, str(path), f"{'read-only' if opened else 'not opened'}: {_NO_ID}")

@@ -1,0 +1,31 @@
+"""Tiered partitions that the tierer cannot archive, because they are offline or have no topic id."""
+
+from collections.abc import Iterator
+
+from tierd.base.ids import TopicPartition
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.remote.status.failures import Failure, Operation
+
+
+def unarchived_partitions(partitions: PartitionManager) -> Iterator[Failure]:
+    """Event loop thread only. Yields nothing without a bucket, because no topic is tiered then."""
+    for topic in partitions.topics():
+        if topic.settings.remote_storage_enable:
+            for number, outage in topic.offline.items():
+                yield _failure(TopicPartition(topic.name, number), f"the partition is offline: {outage.reason}")
+    for directory in partitions.directories:
+        for name, path in directory.unidentified.items():
+            if _has_tiered_records(partitions, name, opened=name in directory.read_only):
+                yield _failure(name, f"{path} has no topic id; stop tierd and run `tierd assign-ids`")
+
+
+def _has_tiered_records(partitions: PartitionManager, name: TopicPartition, *, opened: bool) -> bool:
+    """A directory that was not opened is assumed to contain records."""
+    partition = partitions.get(name.topic, name.partition) if opened else None
+    if partition is not None and partition.log.log_end == partition.log.log_start:
+        return False
+    return partitions.defaults.resolve(name.topic, adopted=True).remote_storage_enable
+
+
+def _failure(name: TopicPartition, reason: str) -> Failure:
+    return Failure(operation=Operation.ARCHIVE, error=reason, topic=name.topic, partition=name.partition)

@@ -1,0 +1,1 @@
+"""Listeners and client connections: accepting, receiving, sending, TLS and SASL."""

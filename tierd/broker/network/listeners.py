@@ -1,0 +1,105 @@
+"""The configured listeners: their TLS and SASL setup, and their bound and advertised addresses."""
+
+import logging
+from typing import TYPE_CHECKING
+
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
+from tierd.broker.common.audit_log import Auditor, LogRateLimiter
+from tierd.broker.common.counters import Counters
+from tierd.broker.network.acceptor import ListenerSecurity
+from tierd.broker.network.sasl.credential_store import CredentialStore
+from tierd.broker.network.sasl.listener_config import SaslListenerConfig, load_token_validator
+from tierd.broker.network.server import Server
+from tierd.broker.network.tls.certificates import TlsListenerConfig
+from tierd.config.listeners import Endpoint
+from tierd.config.model import Settings
+from tierd.remote.s3.credential_reloader import CredentialReloader
+
+if TYPE_CHECKING:
+    from tierd.broker.network.sasl.oauthbearer import TokenValidator
+
+log = logging.getLogger(__name__)
+
+
+class Listeners:
+    """Event loop thread only, except that changed certificate and key files are reloaded in other threads."""
+
+    def __init__(
+        self, settings: Settings, users: CredentialStore, clock: Clock, counters: Counters, audit: Auditor | None
+    ) -> None:
+        """Raise StartRefused if a certificate or the token verification keys are invalid."""
+        self._endpoints = settings.endpoints
+        log_budget = LogRateLimiter(clock)
+
+        def sasl(endpoint: Endpoint) -> SaslListenerConfig:
+            return SaslListenerConfig(
+                endpoint.sasl, users, load_token_validator(endpoint.sasl), clock, counters, log_budget, audit
+            )
+
+        self._entrances = [
+            ListenerSecurity(
+                name,
+                TlsListenerConfig(endpoint.tls, names=not endpoint.asks_sasl) if endpoint.speaks_tls else None,
+                sasl(endpoint) if endpoint.asks_sasl else None,
+            )
+            for name, endpoint in self._endpoints.items()
+        ]
+        self._renewal = CredentialReloader([file for source in self._renewable for file in source.files], self._renew)
+        self.addresses: dict[str, tuple[str, int]] = {}
+        """The bound address of each open listener. The first is that of `listener.address`."""
+
+    def open(self, server: Server) -> tuple[str, int]:
+        """Start listening and return the address of the first listener. Raise StartRefused."""
+        for entrance in self._entrances:
+            endpoint = self._endpoints[entrance.name]
+            self.addresses[entrance.name] = host, port = server.listen(endpoint.host, endpoint.port, entrance)
+            fields = {"listener": entrance.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
+            log.info("listening", extra=fields)
+            if entrance.sasl is not None and entrance.sasl.requires_password and entrance.sasl.users.is_empty():
+                log.warning(
+                    "no user can log in yet; add one with `tierd users add NAME`", extra={"listener": entrance.name}
+                )
+        self._renewal.start()
+        self._renewal.look()  # The files may have changed during log recovery, which can take minutes.
+        return self.addresses[self._entrances[0].name]
+
+    def close(self) -> None:
+        """Stop watching the certificate and key files. The server closes the sockets."""
+        self._renewal.close()
+
+    @property
+    def _renewable(self) -> "list[TlsListenerConfig | TokenValidator]":
+        found: list[TlsListenerConfig | TokenValidator] = [
+            security.tls for security in self._entrances if security.tls is not None
+        ]
+        return [
+            *found,
+            *(
+                security.sasl.tokens
+                for security in self._entrances
+                if security.sasl is not None and security.sasl.tokens
+            ),
+        ]
+
+    def _renew(self) -> None:
+        """Reload all certificates and keys, then raise TierdError for those that failed. Any thread."""
+        errors: dict[str, None] = {}
+        for source in self._renewable:
+            try:
+                source.renew()
+            except TierdError as error:
+                errors[str(error)] = None
+        if errors:
+            raise TierdError("; ".join(errors))
+
+    @property
+    def expiries_ms(self) -> dict[str, int]:
+        """The wall-clock expiry time of each TLS listener's certificate."""
+        return {security.name: security.tls.expires_ms for security in self._entrances if security.tls is not None}
+
+    def advertised(self, name: str) -> tuple[str, int]:
+        """Return the advertised address of a listener, or of the first one if *name* is unknown."""
+        known = name if name in self.addresses else self._entrances[0].name
+        address = self._endpoints[known].advertise(self.addresses[known][1])
+        return address.host, address.port

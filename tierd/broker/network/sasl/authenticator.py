@@ -1,0 +1,217 @@
+"""The SASL state machine of a connection. Until it succeeds, only ApiVersions and SASL requests are accepted.
+
+Errors follow Kafka's SaslServerAuthenticator. If the session never expires, the authenticator then removes itself from
+the request path. Otherwise it checks the expiry on every request and allows re-authentication (KIP-368).
+"""
+
+import asyncio
+import logging
+from dataclasses import replace
+from enum import Enum, auto
+from typing import Any, Final
+
+from tierd.base.errors import TierdError
+from tierd.base.session import USER, Principal
+from tierd.broker.network.connection import CloseQuietly, Connection, FrameHandler, HandlerResult
+from tierd.broker.network.sasl.exchange import AuthenticationFailed, SaslExchange
+from tierd.broker.network.sasl.listener_config import SaslListenerConfig
+from tierd.broker.network.sender import Reply
+from tierd.wire.api_versions import ApiKey, is_served
+from tierd.wire.errors import ErrorCode
+from tierd.wire.generic_codec import decode_control, encode_control, make_response
+from tierd.wire.header import RequestHeader, parse_request_header
+
+log = logging.getLogger(__name__)
+
+MIN_REAUTH_INTERVAL_MS: Final = 1_000
+"""Minimum interval between re-authentications, as in Kafka."""
+_VERSIONS, _HANDSHAKE, _AUTHENTICATE = map(int, (ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE))
+
+
+class _State(Enum):
+    INITIAL = auto()  # expects ApiVersions or SaslHandshake
+    HANDSHAKE = auto()
+    TOKENS = auto()  # expects SaslAuthenticate
+    RAW_TOKENS = auto()  # expects tokens without a request header, after SaslHandshake version 0
+    AUTHENTICATED = auto()
+
+
+class SaslAuthenticator:
+    """Authenticates one connection. Event loop thread only."""
+
+    def __init__(self, serve: FrameHandler, config: SaslListenerConfig, max_frame_bytes: int) -> None:
+        """*serve* and *max_frame_bytes* apply once the client is authenticated."""
+        self._serve = serve
+        self._config = config
+        self._max_frame_bytes = max_frame_bytes
+        self._state = _State.INITIAL
+        self._mechanism = ""
+        self._exchange: SaslExchange | None = None
+        self._previous_principal: Principal | None = None  # set when re-authentication starts
+        self._mechanism_changed = False  # re-authentication chose a different mechanism
+        self._expires_ms: int | None = None  # monotonic
+        self._reauth_ms = -MIN_REAUTH_INTERVAL_MS
+
+    def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
+        if self._state is _State.AUTHENTICATED:
+            key = frame[0] << 8 | frame[1] if len(frame) > 1 else -1
+            if key != _HANDSHAKE or not self._start_reauthentication(connection):
+                return self._serve_authenticated(frame, connection)
+        elif self._state is _State.RAW_TOKENS:
+            return self._raw_token(bytes(frame), connection)
+        header, position = parse_request_header(frame, connection.session)
+        if is_served(header.api_key, header.version):
+            if header.api_key == _VERSIONS and self._state is _State.INITIAL:
+                self._state = _State.HANDSHAKE
+                return self._serve(frame, connection)
+            if header.api_key == _HANDSHAKE and self._state in (_State.INITIAL, _State.HANDSHAKE):
+                request: Any = decode_control(header.api_key, header.version, frame[position:])
+                return self._handshake(header, request.mechanism, connection)
+            if header.api_key == _AUTHENTICATE and self._state is _State.TOKENS and not self._mechanism_changed:
+                request = decode_control(header.api_key, header.version, frame[position:])
+                return self._token(header, bytes(request.auth_bytes), connection)
+        elif header.api_key == _VERSIONS and self._state is _State.INITIAL:
+            return self._serve(frame, connection)  # the response lists the supported versions
+        return self._reject_unexpected(header, connection)
+
+    def _reject_unexpected(self, header: RequestHeader, connection: Connection) -> HandlerResult:
+        """Fail an unexpected request. Kafka answers any request during the token phase; tierd only these two."""
+        response = None
+        if self._state is _State.TOKENS and not self._mechanism_changed and is_served(header.api_key, header.version):
+            if header.api_key == _HANDSHAKE:
+                response = _encode_response(header, error_code=ErrorCode.ILLEGAL_SASL_STATE, mechanisms=())
+            elif header.api_key == _VERSIONS:
+                response = _encode_response(header, error_code=ErrorCode.ILLEGAL_SASL_STATE)
+        reason = (
+            "mechanism changed on re-authentication"
+            if self._mechanism_changed
+            else f"unexpected API key {header.api_key}"
+        )
+        return self._fail(AuthenticationFailed(reason), connection, response)
+
+    def _serve_authenticated(self, frame: memoryview, connection: Connection) -> HandlerResult:
+        if self._expires_ms is not None and self._config.clock.monotonic_ms() > self._expires_ms:
+            self._config.counters.sessions_expired += 1
+            log.info(
+                "SASL session expired, connection closed",
+                extra={"peer": connection.peer, "principal": str(connection.session.principal)},
+            )
+            raise CloseQuietly
+        return self._serve(frame, connection)
+
+    def _start_reauthentication(self, connection: Connection) -> bool:
+        """Start a re-authentication. Return False if the previous one was too recent."""
+        now_ms = self._config.clock.monotonic_ms()
+        if now_ms - self._reauth_ms < MIN_REAUTH_INTERVAL_MS:
+            return False
+        self._reauth_ms = now_ms
+        self._previous_principal = connection.session.principal
+        self._state = _State.HANDSHAKE
+        return True
+
+    def _handshake(self, header: RequestHeader, mechanism: str, connection: Connection) -> HandlerResult:
+        exchange = self._config.begin(mechanism)
+        code = ErrorCode.NONE if exchange is not None else ErrorCode.UNSUPPORTED_SASL_MECHANISM
+        response = _encode_response(header, error_code=code, mechanisms=tuple(self._config.mechanisms))
+        if exchange is None:
+            error = AuthenticationFailed(f"mechanism {mechanism[:40]!r} is not enabled")
+            return self._fail(error, connection, response)
+        # Like Kafka, accept a handshake that changes the mechanism, and reject the next request.
+        self._mechanism_changed = self._previous_principal is not None and mechanism != self._mechanism
+        self._mechanism = mechanism
+        self._exchange = exchange
+        self._state = _State.RAW_TOKENS if header.version == 0 else _State.TOKENS
+        return response
+
+    async def _token(self, header: RequestHeader, token: bytes, connection: Connection) -> Reply | None:
+        try:
+            response, lifetime_ms = await self._step(token, connection)
+        except AuthenticationFailed as error:
+            code = ErrorCode.SASL_AUTHENTICATION_FAILED
+            message = error.client_message or self._generic_message()
+            reply = _encode_response(header, error_code=code, error_message=message, auth_bytes=b"")
+            return await self._fail(error, connection, reply)
+        lifetime = {} if header.version == 0 else {"session_lifetime": lifetime_ms or 0}
+        return _encode_response(header, error_code=ErrorCode.NONE, error_message="", auth_bytes=response, **lifetime)
+
+    async def _raw_token(self, token: bytes, connection: Connection) -> Reply | None:
+        try:
+            response, _ = await self._step(token, connection)
+        except AuthenticationFailed as error:
+            return await self._fail(error, connection, None)
+        return len(response).to_bytes(4, "big") + response
+
+    async def _step(self, token: bytes, connection: Connection) -> tuple[bytes, int | None]:
+        """Return the response token and, on success, the session lifetime. May raise AuthenticationFailed."""
+        exchange = self._exchange
+        assert exchange is not None
+        try:
+            response = await exchange.step(token)
+        except AuthenticationFailed:
+            raise
+        except (TierdError, OSError) as error:
+            raise AuthenticationFailed(f"cannot read user credentials: {error}") from error
+        return response, None if exchange.user is None else self._complete(exchange, exchange.user, connection)
+
+    def _complete(self, exchange: SaslExchange, user: str, connection: Connection) -> int | None:
+        principal = Principal(USER, user)
+        if self._previous_principal is not None and principal != self._previous_principal:
+            old, new = (
+                str(name).replace(":", ".", 1) for name in (self._previous_principal, principal)
+            )  # Kafka's format
+            message = f"Cannot change principals during re-authentication from {old}: {new}"
+            raise AuthenticationFailed("user changed on re-authentication", client_message=message, user=user)
+        lifetime_ms = self._config.lifetime_ms(exchange.expires_ms)
+        connection.session = replace(connection.session, principal=principal)
+        connection.authenticated = True
+        connection.by_password = self._mechanism != "OAUTHBEARER"
+        connection.incoming.frames.allow(self._max_frame_bytes)
+        self._exchange = None
+        self._state = _State.AUTHENTICATED
+        if lifetime_ms is None:
+            connection.serve = self._serve
+        else:
+            self._expires_ms = self._config.clock.monotonic_ms() + lifetime_ms
+        return lifetime_ms
+
+    async def _fail(self, error: AuthenticationFailed, connection: Connection, reply: Reply | None) -> Reply | None:
+        """Send *reply* after a delay that slows down password guessing, then close the connection."""
+        self._config.counters.authentications_failed += 1
+        self._log_failure(error, connection)
+        await asyncio.sleep(self._config.settings.failure_delay_ms / 1000)
+        if reply is None:
+            raise CloseQuietly
+        connection.finish()
+        return reply
+
+    def _log_failure(self, error: AuthenticationFailed, connection: Connection) -> None:
+        times = self._config.failures.failed((connection.session.host, error.user, str(error)))
+        if times is None:
+            return
+        if self._config.audit is not None:
+            self._config.audit.authentication_failed(connection.session, error.user, str(error), times)
+        if not self._config.log_limiter.try_acquire():
+            return
+        left_out = self._config.log_limiter.take_suppressed()
+        log.warning(
+            "authentication failed, connection closed",
+            extra={
+                "peer": connection.peer,
+                "listener": connection.session.listener,
+                "mechanism": self._mechanism or None,
+                "user": None if error.user is None else ascii(error.user[:100])[1:-1],  # the name is untrusted input
+                "why": str(error),
+                "times": times,
+                **({"left_out": left_out} if left_out else {}),
+            },
+        )
+
+    def _generic_message(self) -> str:
+        kind = "authentication" if self._previous_principal is None else "re-authentication"
+        return f"Authentication failed during {kind} due to invalid credentials with SASL mechanism {self._mechanism}"
+
+
+def _encode_response(header: RequestHeader, **fields: object) -> bytes:
+    return encode_control(
+        header.correlation_id, header.version, make_response(header.api_key, header.version, **fields)
+    )

@@ -1,0 +1,1 @@
+"""TLS for listeners: certificates, handshakes, encrypted connections and client certificate principals."""

@@ -1,0 +1,1 @@
+"""Partitions, the topic registry and the data directories that hold the logs."""

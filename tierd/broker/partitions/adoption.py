@@ -1,0 +1,160 @@
+"""Checks for adopting topics that exist in a data directory but not in the registry."""
+
+import logging
+from collections.abc import Container, Iterable, Iterator, Mapping
+from pathlib import Path
+
+from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.broker.partitions.data_dirs import DataDirs
+from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.storage.format.batch_header import HEADER_BYTES
+from tierd.storage.format.checkpoint_files import read_checkpoint
+from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT, Mark, Suffix, parse_segment_file
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
+
+log = logging.getLogger(__name__)
+
+
+def log_nonzero_starts(topic: str, logs: Mapping[int, Log]) -> None:
+    """Log adopted partitions that start above offset 0: their older records may be in a bucket that is not
+    configured."""
+    above = [f"{topic}-{number} from {part.local_start}" for number, part in sorted(logs.items()) if part.local_start]
+    if above:
+        log.error(
+            "partitions begin above offset 0 and are not in the registry; if the older records are in a bucket, "
+            "stop tierd and start with --remote and the --state that belongs to this --data",
+            extra={"partitions": ", ".join(above)},
+        )
+
+
+def check_duplicate_topic_ids(rows: Mapping[str, TopicRow], found: Mapping[str, Mapping[int, Log]]) -> None:
+    """Raise StartRefused if a directory has the topic id of a topic with another name.
+
+    Such a directory was copied or renamed, and two logs must not be uploaded to the same keys in the bucket.
+    """
+    names = {row.id: name for name, row in rows.items()}
+    for topic, logs in found.items():
+        for local_log in logs.values():
+            other = names.setdefault(local_log.topic_id, topic)
+            if other != topic:
+                raise StartRefused(
+                    f"{local_log.directory} has the id of topic {other} ({local_log.topic_id}), so it was copied or "
+                    "renamed; move it out of the data directory, or restore its original name"
+                )
+
+
+def checkpointed_partitions(directory: LogDirectory, file: str) -> frozenset[TopicPartition]:
+    """Return the partitions that the directory's checkpoint *file* lists."""
+    try:
+        return frozenset(read_checkpoint(directory.path / file) or ())
+    except CorruptFile:
+        return frozenset()  # Already reported when the directory was opened.
+
+
+def check_unregistered_partitions(
+    registry: Registry, data_dirs: DataDirs, found: Mapping[str, Mapping[int, Log]]
+) -> None:
+    """Raise StartRefused if a partition directory was copied to another partition number of the same topic.
+
+    Adopting the copy would permanently raise the partition count and change the partition of every key. The topic id
+    cannot reveal a copy, so this examines unregistered directories: those without a placement in the registry or, for a
+    topic that is being adopted, without an entry in the recovery point checkpoint. One is rejected if it has the same
+    records as a registered partition, or if it leaves a hole in the partition numbers of a topic that tierd created.
+    Others may come from another broker of a Kafka cluster, where holes are normal.
+    """
+    rows = {row.name: row for row in registry.topics()}
+    placements = registry.placements()
+    checkpointed = {
+        data_dir.path: checkpointed_partitions(data_dir.directory, RECOVERY_POINT_CHECKPOINT)
+        for data_dir in data_dirs
+        if data_dir.directory
+    }
+    for topic, logs in found.items():
+        row = rows.get(topic)
+        known: dict[int, Log] = {}
+        unregistered: dict[int, Log] = {}
+        for number, partition_log in logs.items():
+            registered = (
+                partition_log.name in checkpointed[data_dirs.of(partition_log).path]
+                if row is None
+                else PartitionId(row.id, number) in placements
+            )
+            (known if registered else unregistered)[number] = partition_log
+        if not unregistered:
+            continue
+        originals = _CopyDetector(known.values())
+        hole = _first_missing_number(row, logs) if row is not None and not data_dirs.offline else None
+        for number, partition_log in sorted(unregistered.items()):
+            if (other := originals.find_original(partition_log)) is not None:
+                _refuse(data_dirs, partition_log, f"the same records as {other.directory}")
+            if hole is not None and number > hole:
+                _refuse(
+                    data_dirs, partition_log, f"a partition number that skips {topic}-{hole} and is not in the registry"
+                )
+
+
+def _first_missing_number(row: TopicRow, logs: Mapping[int, Log]) -> int | None:
+    """Return the first number from the registered partition count onward that has no directory; None if adopted."""
+    return None if row.adopted else next((n for n in range(row.partitions, max(logs) + 2) if n not in logs), None)
+
+
+def _refuse(data_dirs: DataDirs, candidate: Log, reason: str) -> None:
+    directory = data_dirs.of(candidate).directory
+    assert directory is not None
+    directory.logs.pop(candidate.name).close()  # Keep it out of the checkpoints written at shutdown.
+    raise StartRefused(
+        f"{candidate.directory} has {reason}; if it is a copy, move it out of the data directory, otherwise start with "
+        "the --state that belongs to it"
+    )
+
+
+class _CopyDetector:
+    """Finds the log that a directory was copied from: the logs share at least one segment, and every shared segment
+    starts with the same batch header, whose CRC, timestamps and producer sequence do not repeat by chance."""
+
+    def __init__(self, logs: Iterable[Log]) -> None:
+        self._logs = [(entry, _first_headers(entry.directory)) for entry in logs]
+        self._by_header = {head: entry for entry in self._logs for head in entry[1].items()}
+
+    def find_original(self, candidate: Log) -> Log | None:
+        headers = _first_headers(candidate.directory)
+        for header in headers.items():
+            if header in self._by_header:
+                other, other_headers = self._by_header[header]
+                if all(headers[base] == other_headers[base] for base in headers.keys() & other_headers.keys()):
+                    return other
+        return None
+
+
+def _first_headers(directory: Path) -> dict[int, bytes]:
+    """Return the first batch header of each non-empty segment, by base offset."""
+    headers = {}
+    for path in directory.iterdir():
+        name = parse_segment_file(path.name)
+        if name is not None and (name.suffix, name.mark) == (Suffix.LOG, Mark.NONE):
+            with path.open("rb") as file:
+                headers[name.offset] = file.read(HEADER_BYTES)
+    return {base: header for base, header in headers.items() if header}
+
+
+def topics_without_id(
+    directories: Iterable[LogDirectory], known: Container[str], now_ms: int
+) -> Iterator[tuple[TopicRow, dict[int, Log]]]:
+    """Yield a registry row and the logs of each topic that has no topic id.
+
+    Topics whose name is *known*, and partitions that exist in two data directories, are skipped.
+    """
+    found: dict[str, dict[int, list[Log]]] = {}
+    for directory in directories:
+        for name, local_log in directory.read_only.items():
+            found.setdefault(name.topic, {}).setdefault(name.partition, []).append(local_log)
+    for topic, numbers in sorted(found.items()):
+        logs = {number: copies[0] for number, copies in sorted(numbers.items()) if len(copies) == 1}
+        if logs and topic not in known:
+            placeholder_id = next(iter(logs.values())).topic_id
+            yield (
+                TopicRow(id=placeholder_id, name=topic, partitions=max(numbers) + 1, created_ms=now_ms, adopted=True),
+                logs,
+            )

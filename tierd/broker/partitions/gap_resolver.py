@@ -1,0 +1,103 @@
+"""Decides whether offsets that were lost from the local log can be served from the bucket.
+
+They can if a LIST shows intact remote copies of the gap and of all local segments below it. The local start offset then
+moves past the gap, and those segments are deleted. Reads of a gap wait until it is resolved.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.tasks import BackgroundTasks
+from tierd.broker.partitions.partition import Partition
+from tierd.storage.state.offset_gaps import Gap
+
+log = logging.getLogger(__name__)
+
+RETRY_DELAY_S = 5.0
+
+
+class GapResolver:
+    """Resolves the gaps of one partition. Event loop thread only."""
+
+    def __init__(self, partition: Partition, tier: RemoteTier | None) -> None:
+        self._partition = partition
+        self._tier = tier
+        self._tasks = BackgroundTasks()
+        self._task: asyncio.Task[None] | None = None
+        self._remote_ends: dict[Gap, int] = {}
+        """The remote end offset when each gap was first seen. A truncated segment may be uploaded later."""
+
+    async def resolve(self) -> bool:
+        """Resolve the pending gaps. Return False if some need another attempt. Raise DiskFull or OSError."""
+        partition, local_log = self._partition, self._partition.log
+        candidates = [gap for gap in local_log.found_gaps if self._may_be_remote(gap)]
+        self._decide([gap for gap in local_log.found_gaps if gap not in candidates], 0, 0)
+        for gap in [gap for gap in candidates if gap[1] <= local_log.local_start]:
+            self._decide([gap], *gap)  # The range was already evicted, with everything below it.
+            candidates.remove(gap)
+        if not candidates:
+            return True
+        assert self._tier is not None
+        stop = candidates[-1][1]
+        try:
+            intact = await self._tier.whole(partition.id, local_log.local_start, stop)
+        except (RemoteUnavailable, CorruptFile) as error:
+            log.warning(
+                "cannot check the bucket for lost offsets", extra={"partition": str(partition), "why": str(error)}
+            )
+            return False
+        if intact:
+            self._decide(candidates, min(candidates[0][0], local_log.local_start), stop)
+        else:
+            fields = {"partition": str(partition), "start": local_log.local_start, "stop": stop}
+            log.error("lost offsets stay unresolved until the bucket has an intact copy of the range", extra=fields)
+        return not local_log.found_gaps  # More gaps may have been found during the LIST.
+
+    def _may_be_remote(self, gap: Gap) -> bool:
+        remote = self._partition.remote
+        if self._tier is None or remote is None or remote.start is None or remote.copied_to is None:
+            return False
+        copied_to = self._remote_ends.setdefault(gap, remote.copied_to)
+        covered = remote.start <= min(gap[0], self._partition.log.local_start) and gap[1] <= copied_to
+        return covered and not any(start < gap[1] and gap[0] < stop for start, stop in remote.lost)
+
+    def _decide(self, gaps: Sequence[Gap], start: int, stop: int) -> None:
+        if not gaps:
+            return
+        partition, local_log = self._partition, self._partition.log
+        recovered = local_log.judge_gaps(start, stop, gaps)
+        for gap in gaps:
+            fields = {"partition": str(partition), "gap": gap, "local_start": local_log.local_start}
+            if gap in recovered:
+                log.warning("lost offsets are in the bucket and will be read from there", extra=fields)
+            else:
+                log.error("offsets are lost", extra=fields)
+
+    def start_watching(self) -> None:
+        """Call after the log has begun: keep resolving the pending gaps, and those that reads find later."""
+        self._partition.log.on_loss = self._schedule
+        if self._partition.log.found_gaps:
+            self._schedule()
+
+    def _schedule(self) -> None:
+        """Without remote data, resolve immediately: the coordinators would take an empty read for the end of the
+        log."""
+        if self._tier is None or self._partition.remote is None:
+            self._decide(self._partition.log.found_gaps, 0, 0)
+        elif self._task is None or self._task.done():
+            self._task = self._tasks.spawn(self._resolve_with_retries())
+
+    async def _resolve_with_retries(self) -> None:
+        partition = self._partition
+        while not (partition.deleted or partition.offline):
+            try:
+                if await self.resolve():
+                    break
+            except (DiskFull, OSError) as error:
+                log.error("cannot resolve lost offsets", extra={"partition": str(partition), "why": str(error)})
+            await asyncio.sleep(RETRY_DELAY_S)
+        partition.notify_tierer(self._tier)
+        partition.wake()

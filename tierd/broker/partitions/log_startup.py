@@ -1,0 +1,147 @@
+"""Prepares a local log for appends at startup, restoring from the bucket what a crash or a damaged disk has lost."""
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping
+
+from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
+from tierd.base.ids import PartitionId
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.partitions.gap_resolver import GapResolver
+from tierd.broker.partitions.partition import Partition
+from tierd.remote.status.views import RemotePartition
+from tierd.storage.errors import FlushDeferred, StorageFailed
+from tierd.storage.view import LogSeed
+
+log = logging.getLogger(__name__)
+
+SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
+"""Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
+
+
+async def begin_partition(
+    partition: Partition, epoch: int, tier: RemoteTier | None, *, over: bool, start_known: bool
+) -> None:
+    """Begin leader epoch *epoch* at or above the remote end offset. With *over*, discard the divergent local log.
+
+    *start_known* says whether a checkpoint has the log start offset. Raise RemoteUnavailable, CorruptFile, DiskFull or
+    OSError.
+    """
+    local_log, copied_to = partition.log, partition.copied_to
+    first, seed = local_log.log_end, None
+    if copied_to is not None and (copied_to > first or over):
+        assert tier is not None
+        fields = {"partition": str(partition), "log_end": first, "copied_to": copied_to}
+        if over:
+            log.warning("the local log has diverged from the bucket", extra=fields)
+        elif not partition.restored:
+            log.warning("the local log is behind the bucket", extra=fields)
+        first, seed = copied_to, await _fetch_seed(partition, tier, retry=over)
+    elif local_log.forgetful and copied_to is not None and tier is not None:
+        await restore_producer_state(partition, copied_to, tier)
+    if partition.remote is not None:
+        # Records may have been deleted before they were uploaded. Never reuse their offsets.
+        first = max(first, partition.remote.log_start or 0)
+    gaps = GapResolver(partition, tier)
+    await gaps.resolve()
+    local_log.begin(epoch, first, seed, over=over)
+    gaps.start_watching()
+    await flush_to_log_end(partition)
+    resolve_log_start(partition, known=start_known)
+    partition.notify_tierer(tier)
+
+
+async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) -> LogSeed:
+    """Fetch the producer state and leader epochs. Use *retry* for a divergent log, which must not be served."""
+    delays_s = iter(SEED_RETRY_DELAYS_S if retry else ())
+    while True:
+        try:
+            return await tier.seed(partition.id)
+        except RemoteUnavailable as error:
+            if (pause_s := next(delays_s, None)) is None:
+                raise RemoteUnavailable(
+                    f"{partition}: the local log is behind the bucket, and its producer state cannot be read from "
+                    f"there: {error}; start again when the bucket is reachable"
+                ) from error
+            log.warning(
+                "retrying to read producer state from the bucket: %s",
+                error,
+                extra={"partition": str(partition), "pause_s": pause_s},
+            )
+        await asyncio.sleep(pause_s)
+
+
+def is_behind_remote(partition: Partition) -> bool:
+    """Return whether the bucket has offsets beyond the local log end."""
+    return partition.copied_to is not None and partition.copied_to > partition.log.log_end
+
+
+def defer_startup(partition: Partition) -> None:
+    """Keep the partition read-only until `begin_partition`. Readers do not skip gaps that the bucket may fill."""
+    partition.log.on_loss = _ignore_loss
+    log.warning(
+        "partition rejects writes until the bucket is reachable, because it may hold newer records than the disk",
+        extra={"partition": str(partition), "log_end": partition.log.log_end, "copied_to": partition.copied_to},
+    )
+
+
+def _ignore_loss() -> None:
+    """Gaps that reads find are resolved when the log begins."""
+
+
+async def restore_producer_state(partition: Partition, copied_to: int, tier: RemoteTier) -> None:
+    """Restore the producer state and leader epochs that the disk has lost from the bucket. If that fails, earlier
+    producers are treated as new, as in Kafka."""
+    fields: dict[str, object] = {"partition": str(partition), "copied_to": copied_to}
+    try:
+        seed = await tier.seed(partition.id)
+        await asyncio.get_running_loop().run_in_executor(None, partition.log.recall, seed, copied_to)
+    except (RemoteUnavailable, CorruptFile) as error:
+        log.error("cannot restore older producers and epochs", extra={**fields, "why": str(error)})
+    else:
+        log.warning("older producers and epochs were taken from the bucket", extra=fields)
+
+
+async def flush_to_log_end(partition: Partition) -> None:
+    """Flush batches that an unclean shutdown left above the high watermark, so that consumers can read them."""
+    local_log = partition.log
+    if local_log.high_watermark < local_log.log_end and (job := local_log.unflushed(active=True)) is not None:
+        try:
+            await asyncio.get_running_loop().run_in_executor(None, job.run)
+        except (FlushDeferred, StorageFailed) as error:
+            log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
+        local_log.flushed(job)
+
+
+def resolve_log_start(partition: Partition, *, known: bool) -> None:
+    """Set the log start offset to the larger of the checkpoint's (*known*: it has an entry) and the bucket's.
+
+    A missing entry does not mean the first local segment if the bucket has older ones (FORMAT.md, "Checkpoints"). If
+    there is an entry, segments missing from the bucket count as lost and do not move the log start offset.
+    """
+    local_log, remote = partition.log, partition.remote
+    start = 0 if remote is None else remote.log_start or 0
+    if not known:
+        oldest = None if remote is None else remote.start
+        start = max(start, local_log.local_start if oldest is None else min(oldest, local_log.local_start))
+        if start < local_log.local_start and not partition.restored:
+            log.warning(
+                "log start was lost, taken from the bucket", extra={"partition": str(partition), "start": start}
+            )
+    if start > local_log.log_start:
+        local_log.move_log_start(start)
+    local_log.start_known = True
+
+
+def check_tiering_not_disabled(partitions: Iterable[Partition], remotes: Mapping[PartitionId, RemotePartition]) -> None:
+    """Raise StartRefused if tiering is disabled for a partition with remote-only records. Its log would start at the
+    local start offset, and the older records would be dropped from the bucket."""
+    for partition in partitions:
+        remote, local_start = remotes.get(partition.id), partition.log.local_start
+        if partition.tiered or partition.internal or remote is None or remote.start is None:
+            continue
+        if remote.start < local_start:
+            raise StartRefused(
+                f"remote.storage.enable=false for {partition}, but its offsets {remote.start} to {local_start - 1} "
+                "are only in the bucket; set remote.log.copy.disable=true to stop uploads, or delete the topic"
+            )

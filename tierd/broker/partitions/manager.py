@@ -1,0 +1,412 @@
+"""The table of all topics and partitions: lookup, loading at startup, and applying changes."""
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRefused, TierdError
+from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
+from tierd.broker.common.error_codes import error_code_for
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.partitions.adoption import (
+    check_duplicate_topic_ids,
+    check_unregistered_partitions,
+    checkpointed_partitions,
+    log_nonzero_starts,
+    topics_without_id,
+)
+from tierd.broker.partitions.create_delete import LogCreation, LogRemoval, create_log, plan_removal
+from tierd.broker.partitions.data_dirs import DataDir, DataDirs, OfflinePartition
+from tierd.broker.partitions.log_start_offsets import LogStartUpdater
+from tierd.broker.partitions.log_startup import (
+    begin_partition,
+    check_tiering_not_disabled,
+    defer_startup,
+    is_behind_remote,
+)
+from tierd.broker.partitions.offline import OfflinePartitions
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.broker.partitions.topic_changes import TopicChangeQueue
+from tierd.config.topic_precedence import TopicDefaults, is_internal
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import ClaimState, RemotePartition
+from tierd.storage.format.file_names import LOG_START_CHECKPOINT
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.wire.errors import ErrorCode
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Topic:
+    """A live topic. An adopted topic may lack some of the partitions below `row.partitions`."""
+
+    row: TopicRow
+    settings: TopicSettings
+    partitions: dict[int, Partition] = field(default_factory=dict)
+    offline: dict[int, OfflinePartition] = field(default_factory=dict)
+    """The partitions in offline data directories. The others are still served."""
+    read_only: bool = False
+    """The topic is not in the registry and cannot be changed: it has no topic id, or is in archive or watch mode."""
+
+    @property
+    def name(self) -> str:
+        return self.row.name
+
+    @property
+    def id(self) -> Uuid:
+        return self.row.id
+
+    @property
+    def internal(self) -> bool:
+        return is_internal(self.row.name)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every partition exists or is offline. False while the topic is being created."""
+        return len(self.partitions) + len(self.offline) >= self.row.partitions
+
+
+class PartitionManager:
+    """Owns all topics and partitions. At startup, call `load` and then `begin`. Event loop thread only."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        directories: Sequence[LogDirectory],
+        defaults: TopicDefaults,
+        clock: Clock,
+        *,
+        node_id: int = 1,
+        unusable: Iterable[DataDir] = (),
+    ) -> None:
+        """*directories* are open; the *unusable* ones could not be opened."""
+        self.registry = registry
+        self.defaults = defaults
+        self.data_dirs = DataDirs(directories, unusable)
+        self.log_starts = LogStartUpdater(self.data_dirs)
+        self.offline_partitions = OfflinePartitions(registry, self.data_dirs)
+        self.clock = clock
+        self._node_id = node_id
+        self._topics: dict[str, Topic] = {}
+        self.names: dict[bytes, str] = {}
+        """Topic names by topic id. Topics without an id are not included."""
+        self._by_name: dict[tuple[str, int], Partition] = {}
+        self._by_id: dict[PartitionId, Partition] = {}
+        self._checkpointed_starts: set[TopicPartition] = set()
+        self.waiting: set[PartitionId] = set()
+        """Partitions that reject appends because their next offset depends on the bucket, which is unreachable."""
+        self.changes = TopicChangeQueue()
+        self._begin_lock = asyncio.Lock()
+        """Keeps a partition from beginning twice when the claim succeeds while `begin` is still running."""
+        self.generation = 0
+        """Incremented whenever a topic is created, deleted or changed."""
+        self.epoch = 0
+        """The leader epoch of this run. Set by `begin`."""
+
+    def get(self, topic: str, partition: int) -> Partition | None:
+        return self._by_name.get((topic, partition))
+
+    def by_id(self, part: PartitionId) -> Partition | None:
+        return self._by_id.get(part)
+
+    def topic(self, name: str) -> Topic | None:
+        return self._topics.get(name)
+
+    def topic_by_id(self, topic_id: Uuid) -> Topic | None:
+        return self._topics.get(self.names.get(topic_id.raw, ""))
+
+    def topics(self) -> list[Topic]:
+        return list(self._topics.values())
+
+    def topic_name(self, key: str | bytes) -> str | None:
+        """Resolve a request's topic name or topic id to a name. Return None for an unknown id."""
+        return self.names.get(key) if isinstance(key, bytes) else key
+
+    def __iter__(self) -> Iterator[Partition]:
+        """Iterate over the writable partitions. `get` also finds the read-only ones."""
+        return iter(list(self._by_id.values()))
+
+    @property
+    def read_only(self) -> list[Partition]:
+        """The partitions of read-only topics."""
+        return [part for topic in self._topics.values() if topic.read_only for part in topic.partitions.values()]
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    @property
+    def directories(self) -> tuple[LogDirectory, ...]:
+        """The online data directories."""
+        return self.data_dirs.online
+
+    def leader_of(self, topic: Topic, partition: int) -> int | None:
+        """Return the leader's node id, or None if the partition is missing or offline."""
+        return self._node_id if partition in topic.partitions else None
+
+    def missing_error(self, topic: str, partition: int) -> ErrorCode:
+        """Return the error code for a partition that `get` does not find."""
+        known = self._topics.get(topic)
+        if known is not None and partition in known.offline:
+            return ErrorCode.KAFKA_STORAGE_ERROR
+        return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+
+    def load(self) -> None:
+        """Reconcile the registry with the data directories: finish deletions, adopt topics, create missing logs.
+
+        Partitions that may be in an offline directory are not recreated. Raise OSError, or StartRefused if a topic has
+        two ids or a partition has two directories.
+        """
+        self._resume_deletions()
+        self.offline_partitions.recover_moves()
+        self._checkpointed_starts = {
+            name for log_dir in self.directories for name in checkpointed_partitions(log_dir, LOG_START_CHECKPOINT)
+        }
+        rows = {row.name: row for row in self.registry.topics()}
+        found: dict[str, dict[int, Log]] = {}
+        for directory in self.directories:
+            for name, local_log in list(directory.logs.items()):
+                if self.offline_partitions.is_authoritative(PartitionId(local_log.topic_id, name.partition)):
+                    found.setdefault(name.topic, {})[name.partition] = local_log
+        check_duplicate_topic_ids(rows, found)
+        check_unregistered_partitions(self.registry, self.data_dirs, found)
+        for topic, logs in found.items():
+            rows[topic] = self._row_for(topic, logs, rows.get(topic))
+        for row in rows.values():
+            self.open_topic(row, found.get(row.name, {}))
+        self.offline_partitions.save_placements((partition.id, partition.log) for partition in self)
+        for row, logs in topics_without_id(self.directories, self._topics, self.clock.now_ms()):
+            self.open_topic(row, logs, read_only=True)
+
+    def _resume_deletions(self) -> None:
+        deleted = {row.id for row in self.registry.deleted()}
+        for directory in self.directories:
+            for name, local_log in list(directory.logs.items()):
+                if local_log.topic_id in deleted:
+                    log.info("deletion resumed", extra={"partition": str(name)})
+                    directory.remove(name)
+
+    def _row_for(self, name: str, logs: Mapping[int, Log], row: TopicRow | None) -> TopicRow:
+        ids = {local_log.topic_id for local_log in logs.values()} | ({row.id} if row is not None else set())
+        if len(ids) > 1:
+            raise StartRefused(
+                f"topic {name} has several ids: {', '.join(sorted(map(str, ids)))}; a partition directory or the "
+                "state directory belongs to an earlier topic of that name; move it away, or pass the matching "
+                "--state"
+            )
+        if row is None:
+            row = TopicRow(
+                id=ids.pop(), name=name, partitions=max(logs) + 1, created_ms=self.clock.now_ms(), adopted=True
+            )
+            self.registry.add(row)
+            log.info("topic adopted", extra={"topic": name, "topic_id": str(row.id), "partitions": sorted(logs)})
+            if not self.defaults.tiering:
+                log_nonzero_starts(name, logs)
+        elif max(logs, default=-1) >= row.partitions:
+            row = replace(row, partitions=max(logs) + 1)
+            self.registry.set_partitions(row.id, row.partitions)
+        return row
+
+    def open_topic(self, row: TopicRow, logs: Mapping[int, Log], *, read_only: bool = False) -> Topic:
+        topic = Topic(row, self.defaults.resolve(row.name, row.config, adopted=row.adopted), read_only=read_only)
+        logs, tiered = dict(logs), topic.settings.remote_storage_enable
+        for number in range(row.partitions):
+            if number in logs:
+                continue
+            part = PartitionId(row.id, number)
+            if (outage := self.offline_partitions.find_offline(part)) is not None:
+                topic.offline[number] = outage
+            # An internal topic needs all its partitions, even if it was adopted.
+            elif not row.adopted or topic.internal or self.offline_partitions.is_lost(part, tiered=tiered):
+                logs[number] = self._create_missing_log(topic, number)
+        for number, local_log in sorted(logs.items()):
+            self.add_partition(topic, number, local_log)
+        return self._register(topic)
+
+    def _register(self, topic: Topic) -> Topic:
+        self._topics[topic.name] = topic
+        if topic.id != NO_ID:
+            self.names[topic.id.raw] = topic.name
+        self.generation += 1
+        return topic
+
+    async def begin(
+        self,
+        epoch: int,
+        remotes: Mapping[PartitionId, RemotePartition],
+        tier: RemoteTier | None,
+        *,
+        waiting: Iterable[PartitionId] = (),
+        outside: Collection[PartitionId] = (),
+    ) -> None:
+        """Begin leader epoch *epoch* in every partition, at or above its remote end offset. Logs then accept appends.
+
+        The *waiting* partitions, and those for which the bucket fails now, are left to `begin_waiting`. The local log
+        of an *outside* partition has diverged and is discarded; for these, a bucket failure raises RemoteUnavailable.
+        Also raise StartRefused.
+        """
+        async with self._begin_lock:
+            check_tiering_not_disabled(self, remotes)
+            self.epoch = epoch
+            self.waiting = set(waiting)
+            for partition in self:
+                partition.remote = remotes.get(partition.id)
+                if partition.offline:
+                    continue
+                if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind_remote(partition):
+                    self.waiting.add(partition.id)  # Its producer state must come from the bucket.
+                if partition.id not in self.waiting:
+                    await self._begin_now(partition, tier, over=partition.id in outside)
+                if partition.id in self.waiting:
+                    defer_startup(partition)
+                    partition.notify_tierer(tier)
+
+    async def _begin_now(self, partition: Partition, tier: RemoteTier | None, *, over: bool) -> None:
+        try:
+            await self._try_begin(partition, tier, over=over)
+        except RemoteUnavailable as error:
+            if over:
+                raise
+            log.warning("cannot initialize partition from the bucket: %s", error, extra={"partition": str(partition)})
+            self.waiting.add(partition.id)
+
+    async def begin_waiting(self, tier: RemoteTier) -> None:
+        """Begin the waiting partitions. Call this once the claim is held and the remote state is known.
+
+        Try all of them, then raise the first TierdError or OSError. Call again to retry those that failed.
+        """
+        failed: list[TierdError | OSError] = []
+        async with self._begin_lock:
+            for part in sorted(self.waiting):
+                partition = self.by_id(part)
+                if partition is not None and not partition.offline:
+                    partition.remote = tier.remote_partition(part)
+                    try:
+                        await self._try_begin(partition, tier)
+                    except (TierdError, OSError) as error:
+                        failed.append(error)
+                        continue
+                    partition.wake()
+                    log.info("partition now accepts writes", extra={"partition": str(partition)})
+                self.waiting.discard(part)
+        if failed:
+            raise failed[0]
+
+    async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, over: bool = False) -> None:
+        try:
+            known = partition.name in self._checkpointed_starts
+            await begin_partition(partition, self.epoch, tier, over=over, start_known=known)
+        except (DiskFull, OSError) as error:
+            data_dir = self.data_dirs.of(partition.log)
+            if data_dir.directory is None or len(self.directories) == 1:
+                raise
+            data_dir.directory.health.fail(str(error))
+            self.take_offline(data_dir)
+
+    def add(self, row: TopicRow) -> Topic:
+        """Add a registered topic without partitions. They follow through `plan_creation` and `add_logs`."""
+        return self._register(Topic(row, self.defaults.resolve(row.name, row.config, adopted=row.adopted)))
+
+    def configure(self, topic: Topic, config: Mapping[str, str], tier: RemoteTier | None) -> None:
+        """Replace the topic's config overrides in memory. Raise TopicConfigError, without changing anything."""
+        settings = self.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
+        topic.row, topic.settings = replace(topic.row, config=config), settings
+        for partition in topic.partitions.values():
+            partition.log.settings = settings
+            partition.notify_tierer(tier)
+        self.generation += 1
+
+    def plan_creation(self, topic: Topic, numbers: Sequence[int]) -> list[LogCreation]:
+        """Return the jobs that create new partitions in threads. Pass their results to `add_logs`."""
+        return [
+            LogCreation(TopicPartition(topic.name, number), topic.id, topic.settings, self.epoch, data_dirs)
+            for number, data_dirs in zip(numbers, self.data_dirs.emptiest_first(len(numbers)), strict=True)
+        ]
+
+    def add_logs(self, topic: Topic, logs: Iterable[Log], tier: RemoteTier | None) -> None:
+        """Start serving newly created logs whose placements are in the registry."""
+        for local_log in logs:
+            data_dir = self.data_dirs.of(local_log)
+            assert data_dir.directory is not None
+            data_dir.directory.adopt(local_log)
+            partition = self.add_partition(topic, local_log.name.partition, local_log)
+            if data_dir.reason is not None:  # The directory went offline meanwhile.
+                self._take_partition_offline(partition, data_dir)
+            partition.notify_tierer(tier)
+        self.generation += 1
+
+    def withdraw(self, topic: Topic) -> LogRemoval:
+        """Stop serving a topic, and return the job that removes its directories."""
+        if self._topics.get(topic.name) is topic:
+            del self._topics[topic.name]
+            self.names.pop(topic.id.raw, None)
+        self.generation += 1
+        removed = []
+        for number, partition in topic.partitions.items():
+            partition.deleted = True
+            self._by_name.pop((topic.name, number), None)
+            self._by_id.pop(partition.id, None)
+            partition.wake()
+            if partition.archived:
+                continue  # It has no directory.
+            directory = self.data_dirs.of(partition.log).directory
+            assert directory is not None
+            removed.append((directory, partition))
+        for number in topic.offline:
+            self.offline_partitions.forget(PartitionId(topic.id, number))
+        return plan_removal(removed)
+
+    def check_disk_error(self, partition: Partition, error: BaseException) -> None:
+        """Take the partition's data directory offline if *error* indicates a disk failure."""
+        directory = self.data_dirs.of(partition.log).directory
+        if directory is not None:
+            directory.health.note(error)
+
+    def handle_error(
+        self, partition: Partition, error: TierdError | OSError, event: str, *, at: int | None = None
+    ) -> ErrorCode:
+        """Log *error* as *event*, check for disk failure, and return the error code. *at* is the offset being read."""
+        log.error(event, extra={"partition": str(partition), "why": str(error)})
+        if at is not None and isinstance(error, CorruptFile):
+            partition.unreadable = (at, str(error))
+        self.check_disk_error(partition, error)
+        return error_code_for(error)
+
+    def take_offline(self, data_dir: DataDir) -> None:
+        """Take all partitions of a data directory offline. They have no leader until the next startup."""
+        if data_dir.directory is None or data_dir.reason is not None:
+            return
+        data_dir.reason = data_dir.directory.health.reason or "disk failure"
+        self.generation += 1
+        for partition in (*self, *self.read_only):
+            if self.data_dirs.of(partition.log) is data_dir:
+                self._take_partition_offline(partition, data_dir)
+        log.error("partitions are offline", extra={"directory": str(data_dir.path), "why": data_dir.reason})
+
+    def _take_partition_offline(self, partition: Partition, data_dir: DataDir) -> None:
+        name = partition.name
+        topic = self._topics[name.topic]
+        del topic.partitions[name.partition]
+        del self._by_name[name.topic, name.partition]
+        self._by_id.pop(partition.id, None)
+        topic.offline[name.partition] = self.offline_partitions.add(partition.id, data_dir, partition.log)
+        partition.offline = True
+        partition.wake()
+
+    def add_partition(self, topic: Topic, number: int, local_log: Log) -> Partition:
+        partition = Partition(local_log, PartitionId(topic.id, number), internal=topic.internal)
+        topic.partitions[number] = partition
+        self._by_name[topic.name, number] = partition
+        if not topic.read_only:
+            self._by_id[partition.id] = partition
+        return partition
+
+    def _create_missing_log(self, topic: Topic, number: int) -> Log:
+        (data_dirs,) = self.data_dirs.emptiest_first()
+        directory, created = create_log(data_dirs, TopicPartition(topic.name, number), topic.id, topic.settings)
+        directory.adopt(created)
+        return created

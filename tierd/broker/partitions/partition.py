@@ -1,0 +1,154 @@
+"""One partition as the broker serves it: the local log, its remote state, and the requests waiting for it."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.broker.common.ports import RemoteTier
+from tierd.remote.status.views import RemotePartition
+from tierd.storage.log.log import Log
+from tierd.storage.view import PartitionView
+
+REMOTE_UNAVAILABLE_MS = 30_000
+"""After remote reads have gone unanswered for this long, fetches return KAFKA_STORAGE_ERROR instead of no records."""
+
+log = logging.getLogger(__name__)
+
+
+class Partition:
+    """Offsets [log_start, local_start) are only remote; [local_start, log_end) are local. Event loop thread only."""
+
+    __slots__ = (
+        "_reported",
+        "_waiters",
+        "archived",
+        "deleted",
+        "id",
+        "internal",
+        "load_errors",
+        "log",
+        "name",
+        "offline",
+        "remote",
+        "remote_attempt_ms",
+        "remote_pending_since_ms",
+        "restored",
+        "unpublished_start",
+        "unreadable",
+    )
+
+    def __init__(self, log: Log, part: PartitionId, *, internal: bool) -> None:
+        self.log = log
+        self.name: TopicPartition = log.name
+        self.id = part
+        self.internal = internal
+        """Part of a Kafka internal topic: written only by the broker, and never tiered."""
+        self.remote: RemotePartition | None = None
+        self.remote_pending_since_ms: int | None = None
+        """Monotonic time since which remote reads have gone unanswered; None if the last one completed."""
+        self.remote_attempt_ms = 0
+        """Monotonic time of the last remote read attempt."""
+        self.unpublished_start: int | None = None
+        """A log start offset set by DeleteRecords that is not yet in the head in the bucket."""
+        self.unreadable: tuple[int, str] | None = None
+        """The offset and reason of the last read, local or remote, that found unreadable data."""
+        self.load_errors: tuple[str, ...] = ()
+        """For an internal topic: what the coordinator could not read during its last load."""
+        self.deleted = False
+        self.offline = False
+        """Its data directory has failed. It is unavailable until the next startup."""
+        self.archived = False
+        """Served read-only, in archive mode or watch mode."""
+        self.restored = False
+        """Created empty by disaster recovery, so being behind the bucket does not indicate local data loss."""
+        self._reported: PartitionView | None = None
+        self._waiters: dict[Callable[[], None], None] = {}
+
+    def __str__(self) -> str:
+        return str(self.name)
+
+    def add_waiter(self, wake: Callable[[], None]) -> None:
+        """Call *wake* on every change that may concern a waiting fetch, until `remove_waiter`."""
+        self._waiters[wake] = None
+
+    def remove_waiter(self, wake: Callable[[], None]) -> None:
+        self._waiters.pop(wake, None)
+
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waiters)
+
+    async def changed(self) -> None:
+        """Wait for the next `wake`."""
+        event = asyncio.Event()
+        self.add_waiter(event.set)
+        try:
+            await event.wait()
+        finally:
+            self.remove_waiter(event.set)
+
+    def wake(self) -> None:
+        """Notify the waiters after an append, an offset change or a deletion."""
+        if self._waiters:
+            for waiter in list(self._waiters):
+                waiter()
+
+    def view(self) -> PartitionView:
+        return self.log.view()
+
+    def evict(self, local_start: int) -> int:
+        """See `Log.evict`. Also resolve evicted gaps, because a repair does not report a gap of a deleted segment."""
+        new_start = self.log.evict(local_start)
+        if self.log.on_loss is not None and any(stop <= new_start for _, stop in self.log.found_gaps):
+            self.log.on_loss()
+        return new_start
+
+    def notify_tierer(self, tier: RemoteTier | None) -> None:
+        """Send the partition's state to the tierer. An unreadable partition is not sent, so the tierer leaves it be."""
+        if tier is None or self.deleted or self.offline:
+            return
+        try:
+            self._reported = self.log.view()
+        except (CorruptFile, OSError) as error:
+            self.unreadable = (self.log.log_start, str(error))
+            log.error("cannot read partition", extra={"partition": str(self), "why": str(error)})
+            return
+        tier.partition_changed(self._reported)
+
+    @property
+    def needs_notification(self) -> bool:
+        """Whether the tierer's view is stale although housekeeping has flushed nothing.
+
+        This happens when the active segment gets its first record, when a transaction that blocked closed segments
+        ends, or when a group commit flushes closed segments.
+        """
+        reported = self._reported
+        if reported is None:
+            return True
+        unblocked = reported.last_stable < reported.active_base and self.log.last_stable > reported.last_stable
+        closed = reported.active_base < self.log.sealed
+        return unblocked or closed or (reported.active_append_ms is None and self.log.log_end > reported.active_base)
+
+    def is_remote_unavailable(self, now_ms: int) -> bool:
+        """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
+        pending_since_ms, attempt_age_ms = self.remote_pending_since_ms, now_ms - self.remote_attempt_ms
+        return (
+            pending_since_ms is not None
+            and now_ms - pending_since_ms > REMOTE_UNAVAILABLE_MS
+            and attempt_age_ms <= REMOTE_UNAVAILABLE_MS
+        )
+
+    @property
+    def has_id(self) -> bool:
+        """Whether the topic id is known."""
+        return self.archived or self.log.read_only is None
+
+    @property
+    def tiered(self) -> bool:
+        return not self.internal and self.log.settings.remote_storage_enable
+
+    @property
+    def copied_to(self) -> int | None:
+        return None if self.remote is None else self.remote.copied_to

@@ -1,0 +1,1 @@
+"""The Produce API: checks batches and appends them to local logs."""

@@ -1,0 +1,337 @@
+"""The Produce handler: appends one batch per partition on the event loop.
+
+It normally responds as soon as the batches are in the page cache, like a single Kafka broker. The response waits only
+for a transaction check, a group commit that the topic's settings require, or the validation of a large batch.
+
+The Produce handler: appends one batch per partition on the event loop.
+
+It normally responds as soon as the batches are in the page cache, like a single Kafka broker. The response waits only
+for a transaction check, a group commit that the topic's settings require, or the validation of a large batch.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
+from tierd.base.ids import TopicPartition
+from tierd.base.session import Session
+from tierd.broker.common.counters import Counters
+from tierd.broker.common.error_codes import error_code_for, produce_error_row
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.network.connection import CloseQuietly, HandlerResult
+from tierd.broker.partitions.group_commit import GroupCommitter
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.produce.deferred_validation import AppendQueueFull, DeferredAppendQueue
+from tierd.broker.produce.transaction_check import PartitionErrors, TransactionCheck
+from tierd.broker.security.authorizer import Authorizer
+from tierd.broker.security.produce_checks import denied_partitions, may_write, without_denied
+from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
+from tierd.remote.status.views import ClaimState
+from tierd.storage.errors import AppendRefused, StorageFailed, TransactionRefused
+from tierd.storage.log.record_validation import (
+    RecordChecks,
+    RecordValidator,
+    ValidationDeferred,
+    validate_records_inline,
+)
+from tierd.wire.api_versions import PRODUCE_SERVED_FROM
+from tierd.wire.errors import ErrorCode
+from tierd.wire.header import RequestHeader, parse_request_header
+from tierd.wire.primitives import TopicKey
+from tierd.wire.produce import (
+    PartitionProduced,
+    ProduceRequest,
+    decode_produce,
+    encode_produce_response,
+    has_duplicate_partitions,
+    key_by_topic_id,
+)
+from tierd.wire.produce_fast_path import ProduceTemplateCache
+
+TopicResponses = Sequence[tuple[TopicKey, list[PartitionProduced]]]
+Committed = asyncio.Future[None]
+"""Completes when the append is durable."""
+DeferredResult = tuple[PartitionProduced, list[Committed]]
+"""The response entry of a deferred append, and the flushes that it still waits for."""
+
+_ACKS_ALL = -1
+
+
+class ProduceContext:
+    """The parameters of one Produce request and what its response waits for. Created per request, on the hot path."""
+
+    __slots__ = ("acks", "deferred", "now_ms", "pending_flushes", "transactional_id", "version")
+
+    def __init__(self, version: int, acks: int, transactional_id: str | None, now_ms: int) -> None:
+        self.version = version
+        self.acks = acks
+        self.transactional_id = transactional_id
+        self.now_ms = now_ms
+        """Wall clock."""
+        self.pending_flushes: Sequence[tuple[PartitionProduced, Committed]] = ()
+        """Response entries whose batches must be durable before the response is sent."""
+        self.deferred: Sequence[tuple[PartitionProduced, asyncio.Future[DeferredResult]]] = ()
+        """Placeholder entries, with the deferred appends that will replace them."""
+
+    @property
+    def fork(self) -> "ProduceContext":
+        """A copy for a deferred append, which collects its own pending flushes."""
+        return ProduceContext(self.version, self.acks, self.transactional_id, self.now_ms)
+
+    def add_flush(self, row: PartitionProduced, committed: Committed, *, always: bool) -> None:
+        """Wait for *committed* if acks=all, or if acks=1 and *always* is set."""
+        if self.acks == _ACKS_ALL or (self.acks and always):
+            self.pending_flushes = [*self.pending_flushes, (row, committed)]
+
+    def add_deferred(self, row: PartitionProduced, late: asyncio.Future[DeferredResult]) -> None:
+        self.deferred = [*self.deferred, (row, late)]
+
+    async def respond_when_done(self, correlation_id: int, topics: TopicResponses) -> bytes | None:
+        """Respond after all appends and flushes. A batch whose append or flush failed gets an error entry."""
+        final: dict[int, PartitionProduced] = {}
+        waits = [*self.pending_flushes]
+        for row, future in self.deferred:
+            try:
+                final[id(row)], flushes = await future
+                waits += [(row, committed) for committed in flushes]
+            except (TierdError, OSError) as error:
+                final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
+        for row, committed in waits:
+            try:
+                await committed
+            except StorageFailed as error:
+                final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
+        if final:
+            topics = [(name, [final.get(id(row), row) for row in rows]) for name, rows in topics]
+        return self.respond(correlation_id, topics)
+
+    def respond(self, correlation_id: int, topics: TopicResponses) -> bytes | None:
+        """Encode the response. With acks=0, return None, or raise CloseQuietly on failure."""
+        if self.acks == 0:
+            if any(row.error for _, rows in topics for row in rows):
+                raise CloseQuietly
+            return None
+        return encode_produce_response(correlation_id, self.version, topics)
+
+
+log = logging.getLogger(__name__)
+
+_ATTRIBUTES_AT = 22  # second byte of the batch's attributes
+_CODEC_BITS = 0x07
+_ZSTD = 4
+_ZSTD_FROM = 7
+_ACKS = (-1, 0, 1)
+
+_ERROR_MESSAGES = {
+    ErrorCode.INVALID_TXN_STATE: "Partition was not added to the transaction",
+    ErrorCode.TRANSACTION_ABORTABLE: "Partition was not added to the transaction",
+    ErrorCode.NOT_ENOUGH_REPLICAS: "the transaction coordinator is not available",
+    ErrorCode.INVALID_PRODUCER_ID_MAPPING: "Transactional records contained more than one producer ID",
+}
+
+
+class ProduceHandler:
+    """Event loop thread only."""
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        tier: RemoteTier | None,
+        clock: Clock,
+        counters: Counters,
+        commits: GroupCommitter,
+        deferred_appends: DeferredAppendQueue[DeferredResult],
+        *,
+        verifier: TransactionVerifier,
+        appended: Callable[[Partition], None],
+        authorizer: Authorizer | None = None,
+    ) -> None:
+        self._authorizer = authorizer
+        self._partitions = partitions
+        self._clock = clock
+        self._counters = counters
+        self._tier = tier
+        self._appended = appended
+        self._commits = commits
+        self._txn_check = TransactionCheck(partitions, verifier)
+        self._deferred_appends = deferred_appends
+
+    def __call__(
+        self,
+        header: RequestHeader,
+        frame: memoryview,
+        position: int,
+        shapes: ProduceTemplateCache,
+        hold_frame: Callable[[], None],
+    ) -> HandlerResult:
+        """Append the batches and respond. With acks=0, return None, or raise CloseQuietly on failure.
+
+        Call *hold_frame* if the frame must stay valid until the response is ready.
+        """
+        request = decode_produce(frame, position, header.version, self._partitions.names)
+        shapes.learn(frame, header, request)
+        denied = {} if self._authorizer is None else denied_partitions(self._authorizer.for_request(header), request)
+        if request.transactional_id is None:
+            return self._append_all(header, request, denied)
+        query, errors = self._txn_check.prepare(without_denied(request, denied), header.version)
+        if denied:
+            errors = {**errors, **denied}
+        if query is None:
+            return self._append_all(header, request, errors)
+        hold_frame()
+        return self._verify_and_append(header, request, query, errors)
+
+    async def _verify_and_append(
+        self, header: RequestHeader, request: ProduceRequest, query: VerificationQuery, errors: PartitionErrors
+    ) -> bytes | None:
+        found = await self._txn_check.verify(query, header.version)
+        answer = self._append_all(header, request, {**errors, **found})
+        return answer if answer is None or isinstance(answer, bytes) else await answer
+
+    def _append_all(
+        self, header: RequestHeader, request: ProduceRequest, errors: PartitionErrors
+    ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
+        context = ProduceContext(header.version, request.acks, request.transactional_id, self._clock.now_ms())
+        request_error = self._request_error(context)
+        if request_error is None and has_duplicate_partitions(request):
+            request_error = ErrorCode.INVALID_REQUEST  # Otherwise a dropped duplicate could appear acknowledged.
+        topics: list[tuple[str, list[PartitionProduced]]] = []
+        for name, batches in request.topics:
+            rows = []
+            deleted = request.ids is not None and self._partitions.names.get(request.ids[name]) != name
+            for index, records in batches:
+                if request_error is not None:
+                    row = PartitionProduced(index, request_error)
+                elif deleted:  # Deleted during the transaction check; the name may now belong to another topic.
+                    row = PartitionProduced(index, ErrorCode.UNKNOWN_TOPIC_ID)
+                elif errors and (error_code := errors.get(TopicPartition(name, index))) is not None:
+                    row = PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code))
+                else:
+                    row = self._append(context, name, index, records)
+                rows.append(row)
+            topics.append((name, rows))
+        responses = topics if request.ids is None else key_by_topic_id(request, topics)
+        return self._respond(context, header.correlation_id, responses)
+
+    def _respond(
+        self, context: ProduceContext, correlation_id: int, responses: TopicResponses
+    ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
+        if context.pending_flushes or context.deferred:
+            return context.respond_when_done(correlation_id, responses)
+        return context.respond(correlation_id, responses)
+
+    def try_fast_path(
+        self, frame: memoryview, shapes: ProduceTemplateCache, session: Session
+    ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
+        """Handle a request with a layout that this connection has used before; None if it needs the normal path."""
+        found = shapes.match(frame)
+        if found is None or self._claim_lost:
+            return None
+        shape, records = found
+        topic, name = shape.topic, shape.transactional_id
+        if shape.topic_id is not None and self._partitions.names.get(shape.topic_id) != topic:
+            return None
+        if self._authorizer is not None and not may_write(self._authorizer.permissions(session), shape):
+            return None
+        if name is not None and not self._txn_check.is_in_open_transaction(topic, shape.partition, records):
+            return None
+        context = ProduceContext(frame[3], shape.acks, name, self._clock.now_ms())
+        row = self._append(context, topic, shape.partition, records)
+        if row.error or row.base_offset is None or row.log_start is None or context.pending_flushes:
+            header, _ = parse_request_header(frame)
+            return self._respond(context, header.correlation_id, [(shape.topic_id or topic, [row])])
+        return shape.answer(frame, row.base_offset, row.log_append_time_ms, row.log_start)
+
+    @property
+    def _claim_lost(self) -> bool:
+        return self._tier is not None and self._tier.claim.state is ClaimState.LOST
+
+    def _request_error(self, context: ProduceContext) -> ErrorCode | None:
+        if context.version < PRODUCE_SERVED_FROM:
+            return ErrorCode.UNSUPPORTED_VERSION
+        if context.acks not in _ACKS:
+            return ErrorCode.INVALID_REQUIRED_ACKS
+        return ErrorCode.KAFKA_STORAGE_ERROR if self._claim_lost else None
+
+    def _append(self, context: ProduceContext, topic: str, index: int, records: memoryview | None) -> PartitionProduced:
+        partition = self._partitions.get(topic, index)
+        if partition is None:
+            return PartitionProduced(index, self._partitions.missing_error(topic, index))
+        if partition.archived:  # Clients do not retry this error, so their writes to other topics continue.
+            return PartitionProduced(index, ErrorCode.TOPIC_AUTHORIZATION_FAILED, message=partition.log.read_only)
+        if partition.internal:
+            return PartitionProduced(index, ErrorCode.INVALID_TOPIC_EXCEPTION, message="internal topics are read-only")
+        if records is None:
+            return PartitionProduced(index, ErrorCode.INVALID_RECORD, message="records are null")
+        if context.version < _ZSTD_FROM and _codec(records) == _ZSTD:
+            return PartitionProduced(index, ErrorCode.UNSUPPORTED_COMPRESSION_TYPE)
+        if partition in self._deferred_appends.last:
+            return self._defer(context, partition, records, None)
+        try:
+            return self._write(context, partition, records, validate_records_inline)
+        except ValidationDeferred as error:
+            return self._defer(context, partition, records, error.look)
+
+    def _defer(
+        self, context: ProduceContext, partition: Partition, records: memoryview, rules: RecordChecks | None
+    ) -> PartitionProduced:
+        """Queue the batch for a deferred append, and return a placeholder for its response entry."""
+        topic, index = partition.name.topic, partition.name.partition
+
+        async def append(batch: memoryview, looking: RecordValidator) -> DeferredResult:
+            if context.transactional_id is not None:
+                # The transaction may have ended meanwhile. Nothing is awaited between this check and the append.
+                error_code = await self._txn_check.check_batch(
+                    context.transactional_id, topic, index, batch, context.version
+                )
+                if error_code is not None:
+                    return PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code)), []
+            if self._partitions.get(topic, index) is not partition:
+                return PartitionProduced(index, self._partitions.missing_error(topic, index)), []
+            if self._claim_lost:
+                return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), []
+            forked = context.fork
+            row = self._write(forked, partition, batch, looking)
+            return row, [committed for _, committed in forked.pending_flushes]
+
+        try:
+            deferred = self._deferred_appends.put(partition, records, rules, append)
+        except AppendQueueFull as error:
+            return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR, message=str(error))
+        row = PartitionProduced(index)
+        context.add_deferred(row, deferred)
+        return row
+
+    def _write(
+        self, context: ProduceContext, partition: Partition, records: memoryview, looking: RecordValidator
+    ) -> PartitionProduced:
+        """Append now. An exception that requests a slow validation propagates; other errors become error entries."""
+        local_log, index, transactional = partition.log, partition.id.partition, context.transactional_id is not None
+        try:
+            done = local_log.append(records, now_ms=context.now_ms, in_transaction=transactional, looking=looking)
+        except ValidationDeferred:
+            raise
+        except TransactionRefused as error:
+            # As in Kafka, a transactional batch without a transactional id is an authorization failure.
+            code = ErrorCode.INVALID_RECORD if transactional else ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            return PartitionProduced(index, code, message=str(error))
+        except AppendRefused as error:
+            return produce_error_row(index, error, local_log.log_start)
+        except (TierdError, OSError) as error:
+            return PartitionProduced(
+                index, self._partitions.handle_error(partition, error, "append failed"), message=str(error)
+            )
+        self._counters.produced_bytes += len(records)
+        self._appended(partition)
+        row = PartitionProduced(index, 0, done.first_offset, done.log_append_time_ms, local_log.log_start)
+        if local_log.commits and local_log.commit_due:
+            context.add_flush(row, self._commits.wait(partition), always=local_log.settings.flush_messages is not None)
+        return row
+
+
+def _codec(records: memoryview) -> int | None:
+    return records[_ATTRIBUTES_AT] & _CODEC_BITS if len(records) > _ATTRIBUTES_AT else None

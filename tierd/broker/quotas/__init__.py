@@ -1,0 +1,1 @@
+"""Client quotas: their storage, rate measurement and request throttling."""

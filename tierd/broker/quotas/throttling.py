@@ -1,0 +1,223 @@
+"""Quota enforcement: measures each request, sets `throttle_time_ms` in the response and mutes the connection.
+
+As in Kafka since 2.0, the response is sent at once and nothing is read from the connection during the throttle time.
+Unlike in Kafka, a throttled Fetch still returns its records, since they have been read already, and a client that
+reconnects waits out the rest of its throttle time.
+"""
+
+import asyncio
+import functools
+import struct
+from collections.abc import Callable, Coroutine, Generator
+from dataclasses import dataclass
+from time import perf_counter
+from typing import Any, Final
+
+from kio.index import load_response_schema
+
+from tierd.broker.common.counters import Counters
+from tierd.broker.network.connection import Connection, FrameHandler, HandlerResult
+from tierd.broker.network.sender import Reply
+from tierd.broker.partitions.disk_throttle import DiskThrottle
+from tierd.broker.quotas.entities import QuotaType
+from tierd.broker.quotas.manager import ClientQuotaManager
+from tierd.broker.quotas.partition_mutations import STRICT_FROM
+from tierd.wire.api_versions import ApiKey, has_flexible_header, is_flexible, is_served
+from tierd.wire.header import LENGTH_BYTES, RequestHeader, parse_request_header
+from tierd.wire.schema_decoder import field_specs
+
+_I32: Final = struct.Struct(">i")
+_LIMITS: Final = struct.Struct(">ii")  # Fetch: min bytes, max bytes
+_PRODUCE, _FETCH, _API_VERSIONS = int(ApiKey.PRODUCE), int(ApiKey.FETCH), int(ApiKey.API_VERSIONS)
+_BYTE_QUOTAS: Final = {_PRODUCE: QuotaType.PRODUCED, _FETCH: QuotaType.FETCHED}
+_BITS: Final = {QuotaType.PRODUCED: 1, QuotaType.FETCHED: 2, QuotaType.REQUESTS: 4}
+_FETCH_WITHOUT_REPLICA = 15
+_ERROR_BYTES: Final = 2
+_PERCENT_OF_A_SECOND: Final = 100.0
+
+
+class RequestThrottler:
+    """Wraps the request dispatcher. Without quotas or low disk space, it passes requests straight through."""
+
+    def __init__(self, serve: FrameHandler, quotas: ClientQuotaManager, counters: Counters, slow: DiskThrottle) -> None:
+        self._serve = serve
+        self._slow = slow
+        self._quotas = quotas
+        self._counters = counters
+
+    def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
+        if not self._quotas.any and not self._slow.enabled:
+            return self._serve(frame, connection)
+        header, position = parse_request_header(frame, connection.session)
+        if (owed_ms := self._owed_ms(header, connection)) > 0:
+            connection.hold_frame()
+            return self._serve_later(owed_ms, frame, connection)
+        if header.api_key == _FETCH and not frame.readonly and is_served(_FETCH, header.version):
+            self._cap_fetch_size(header, frame, position)
+        used = _Used(header, connection, len(frame), self._debt_ms(header))
+        started_s = perf_counter()
+        answer = self._serve(frame, connection)
+        used.time_s = perf_counter() - started_s
+        used.slow_ms = self._slow.take_delay_ms()
+        if answer is None or isinstance(answer, (bytes, list)):
+            return self._finish(used, answer)
+        return _Timed(answer, used, self._finish)
+
+    def _owed_ms(self, header: RequestHeader, connection: Connection) -> int:
+        """Return the throttle time left over from the client's other connections. Checked once per quota type."""
+        key = _BYTE_QUOTAS.get(header.api_key, QuotaType.REQUESTS)
+        bit = _BITS[key]
+        if connection.sweep_state.quota_flags & bit or header.api_key == _API_VERSIONS:
+            return 0
+        connection.sweep_state.quota_flags |= bit
+        return self._quotas.owed_ms(key, header.session, header.client_id)
+
+    async def _serve_later(self, owed_ms: int, frame: memoryview, connection: Connection) -> Reply | None:
+        self._counters.throttled += 1
+        self._counters.throttled_ms += owed_ms
+        await asyncio.sleep(owed_ms / 1000)
+        answer = self(frame, connection)
+        return await answer if asyncio.iscoroutine(answer) else answer
+
+    def _debt_ms(self, header: RequestHeader) -> int:
+        """Return the mutation quota debt if this API can create or delete partitions."""
+        return self._quotas.debt_ms(header.session, header.client_id) if header.api_key in STRICT_FROM else 0
+
+    def _cap_fetch_size(self, header: RequestHeader, frame: memoryview, position: int) -> None:
+        """Cap a Fetch's max bytes to what the quota windows allow, so that throttling cannot time the client out."""
+        quota_bytes = self._quotas.max_burst(QuotaType.FETCHED, header.session, header.client_id)
+        offset = position + (4 if header.version >= _FETCH_WITHOUT_REPLICA else 8)
+        if quota_bytes is None or offset + _LIMITS.size > len(frame):
+            return
+        min_bytes, max_bytes = _LIMITS.unpack_from(frame, offset)
+        if max_bytes > quota_bytes:
+            _LIMITS.pack_into(frame, offset, min(min_bytes, quota_bytes), quota_bytes)
+
+    def _finish(self, used: "_Used", reply: Reply | None) -> Reply | None:
+        header = used.header
+        key, client = header.api_key, (header.session, header.client_id)
+        throttle_ms = 0
+        if key == _PRODUCE:
+            throttle_ms = max(used.slow_ms, self._quotas.record(QuotaType.PRODUCED, used.received_bytes, *client))
+        elif key == _FETCH and reply is not None:
+            throttle_ms = self._quotas.record(QuotaType.FETCHED, _size_bytes(reply), *client)
+        elif key in STRICT_FROM:
+            throttle_ms = self._mutation_throttle_ms(used)
+        if key != _API_VERSIONS:
+            throttle_ms = max(
+                throttle_ms, self._quotas.record(QuotaType.REQUESTS, used.time_s * _PERCENT_OF_A_SECOND, *client)
+            )
+        if throttle_ms == 0:
+            return reply
+        self._counters.throttled += 1
+        self._counters.throttled_ms += throttle_ms
+        used.connection.pause(throttle_ms / 1000)
+        return reply if reply is None else with_throttle_time(key, header.version, reply, throttle_ms)
+
+    def _mutation_throttle_ms(self, used: "_Used") -> int:
+        """Return the debt that rejected a strict request, or else the debt after it; for Metadata, only if it grew."""
+        header = used.header
+        if header.version >= STRICT_FROM[header.api_key]:
+            return used.debt_ms
+        debt_ms = self._debt_ms(header)
+        return debt_ms if header.api_key != ApiKey.METADATA or debt_ms > used.debt_ms else 0
+
+
+@dataclass(slots=True)
+class _Used:
+    """The resources that one request has used so far."""
+
+    header: RequestHeader
+    connection: Connection
+    received_bytes: int
+    debt_ms: int
+    time_s: float = 0.0
+    slow_ms: int = 0
+    """The throttle time imposed because a disk that it wrote to is low on space."""
+
+
+class _Timed(Coroutine[Any, Any, Reply | None]):
+    """Wraps a handler coroutine and measures the time that it runs, excluding the time that it is suspended."""
+
+    __slots__ = ("_answer", "_done", "_used")
+
+    def __init__(
+        self,
+        answer: Coroutine[Any, Any, Reply | None],
+        used: _Used,
+        done: Callable[[_Used, Reply | None], Reply | None],
+    ) -> None:
+        self._answer, self._used, self._done = answer, used, done
+
+    def send(self, value: Any) -> Any:
+        return self._step(self._answer.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._step(self._answer.throw, *error)
+
+    def close(self) -> None:
+        self._answer.close()
+
+    @property
+    def cr_await(self) -> Coroutine[Any, Any, Reply | None]:
+        """The wrapped coroutine, under the attribute that code inspecting a chain of coroutines follows."""
+        return self._answer
+
+    def __await__(self) -> Generator[Any, Any, Reply | None]:
+        return self  # `await` only needs an iterator with `send` and `throw`
+
+    def __iter__(self) -> "_Timed":
+        return self
+
+    def __next__(self) -> Any:
+        return self.send(None)
+
+    def _step(self, step: Callable[..., Any], *values: Any) -> Any:
+        started_s = perf_counter()
+        try:
+            return step(*values)
+        except StopIteration as end:
+            self._used.time_s += perf_counter() - started_s
+            started_s = perf_counter()
+            raise StopIteration(self._done(self._used, end.value)) from None
+        finally:
+            self._used.time_s += perf_counter() - started_s
+
+
+def with_throttle_time(api_key: int, version: int, reply: Reply, throttle_ms: int) -> Reply:
+    """Set the throttle time in an encoded response, if its version has that field."""
+    if isinstance(reply, list):
+        first = reply[0]
+        assert isinstance(first, bytes)
+        return [_patch_throttle_time(api_key, version, first, throttle_ms), *reply[1:]]
+    return _patch_throttle_time(api_key, version, reply, throttle_ms)
+
+
+def _patch_throttle_time(api_key: int, version: int, raw: bytes, throttle_ms: int) -> bytes:
+    offset = _throttle_offset(api_key, version)
+    if offset is None or not is_served(api_key, version):
+        return raw
+    offset = offset if offset >= 0 else len(raw) + offset
+    return b"".join((raw[:offset], _I32.pack(min(throttle_ms, 2**31 - 1)), raw[offset + _I32.size :]))
+
+
+@functools.cache
+def _throttle_offset(api_key: int, version: int) -> int | None:
+    """Return the offset of the throttle time in the frame, negative if from the end, or None if there is none."""
+    if api_key == _PRODUCE:
+        tags = 1 if is_flexible(api_key, version) else 0
+        return -_I32.size - tags if version >= 1 else None
+    offset = LENGTH_BYTES + _I32.size + (1 if has_flexible_header(api_key, version) else 0)
+    for shape in field_specs(load_response_schema(api_key, version)):
+        if shape.name == "throttle_time":
+            return offset
+        if shape.kafka_type != "error_code":
+            return None
+        offset += _ERROR_BYTES
+    return None
+
+
+def _size_bytes(reply: Reply) -> int:
+    if isinstance(reply, bytes):
+        return len(reply)
+    return sum([len(part) if isinstance(part, bytes) else part.length for part in reply])

@@ -1,0 +1,151 @@
+"""ACL bindings and filters, with their validation and Kafka's enumerations for them."""
+
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Final
+
+from tierd.broker.common.acl_operations import Operation
+from tierd.remote.metadata.acl_quota_files import AclRow
+
+WILDCARD: Final = "*"
+"""Matches any host, or any resource when used as a literal name."""
+ANY_PRINCIPAL: Final = "User:*"
+CLUSTER_NAME: Final = "kafka-cluster"
+"""The name of the only CLUSTER resource."""
+
+
+class ResourceType(IntEnum):
+    """Kafka's resource types, with their wire values."""
+
+    UNKNOWN = 0
+    ANY = 1
+    TOPIC = 2
+    GROUP = 3
+    CLUSTER = 4
+    TRANSACTIONAL_ID = 5
+    DELEGATION_TOKEN = 6
+    USER = 7
+
+
+class PatternType(IntEnum):
+    """Kafka's pattern types. MATCH, for filters only, selects every pattern that applies to a resource name."""
+
+    UNKNOWN = 0
+    ANY = 1
+    MATCH = 2
+    LITERAL = 3
+    PREFIXED = 4
+
+
+class PermissionType(IntEnum):
+    UNKNOWN = 0
+    ANY = 1
+    DENY = 2
+    ALLOW = 3
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class AclBinding:
+    """One ACL: a resource pattern and an access control entry. *principal* need not be an existing user."""
+
+    kind: ResourceType
+    pattern: PatternType
+    name: str
+    principal: str
+    host: str
+    operation: Operation
+    permission: PermissionType
+
+    @classmethod
+    def from_row(cls, row: AclRow) -> "AclBinding":
+        """Convert a registry row. Raise ValueError if it holds an unknown enum value."""
+        kind, pattern, name, principal, host, operation, permission = row
+        return cls(
+            ResourceType(kind),
+            PatternType(pattern),
+            name,
+            principal,
+            host,
+            Operation(operation),
+            PermissionType(permission),
+        )
+
+    @property
+    def row(self) -> AclRow:
+        return (
+            int(self.kind),
+            int(self.pattern),
+            self.name,
+            self.principal,
+            self.host,
+            int(self.operation),
+            int(self.permission),
+        )
+
+    def __str__(self) -> str:
+        return (
+            f"{self.permission.name} {self.operation.name} for {self.principal} from {self.host} on "
+            f"{self.kind.name}:{self.pattern.name}:{self.name}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class AclFilter:
+    """Selects ACL bindings. A field that is None or ANY matches everything."""
+
+    kind: ResourceType = ResourceType.ANY
+    pattern: PatternType = PatternType.ANY
+    name: str | None = None
+    principal: str | None = None
+    host: str | None = None
+    operation: Operation = Operation.ANY
+    permission: PermissionType = PermissionType.ANY
+
+    @property
+    def unknown(self) -> str | None:
+        """Kafka's name for the part of the filter that has an UNKNOWN value, if any."""
+        if ResourceType.UNKNOWN is self.kind or PatternType.UNKNOWN is self.pattern:
+            return "patternFilter"
+        if Operation.UNKNOWN is self.operation or PermissionType.UNKNOWN is self.permission:
+            return "entryFilter"
+        return None
+
+    def matches(self, acl: AclBinding) -> bool:
+        return (
+            self.kind in (ResourceType.ANY, acl.kind)
+            and self._matches_resource(acl)
+            and self.principal in (None, acl.principal)
+            and self.host in (None, acl.host)
+            and self.operation in (Operation.ANY, acl.operation)
+            and self.permission in (PermissionType.ANY, acl.permission)
+        )
+
+    def _matches_resource(self, acl: AclBinding) -> bool:
+        if self.pattern not in (PatternType.ANY, PatternType.MATCH, acl.pattern):
+            return False
+        if self.name is None or self.name == acl.name:
+            return True
+        if self.pattern is not PatternType.MATCH:
+            return False
+        return acl.name == WILDCARD if acl.pattern is PatternType.LITERAL else self.name.startswith(acl.name)
+
+
+def validate_acl(acl: AclBinding) -> str | None:
+    """Return Kafka's error message if the binding is invalid, otherwise None."""
+    checks = (
+        (
+            acl.kind is ResourceType.CLUSTER and acl.name != CLUSTER_NAME,
+            f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}",
+        ),
+        (not acl.name, "Invalid empty resource name"),
+        (acl.kind <= ResourceType.ANY, f"Invalid resourceType {acl.kind.name}"),
+        (acl.pattern not in (PatternType.LITERAL, PatternType.PREFIXED), f"Invalid patternType {acl.pattern.name}"),
+        (acl.operation <= Operation.ANY, f"Invalid operation {acl.operation.name}"),
+        (acl.permission <= PermissionType.ANY, f"Invalid permissionType {acl.permission.name}"),
+        (
+            ":" not in acl.principal,
+            f"Could not parse principal from `{acl.principal}` (no colon is present separating the principal type "
+            "from the principal name)",
+        ),
+    )
+    return next((message for failed, message in checks if failed), None)

@@ -1,0 +1,161 @@
+"""ACL evaluation: decides whether an operation is allowed, and by which ACL. Does no I/O."""
+
+import functools
+import ipaddress
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from tierd.broker.common.acl_operations import Operation
+from tierd.broker.security.acl_binding import (
+    ANY_PRINCIPAL,
+    WILDCARD,
+    AclBinding,
+    PatternType,
+    PermissionType,
+    ResourceType,
+)
+
+_IMPLIED = {
+    Operation.DESCRIBE: frozenset({Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER}),
+    Operation.DESCRIBE_CONFIGS: frozenset({Operation.ALTER_CONFIGS}),
+}
+"""The operations whose ALLOW also allows the key. A DENY of them does not deny it."""
+
+_PROBE_NAME = "hardcode"
+"""The resource name that Kafka's authorizeByResourceType probes."""
+
+
+@dataclass(frozen=True, slots=True)
+class AccessRequest:
+    """An operation on a resource by a principal from a host."""
+
+    principal: str
+    host: str
+    operation: Operation
+    kind: ResourceType
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    allowed: bool
+    acl: AclBinding | None
+    """The deciding ACL, or None if no ACL applied to the request and the default decided."""
+
+
+@dataclass(slots=True)
+class _TypeIndex:
+    """The ACLs of one resource type, by resource name or prefix."""
+
+    literal: dict[str, list[AclBinding]] = field(default_factory=lambda: defaultdict(list))
+    prefixed: dict[str, list[AclBinding]] = field(default_factory=lambda: defaultdict(list))
+    lengths: list[int] = field(default_factory=list)
+    """The distinct prefix lengths, in ascending order."""
+
+    def matching(self, name: str) -> Iterator[AclBinding]:
+        """Yield every ACL whose pattern matches the resource name."""
+        yield from self.literal.get(name, ())
+        if name != WILDCARD:
+            yield from self.literal.get(WILDCARD, ())
+        for length in self.lengths:
+            if length > len(name):
+                return
+            yield from self.prefixed.get(name[:length], ())
+
+
+class AclIndex:
+    """An immutable, indexed set of ACLs."""
+
+    def __init__(self, acls: Iterable[AclBinding], *, allow_without: bool) -> None:
+        """If *allow_without* is set, a resource that has no ACLs at all is open to every client."""
+        self._allow_without = allow_without
+        self._by_kind: dict[ResourceType, _TypeIndex] = defaultdict(_TypeIndex)
+        for acl in acls:
+            rules = self._by_kind[acl.kind]
+            (rules.literal if acl.pattern is PatternType.LITERAL else rules.prefixed)[acl.name].append(acl)
+        for rules in self._by_kind.values():
+            rules.lengths = sorted({len(prefix) for prefix in rules.prefixed})
+
+    def decide(self, request: AccessRequest) -> Decision:
+        """Evaluate a request. A DENY takes precedence over any ALLOW."""
+        allowed, any_rule = None, False
+        rules = self._by_kind.get(request.kind)
+        for acl in rules.matching(request.name) if rules is not None else ():
+            any_rule = True
+            if not _applies(acl, request):
+                continue
+            if acl.permission is PermissionType.DENY:
+                return Decision(False, acl)
+            allowed = allowed or acl
+        if allowed is not None:
+            return Decision(True, allowed)
+        return Decision(self._allow_without and not any_rule, None)
+
+    def decide_any(self, principal: str, host: str, operation: Operation, kind: ResourceType) -> bool:
+        """Return whether the operation may be allowed on at least one resource of this type.
+
+        As in Kafka, if it is allowed on a resource that no ACL names, other DENY ACLs are not considered.
+        """
+        if self.decide(AccessRequest(principal, host, operation, kind, _PROBE_NAME)).allowed:
+            return True
+        allowed: list[AclBinding] = []
+        literal: set[str] = set()
+        prefixes: set[str] = set()
+        for acl in self._of_type(kind):
+            if not _matches_client(acl, principal, host) or acl.operation not in (Operation.ALL, operation):
+                continue
+            if acl.permission is PermissionType.ALLOW:
+                allowed.append(acl)
+            elif acl.pattern is PatternType.PREFIXED:
+                prefixes.add(acl.name)
+            elif acl.name == WILDCARD:
+                return False
+            else:
+                literal.add(acl.name)
+        return any(not _is_overridden(acl, literal, prefixes) for acl in allowed)
+
+    def _of_type(self, kind: ResourceType) -> Iterator[AclBinding]:
+        rules = self._by_kind.get(kind)
+        if rules is not None:
+            for by_name in (rules.literal, rules.prefixed):
+                for acls in by_name.values():
+                    yield from acls
+
+
+def _matches_client(acl: AclBinding, principal: str, host: str) -> bool:
+    return acl.principal in (principal, ANY_PRINCIPAL) and (
+        acl.host in (WILDCARD, host) or acl.host in address_forms(host)
+    )
+
+
+@functools.lru_cache(10_000)
+def address_forms(host: str) -> frozenset[str]:
+    """Return the forms in which an ACL may name the address: as given, compressed, or Java's uncompressed form."""
+    try:
+        address = ipaddress.ip_address(host.partition("%")[0])
+    except ValueError:
+        return frozenset({host})
+    if not isinstance(address, ipaddress.IPv6Address):
+        return frozenset({host})
+    if address.ipv4_mapped is not None:
+        return frozenset({host, str(address.ipv4_mapped)})
+    groups = (f"{int(group, 16):x}" for group in address.exploded.split(":"))
+    return frozenset({host, str(address), ":".join(groups)})
+
+
+def _applies(acl: AclBinding, request: AccessRequest) -> bool:
+    if not _matches_client(acl, request.principal, request.host):
+        return False
+    if acl.operation in (Operation.ALL, request.operation):
+        return True
+    return acl.permission is PermissionType.ALLOW and acl.operation in _IMPLIED.get(request.operation, ())
+
+
+def _is_overridden(acl: AclBinding, literal: set[str], prefixes: set[str]) -> bool:
+    """Return whether the denied names and prefixes cover everything that *acl* allows."""
+    if acl.pattern is PatternType.LITERAL and acl.name == WILDCARD:
+        return False
+    if acl.pattern is PatternType.LITERAL and acl.name in literal:
+        return True
+    return any(acl.name.startswith(prefix) for prefix in prefixes)

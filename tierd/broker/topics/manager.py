@@ -1,0 +1,301 @@
+"""Creates, deletes, grows and reconfigures topics.
+
+A change is first made durable in the registry, then applied to the directories, and then reported to the tierer.
+Blocking work runs in threads.
+"""
+
+import asyncio
+import logging
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from tierd.base.clock import Clock
+from tierd.base.errors import DiskFull, TierdError
+from tierd.base.ids import ID_BYTES, PartitionId, Uuid
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.partitions.manager import PartitionManager, Topic
+from tierd.broker.partitions.registry import TopicRow
+from tierd.config.topic_definitions import TopicConfigError
+from tierd.config.topic_names import collision_key, find_name_error
+from tierd.config.topic_precedence import is_internal
+from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.remote.key_length_limit import MAX_PORTABLE_TOPIC_CHARS
+from tierd.storage.log.log import Log
+from tierd.wire.errors import ErrorCode
+
+log = logging.getLogger(__name__)
+
+_CREATE_BATCH = 64
+"""Partitions that are created concurrently and then served."""
+_NAME_CHECK_S = 10
+
+
+class TopicError(TierdError):
+    """A topic operation was rejected. *code* is the error code for the client."""
+
+    def __init__(self, code: ErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+        self.message = message
+
+
+class TopicManager:
+    """Event loop thread only."""
+
+    def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, clock: Clock) -> None:
+        self._partitions = partitions
+        self._tier = tier
+        self._clock = clock
+        self._changes = partitions.changes
+
+    async def resume(self) -> None:
+        """At startup, report all topics and all unconfirmed deletions to the tierer."""
+        registry = self._partitions.registry
+        for topic in self._partitions.topics():
+            self._report(topic)
+        for row in await self._changes.in_thread(registry.deleted):
+            await self._report_deleted(row)
+
+    def check(self, name: str, partitions: int, config: Mapping[str, str]) -> dict[str, str]:
+        """Validate a new topic and return its normalized config. Raise TopicError."""
+        if (reason := find_name_error(name)) is not None:
+            raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
+        if self._partitions.topic(name) is not None:
+            raise TopicError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
+        key = collision_key(name)
+        for topic in self._partitions.topics():
+            if collision_key(topic.name) == key:
+                raise TopicError(
+                    ErrorCode.INVALID_TOPIC_EXCEPTION, f"Topic '{name}' collides with existing topic: {topic.name}"
+                )
+        if not 0 < partitions <= MAX_PARTITIONS:
+            raise TopicError(
+                ErrorCode.INVALID_PARTITIONS, f"Number of partitions must be 1 to {MAX_PARTITIONS}, got {partitions}."
+            )
+        try:
+            return self._partitions.defaults.check(name, config)
+        except TopicConfigError as error:
+            raise TopicError(ErrorCode.INVALID_CONFIG, str(error)) from error
+
+    async def check_archivable(self, name: str) -> None:
+        """Raise TopicError if the name is too long for the object store's keys.
+
+        If the store cannot be asked, the name is allowed; a later failure to archive the topic is reported in status.
+        """
+        if self._tier is None or len(name) <= MAX_PORTABLE_TOPIC_CHARS or find_name_error(name) is not None:
+            return
+        try:
+            async with asyncio.timeout(_NAME_CHECK_S):
+                reason = await self._tier.check_topic_name(name)
+        except (TierdError, TimeoutError) as error:
+            fields = {"topic": name, "error": str(error) or "timed out"}
+            log.warning("cannot check whether the object store accepts a long topic name", extra=fields)
+            return
+        if reason is not None:
+            message = f"Topic name is invalid: it has {len(name)} characters, but {reason}"
+            log.warning("topic not created: %s", reason, extra={"topic": name})
+            raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
+
+    async def create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
+        """Create the topic. Raise TopicError, DiskFull or OSError, leaving nothing behind."""
+        if self._partitions.topic(name) is None:
+            await self.check_archivable(name)
+        return await self._changes.run_shielded(self._create(name, partitions, config))
+
+    async def _create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
+        registry = self._partitions.registry
+        async with self._changes.lock:
+            checked = self.check(name, partitions, config)
+            row = TopicRow(
+                id=_new_id(),
+                name=name,
+                partitions=partitions,
+                created_ms=self._clock.now_ms(),
+                config=checked,
+            )
+            await self._changes.in_thread(registry.add, row)
+            topic = self._partitions.add(row)
+            try:
+                await self._create_partitions(topic, range(partitions))
+            except (DiskFull, OSError):
+                await self._remove(topic)
+                await self._changes.in_thread(registry.mark_deleted, row.id, self._clock.now_ms())
+                await self._changes.in_thread(registry.forget, row.id)
+                raise
+            self._report(topic)
+            log.info("topic created", extra={"topic": name, "topic_id": str(row.id), "partitions": partitions})
+            return topic
+
+    async def _create_partitions(self, topic: Topic, numbers: Sequence[int]) -> None:
+        """Create partitions. Raise DiskFull or OSError, keeping those that were created."""
+        registry, data_dirs = self._partitions.registry, self._partitions.data_dirs
+        for at in range(0, len(numbers), _CREATE_BATCH):
+            jobs = self._partitions.plan_creation(topic, numbers[at : at + _CREATE_BATCH])
+            done = await asyncio.gather(*(self._changes.in_thread(job.run) for job in jobs), return_exceptions=True)
+            created = [result for result in done if isinstance(result, Log)]
+            failed = [result for result in done if isinstance(result, BaseException)]
+            placements = {
+                PartitionId(topic.id, result.name.partition): data_dirs.of(result).id or "" for result in created
+            }
+            try:
+                await self._changes.in_thread(registry.place, placements)
+            finally:
+                self._partitions.add_logs(topic, created, self._tier)
+            if self._partitions.topic(topic.name) is not topic:
+                await self._remove(topic)
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted meanwhile.")
+            if failed:
+                raise failed[0]
+
+    async def _remove(self, topic: Topic) -> None:
+        removed = await self._changes.in_thread(self._partitions.withdraw(topic).run)
+        await self._changes.in_thread(self._partitions.registry.unplace, removed)
+
+    async def close(self) -> None:
+        """Wait for the changes in progress."""
+        await self._changes.close()
+
+    async def ensure(self, name: str, partitions: int, config: Mapping[str, str] | None = None) -> Topic:
+        """Return the topic, creating it if necessary. Raise the errors of `create`."""
+        known = self._partitions.topic(name)
+        if known is not None and known.is_complete:
+            return known
+        try:
+            return await self.create(name, partitions, config or {})
+        except TopicError as error:
+            known = self._partitions.topic(name)
+            if error.code is ErrorCode.TOPIC_ALREADY_EXISTS and known is not None:
+                return known
+            raise
+
+    async def delete(self, topic: Topic) -> None:
+        """Delete the topic. Raise TopicError if it is internal, read-only or already deleted."""
+        if is_internal(topic.name):
+            raise TopicError(ErrorCode.INVALID_REQUEST, f"{topic.name} is an internal topic and cannot be deleted")
+        _check_writable(topic)
+        await self._changes.run_shielded(self._delete(topic))
+
+    async def _delete(self, topic: Topic) -> None:
+        registry = self._partitions.registry
+        async with self._changes.lock:
+            if self._partitions.topic(topic.name) is not topic:
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' is already deleted.")
+            now_ms = self._clock.now_ms()
+            await self._changes.in_thread(registry.mark_deleted, topic.id, now_ms)
+            await self._remove(topic)
+            for row in await self._changes.in_thread(registry.deleted):
+                if row.id == topic.id:
+                    await self._report_deleted(row)
+            log.info("topic deleted", extra={"topic": topic.name, "topic_id": str(topic.id)})
+
+    async def add_partitions(self, name: str, partitions: int, *, check_only: bool = False) -> None:
+        """Raise the partition count. Raise TopicError, DiskFull or OSError, keeping the partitions created so far."""
+        await self._changes.run_shielded(self._grow(name, partitions, check_only))
+
+    async def _grow(self, name: str, partitions: int, check_only: bool) -> None:
+        async with self._changes.lock:
+            topic = self._partitions.topic(name)
+            if topic is None:
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
+            _check_writable(topic)
+            old_count, numbers = (
+                topic.row.partitions,
+                [*_missing_partitions(topic), *range(topic.row.partitions, partitions)],
+            )
+            if (reason := _growth_problem(topic, partitions)) is not None:
+                raise TopicError(ErrorCode.INVALID_PARTITIONS, reason)
+            if check_only:
+                return
+            # Update the registry first: after a crash, startup creates the missing partitions.
+            await self._changes.in_thread(self._partitions.registry.set_partitions, topic.id, partitions)
+            topic.row = replace(topic.row, partitions=partitions)
+            await self._create_partitions(topic, numbers)
+            self._report(topic)
+            log.info("partitions added", extra={"topic": name, "partitions": partitions, "before": old_count})
+
+    async def reconfigure(self, topic: Topic, config: Mapping[str, str], *, check_only: bool = False) -> None:
+        """Replace all config overrides of the topic. Raise TopicError, DiskFull or OSError."""
+        await self._changes.run_shielded(self._reconfigure(topic, config, check_only))
+
+    async def _reconfigure(self, topic: Topic, config: Mapping[str, str], check_only: bool) -> None:
+        async with self._changes.lock:
+            if self._partitions.topic(topic.name) is not topic:
+                raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted.")
+            _check_writable(topic)
+            defaults = self._partitions.defaults
+            try:
+                checked = defaults.check(topic.name, config, adopted=topic.row.adopted)
+            except TopicConfigError as error:
+                raise TopicError(ErrorCode.INVALID_CONFIG, str(error)) from error
+            self._check_tiering_kept(topic, checked)
+            if check_only:
+                return
+            await self._changes.in_thread(self._partitions.registry.set_config, topic.id, checked)
+            self._partitions.configure(topic, checked, self._tier)
+            self._report(topic)
+            log.info("settings changed", extra={"topic": topic.name, "config": checked})
+
+    def _check_tiering_kept(self, topic: Topic, config: Mapping[str, str]) -> None:
+        """Disabling tiering would make the records that are only in the bucket unreadable."""
+        new_settings = self._partitions.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
+        if topic.settings.remote_storage_enable and not new_settings.remote_storage_enable:
+            raise TopicError(
+                ErrorCode.INVALID_CONFIG,
+                "Invalid value false for configuration remote.storage.enable: tiering cannot be disabled on a tiered "
+                "topic, not even with remote.log.delete.on.disable=true, because its remote data would become "
+                "unreadable. Set remote.log.copy.disable=true to stop uploads, or delete the topic.",
+            )
+
+    def _report(self, topic: Topic) -> None:
+        if self._tier is not None and not topic.internal and not topic.read_only:
+            row = topic.row
+            self._tier.topic_changed(row.name, row.id, row.partitions, dict(row.config), row.created_ms)
+
+    async def _report_deleted(self, row: TopicRow) -> None:
+        """With a bucket, the registry keeps the id until the tierer calls `tombstone_written`."""
+        if self._tier is None:
+            await self._changes.in_thread(self._partitions.registry.forget, row.id)
+        else:
+            assert row.deleted_ms is not None
+            self._tier.topic_deleted(row.name, row.id, row.partitions, row.deleted_ms)
+
+
+def _check_writable(topic: Topic) -> None:
+    if topic.read_only:
+        raise TopicError(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only because it has no topic id")
+
+
+def _missing_partitions(topic: Topic) -> list[int]:
+    """Return the partitions that an earlier request failed to create; a retry or the next startup creates them. Those
+    that an adopted topic lacks are excluded, because they may be on another broker."""
+    expected = () if topic.row.adopted else range(topic.row.partitions)
+    return [number for number in expected if number not in topic.partitions and number not in topic.offline]
+
+
+def _growth_problem(topic: Topic, partitions: int) -> str | None:
+    if topic.internal:
+        return f"{topic.name} is an internal topic; its partition count cannot be changed."
+    if partitions < topic.row.partitions or (partitions == topic.row.partitions and not _missing_partitions(topic)):
+        phrase = "already has" if partitions == topic.row.partitions else "currently has"
+        return f"The topic {topic.name} {phrase} {topic.row.partitions} partition(s); the count can only be increased."
+    if partitions > MAX_PARTITIONS:
+        return f"Number of partitions must be 1 to {MAX_PARTITIONS}, got {partitions}."
+    return None
+
+
+def _new_id() -> Uuid:
+    """Return a random id. As in Kafka, it never starts with '-', which tools would take for an option."""
+    while True:
+        topic_id = Uuid(os.urandom(ID_BYTES))
+        if not str(topic_id).startswith("-"):
+            return topic_id
+
+
+def replica_assignment_error(factor: int, assignments: Sequence[Sequence[int]], node_id: int) -> str | None:
+    """Return why a single node cannot hold the requested replicas, or None. A factor of -1 means the default."""
+    if not assignments and factor not in (-1, 1):
+        return f"Replication factor: {factor} larger than available brokers: 1."
+    if any(list(replicas) != [node_id] for replicas in assignments):
+        return f"Replicas can only be assigned to node {node_id}."
+    return None

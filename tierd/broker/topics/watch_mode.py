@@ -1,0 +1,185 @@
+"""Serves topics in watch mode: joins the bucket's segments and the Kafka broker's local files into one log.
+
+Topics are identified by id, so a topic that Kafka deleted and recreated is a different one. The name belongs to the
+topic that Kafka has now. Event loop thread only.
+
+Serves topics in watch mode: joins the bucket's segments and the Kafka broker's local files into one log.
+
+Topics are identified by id, so a topic that Kafka deleted and recreated is a different one. The name belongs to the
+topic that Kafka has now. Event loop thread only.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Final
+
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.topics.archive_mode import ArchivedTopics
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
+from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool, RemoteLogState
+from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.log.log import Log
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.view import FollowedPartition
+
+LINGER_S: Final = 2.0
+"""An active consumer fetches again within this time."""
+
+
+class TailReaders:
+    """Tracks the partitions that are being read at their end. Only their end offsets must be kept current."""
+
+    def __init__(self) -> None:
+        self.on_change: Callable[[tuple[PartitionId, ...]], None] = lambda _: None
+        """Called with all such partitions whenever the set changes."""
+        self._read_s: dict[Partition, float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def record_read(self, partition: Partition) -> None:
+        loop = asyncio.get_running_loop()
+        is_new = partition not in self._read_s
+        self._read_s[partition] = loop.time()
+        if is_new:
+            self._notify()
+        if self._timer is None:
+            self._timer = loop.call_later(LINGER_S, self._expire)
+
+    def _expire(self) -> None:
+        loop = asyncio.get_running_loop()
+        cutoff_s = loop.time() - LINGER_S
+        expired = [
+            candidate
+            for candidate, read_s in self._read_s.items()
+            if read_s <= cutoff_s and (candidate.deleted or not candidate.has_waiters)
+        ]
+        for partition in expired:
+            del self._read_s[partition]
+        if expired:
+            self._notify()
+        self._timer = loop.call_later(LINGER_S, self._expire) if self._read_s else None
+
+    def _notify(self) -> None:
+        self.on_change(tuple(partition.id for partition in self._read_s))
+
+
+class WatchedTopics:
+    """Receives the remote state through `show`, as in archive mode, and Kafka's local files through `follow`."""
+
+    def __init__(self, partitions: PartitionManager, data_dir: LogDirectory) -> None:
+        """*data_dir* is the data directory of tierd's own internal topics."""
+        self._partitions = partitions
+        self._logs = FollowedLogPool(data_dir.context, data_dir.path, self._read_at_end)
+        self._archived = ArchivedTopics(partitions, self._log)
+        self._bucket: dict[Uuid, ArchivedTopic] = {}
+        self._local: defaultdict[Uuid, dict[int, FollowedPartition]] = defaultdict(dict)
+        """The partitions that have a replica on this broker."""
+        self._served: dict[Uuid, ArchivedTopic] = {}
+        self.tails = TailReaders()
+
+    def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
+        """Add or update the remote state of *topics*, and remove that of the ids in *gone*."""
+        changed = set(gone)
+        for topic_id in changed:
+            self._bucket.pop(topic_id, None)
+        for topic in topics:
+            self._bucket[topic.topic_id] = topic
+            changed.add(topic.topic_id)
+        self._join(changed)
+
+    def follow(self, partitions: Iterable[FollowedPartition], gone: Iterable[PartitionId]) -> None:
+        """Add or update the local replicas *partitions*, and remove those in *gone*."""
+        changed: set[Uuid] = set()
+        for part in gone:
+            if self._local[part.topic_id].pop(part.partition, None) is not None:
+                self._update_log(part, None)
+            if not self._local[part.topic_id]:
+                del self._local[part.topic_id]
+            changed.add(part.topic_id)
+        for replica in partitions:
+            replicas = self._local[replica.id.topic_id]
+            before = replicas.get(replica.id.partition)
+            replicas[replica.id.partition] = replica
+            if before is None or before.topic_partitions != replica.topic_partitions:
+                changed.add(replica.id.topic_id)
+            self._update_log(replica.id, replica)
+        if changed:
+            self._join(changed)
+
+    def _update_log(self, part: PartitionId, files: FollowedPartition | None) -> None:
+        partition = self._partition(part)
+        if partition is not None and isinstance(partition.log, FollowedLog):
+            partition.log.follow(files)
+            partition.wake()
+
+    def _partition(self, part: PartitionId) -> Partition | None:
+        topic = self._partitions.topic_by_id(part.topic_id)
+        return None if topic is None else topic.partitions.get(part.partition)
+
+    def _join(self, changed: set[Uuid]) -> None:
+        names = self._names()
+        changed |= {topic_id for topic_id, topic in self._served.items() if names.get(topic_id) != topic.name}
+        gone = [topic_id for topic_id in changed if topic_id not in names]
+        topics = [self._joined(topic_id, names[topic_id]) for topic_id in changed if topic_id in names]
+        self._archived.show(topics, gone)
+        for topic_id in gone:
+            self._served.pop(topic_id, None)
+        self._served.update((topic.topic_id, topic) for topic in topics)
+
+    def _names(self) -> dict[Uuid, str]:
+        """Return the name under which each topic is served. A superseded topic is served as `name.id`."""
+        local_names = {topic_id: next(iter(parts.values())).name.topic for topic_id, parts in self._local.items()}
+        holders = {
+            name: topic_id for topic_id, name in local_names.items()
+        }  # The newer wins while Kafka deletes the older.
+        names = {topic_id: topic.name for topic_id, topic in self._bucket.items()} | local_names
+        return {
+            topic_id: name if holders.get(name, topic_id) == topic_id else f"{name}.{topic_id}"
+            for topic_id, name in names.items()
+        }
+
+    def _joined(self, topic_id: Uuid, name: str) -> ArchivedTopic:
+        topic, replicas = self._bucket.get(topic_id), self._local.get(topic_id, {})
+        archived, served = (
+            () if source is None else source.partitions for source in (topic, self._served.get(topic_id))
+        )
+        counts = [max(replica.topic_partitions, number + 1) for number, replica in replicas.items()]
+        count = max(len(archived), len(served), *counts, 0)  # The partition count never decreases.
+        partitions = (
+            *archived,
+            *(_empty_partition(PartitionId(topic_id, number)) for number in range(len(archived), count)),
+        )
+        if topic is None:
+            return ArchivedTopic(name=name, topic_id=topic_id, created_ms=0, config={}, partitions=partitions)
+        return replace(topic, name=name, partitions=partitions)
+
+    def _log(self, topic: ArchivedTopic, number: int, settings: TopicSettings) -> Log:
+        """Reuse the log that is being served, if any, because consumers may be reading its files."""
+        part, name = PartitionId(topic.topic_id, number), TopicPartition(topic.name, number)
+        served = self._partition(part)
+        local_log = served.log if served is not None else None
+        if not isinstance(local_log, FollowedLog):
+            local_log = FollowedLog(self._logs, name, topic.topic_id, settings)
+        local_log.archived(_in_bucket(topic.partitions[number]))
+        local_log.follow(self._local.get(topic.topic_id, {}).get(number))
+        return local_log
+
+    def _read_at_end(self, log: FollowedLog) -> None:
+        partition = self._partition(PartitionId(log.topic_id, log.name.partition))
+        if partition is not None:
+            self.tails.record_read(partition)
+
+
+def _empty_partition(part: PartitionId) -> ArchivedPartition:
+    """Return the state of a partition that has nothing in the bucket yet."""
+    remote = RemotePartition(id=part, start=None, copied_to=None, log_start=None, size_bytes=0, leader_epoch=None)
+    return ArchivedPartition(remote=remote, log_start=0, readable_to=0, log_end=0, epochs=())
+
+
+def _in_bucket(state: ArchivedPartition) -> RemoteLogState:
+    epochs = tuple(EpochEntry(epoch.epoch, epoch.start) for epoch in state.epochs)
+    return RemoteLogState(state.log_start, state.log_end, state.last_stable, epochs, state.awaited)

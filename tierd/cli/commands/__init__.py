@@ -1,0 +1,1 @@
+"""One module or package per command, with its options, help text and output formatting."""

@@ -1,0 +1,36 @@
+"""`tierd archive`: serves a bucket read-only to Kafka clients, without local logs."""
+
+from dataclasses import replace
+
+import click
+
+from tierd.cli.commands.serve import run_until_stopped
+from tierd.cli.common.options import (
+    PATH,
+    advertise_option,
+    config_option,
+    listen_option,
+    pass_options,
+    remote_option,
+    set_option,
+)
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import ARCHIVE
+
+
+@click.command("archive", epilog="Example: tierd archive --remote s3://my-bucket/logs/ --state state")
+@config_option
+@remote_option
+@click.option("--state", metavar="DIR", type=PATH, help="State directory, for group offsets and the read cache.")
+@listen_option
+@advertise_option
+@set_option
+@pass_options
+def archive(options: CommandLineOptions) -> int:
+    """Serve a bucket read-only until SIGTERM. It may have been written by tierd or by Kafka with Aiven's plugin.
+
+    The bucket is neither modified nor claimed, so its owner can keep writing to it. Prints `tierd ready on HOST:PORT`
+    to stdout when clients can connect.
+    """
+    options = replace(options, mode=ARCHIVE)
+    return run_until_stopped(load(options, need_data=True), options)

@@ -1,0 +1,43 @@
+"""`tierd copy`: makes a running daemon upload closed segments now."""
+
+import math
+
+import click
+
+from tierd.cli.common.control_client import send_request
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import print_result, progress_bar
+from tierd.config.load import CommandLineOptions, load
+
+
+@click.command("copy", epilog="Example: tierd copy --data data --roll --wait")
+@location_options
+@click.option("--wait", is_flag=True, help="Wait until every segment that can be copied is in the bucket.")
+@click.option(
+    "--timeout", "timeout_s", metavar="S", type=click.FloatRange(min=0), help="With --wait: timeout in seconds."
+)
+@click.option("--roll", is_flag=True, help="Roll active segments first, so that they are copied too.")
+@dry_run_option
+@json_option
+def copy(
+    options: CommandLineOptions, wait: bool, timeout_s: float | None, roll: bool, dry_run: bool, as_json: bool
+) -> int:
+    """Copy all eligible closed segments to the bucket now.
+
+    Without --wait, the uploads are queued and the command returns. With --wait, the exit code is 0 only if all closed
+    segments and all metadata are in the bucket; failed deletes do not affect it. --dry-run neither rolls nor copies.
+
+    Exits with 3 if some segments cannot be copied yet; they are listed with the reason.
+    """
+    if timeout_s is not None and not wait:
+        raise click.UsageError("--timeout requires --wait")
+    if timeout_s is not None and not math.isfinite(timeout_s):
+        raise click.UsageError("--timeout must be a finite number of seconds")
+    socket = load(options).control_socket
+    timeout_ms = None if timeout_s is None else int(timeout_s * 1000)
+    with progress_bar("copy") as show:
+        reply = send_request(
+            socket, "copy", on_progress=show, wait=wait, roll=roll, timeout_ms=timeout_ms, dry_run=dry_run
+        )
+    print_result("would be copied" if dry_run else "copied" if wait else "queued", reply, as_json=as_json)
+    return reply.exit

@@ -1,0 +1,121 @@
+"""`tierd cost`: bucket usage by topic and operation, priced with the `prices.*` settings."""
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tierd.base.errors import TierdError
+from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.options import json_option, location_options
+from tierd.cli.common.output import money, print_json, size
+from tierd.cli.common.parameter_types import MonthType
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import Settings
+from tierd.config.state_files import CATALOG, USAGE
+from tierd.storage.fs.database import DatabaseDamaged
+
+if TYPE_CHECKING:
+    from tierd.tiering.core.bucket_usage import UsageRow
+
+_COLUMNS = ("topic", "requests", "sent", "read", "request cost", "egress cost", "stored", "storage/month")
+_NO_TOPIC = "(none)"
+
+
+@click.command("cost", epilog="Example: tierd cost --data data --month 2026-11")
+@location_options
+@click.option(
+    "--month", metavar="YYYY-MM", type=MonthType(), help="Month to report, in UTC. Default: the current month."
+)
+@json_option
+def cost(options: CommandLineOptions, month: str | None, as_json: bool) -> int:
+    """Show a month's bucket requests and traffic by topic and operation, their cost, and the monthly storage cost.
+
+    Prices come from the prices.* settings. The daemon does not have to be running. Requests made by verify and restore
+    are not included; those commands report their own.
+    """
+    settings = load(options)
+    try:
+        document = send_request(settings.control_socket, "cost", month=month).result
+    except NotRunning:
+        if not settings.state_dir.exists():
+            raise  # a mistyped path must not be reported as free of cost
+        document = _offline_document(settings, month)
+    if as_json:
+        print_json(document)
+    else:
+        for line in _format_table(document):
+            click.echo(line)
+    return 0
+
+
+def _offline_document(settings: Settings, month: str | None) -> dict[str, Any]:
+    from tierd.tiering.admin.cost_report import cost_document
+    from tierd.tiering.catalog.catalog import Catalog
+    from tierd.tiering.core.bucket_usage import StoredRow, month_of
+
+    wanted = month or month_of(time.time_ns() // 1_000_000)
+    stored = []
+    rows = _read_usage(settings.state_dir / USAGE, wanted)
+    if (settings.state_dir / CATALOG).exists() and not settings.is_archive:
+        with closing(Catalog.open(settings.state_dir / CATALOG)) as catalog:
+            stored = [StoredRow(*row) for row in catalog.stored_by_topic()]
+    storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
+    return cost_document(settings.prices, rows, stored, month=wanted, storage_class=storage_class)
+
+
+def _read_usage(path: Path, month: str) -> "list[UsageRow]":
+    from tierd.tiering.core.bucket_usage import UsageDatabase
+
+    if not path.exists():
+        return []
+    try:
+        with closing(UsageDatabase.open(path)) as usage:
+            return usage.rows(month)
+    except DatabaseDamaged as error:
+        raise TierdError(
+            f"{error}; restart tierd, which quarantines the file and counts from zero, or move the file away"
+        ) from error
+
+
+def _format_table(document: Mapping[str, Any]) -> Iterator[str]:
+    rows: list[tuple[str, ...]] = [_COLUMNS]
+    for topic in document["topics"]:
+        rows.append(_topic_cells(topic["topic"] or _NO_TOPIC, topic))
+        rows += [_operation_cells(operation) for operation in topic["operations"]]
+    rows.append(_topic_cells("total", document["total"]))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    yield f"{document['month']} (UTC), costs in {document['currency']}, storage class {document['storage_class']}"
+    for row in rows:
+        cells = zip(row, widths, strict=True)
+        yield "  ".join(f"{text:{'>' if index else '<'}{width}}" for index, (text, width) in enumerate(cells)).rstrip()
+
+
+def _topic_cells(name: str, topic: Mapping[str, Any]) -> tuple[str, ...]:
+    return (
+        name,
+        f"{topic['requests']:,}",
+        size(topic["sent_bytes"]),
+        size(topic["received_bytes"]),
+        money(topic["requests_cost"]),
+        money(topic["egress_cost"]),
+        size(topic["stored_bytes"]),
+        money(topic["storage_cost_per_month"]),
+    )
+
+
+def _operation_cells(operation: Mapping[str, Any]) -> tuple[str, ...]:
+    sent, received = (size(operation[name]) if operation[name] else "" for name in ("sent_bytes", "received_bytes"))
+    return (
+        f"  {operation['operation']}",
+        f"{operation['requests']:,}",
+        sent,
+        received,
+        money(operation["cost"]),
+        "",
+        "",
+        "",
+    )

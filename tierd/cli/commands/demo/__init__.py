@@ -1,0 +1,1 @@
+"""`tierd demo`: the command, its daemon process, and its Kafka clients."""

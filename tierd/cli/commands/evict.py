@@ -1,0 +1,24 @@
+"""`tierd evict`: makes a running daemon delete local segments that are in the bucket."""
+
+import click
+
+from tierd.cli.common.control_client import send_request
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import print_result, progress_bar
+from tierd.config.load import CommandLineOptions, load
+
+
+@click.command("evict", epilog="Example: tierd evict --data data --dry-run")
+@location_options
+@dry_run_option
+@json_option
+def evict(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
+    """Delete every local segment that is committed to the bucket, regardless of local retention.
+
+    Segments that are not copied yet are kept, which is not an error. Exits with 5 if the bucket is not claimed.
+    """
+    socket = load(options).control_socket
+    with progress_bar("evict") as show:
+        reply = send_request(socket, "evict", on_progress=show, dry_run=dry_run)
+    print_result("would be evicted" if dry_run else "evicted", reply, as_json=as_json)
+    return reply.exit

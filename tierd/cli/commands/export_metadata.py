@@ -1,0 +1,216 @@
+"""`tierd export-metadata`: writes the remote log metadata topic that Kafka needs to take over a bucket."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from secrets import token_bytes
+from typing import Any
+
+import click
+
+from tierd.base.clock import SystemClock
+from tierd.base.disk import Disk
+from tierd.base.errors import StartRefused
+from tierd.base.exit_codes import Exit
+from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
+from tierd.cli.common.bucket_scan import scan_bucket
+from tierd.cli.common.options import (
+    config_option,
+    dry_run_option,
+    json_option,
+    pass_options,
+    remote_option,
+    require_bucket_url,
+    set_option,
+)
+from tierd.cli.common.output import print_json, progress_bar, size
+from tierd.config.load import CommandLineOptions, load
+from tierd.remote.store_factory import Bucket
+from tierd.storage.fs.directory_lock import DirectoryLock
+from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.tiering.handover.export import (
+    DeletedPartition,
+    ExportedPartition,
+    ExportPlan,
+    SkippedSegment,
+    encode_batches,
+    encode_values,
+    plan_export,
+)
+from tierd.tiering.handover.remote_log_metadata import PARTITIONS, TOPIC, metadata_partition
+from tierd.tiering.restore.generated_partition import make_partition
+from tierd.tiering.restore.partition_directory import staging_path
+
+_THREADS = 8
+_PATH = click.Path(path_type=Path)
+
+
+def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str | None) -> Uuid | None:
+    try:
+        return None if text is None else Uuid.parse(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
+@click.command("export-metadata", epilog="Example: tierd export-metadata --remote s3://my-bucket/logs/ --to kafka-logs")
+@remote_option
+@click.option("--to", metavar="DIR", type=_PATH, required=True, help="Log directory of a stopped Kafka broker.")
+@click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
+@click.option("--partitions", metavar="N", type=click.IntRange(1, 10_000), default=PARTITIONS, show_default=True,
+              help=f"Number of partitions of {TOPIC}.")  # fmt: skip
+@click.option(
+    "--topic-id", metavar="ID", callback=_parse_topic_id, help="Id of that topic, if Kafka has it. Default: a new id."
+)
+@click.option(
+    "--node-id", "broker_id", metavar="N", type=click.IntRange(0), default=0, help="Broker id in deletion records."
+)
+@config_option
+@set_option
+@dry_run_option
+@json_option
+@pass_options
+def export_metadata(
+    options: CommandLineOptions,
+    to: Path,
+    topics: tuple[str, ...],
+    partitions: int,
+    topic_id: Uuid | None,
+    broker_id: int,
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Write the __remote_log_metadata partitions with which Kafka and Aiven's plugin can take over a bucket.
+
+    Each segment gets the records that Kafka would have written, in the partition where Kafka expects them. Segments
+    below the log start offset are marked as being deleted, and deleted topics as deleted. Stop the writer of the bucket
+    first. The export makes one GET request per segment.
+
+    Exits with 1 if the manifest of a segment cannot be read; that segment is not exported.
+    """
+    settings = load(replace(options, data=(to,)))
+    url, target = require_bucket_url(settings), settings.data_dirs[0]
+    _check_topic_absent(target)
+    with scan_bucket(settings, url) as bucket_survey:
+        export = plan_export(bucket_survey, topics)
+        document = _document(bucket_survey.bucket, export, partitions, dry_run=dry_run)
+        unreadable: Sequence[SkippedSegment] = ()
+        if not dry_run:
+            topic_id = topic_id or Uuid(token_bytes(ID_BYTES))
+            unreadable = _write_partitions(bucket_survey.bucket, export, target, topic_id, partitions, broker_id)
+            document |= {"topic_id": str(topic_id)}
+    if as_json:
+        print_json(
+            document | {"unreadable": [{"key": manifest.key, "reason": manifest.reason} for manifest in unreadable]}
+        )
+    else:
+        _print_report(export, unreadable, target, partitions, dry_run=dry_run)
+        click.echo(f"configure the plugin with rsm.config.key.prefix={document['key_prefix']}")
+    return Exit.FAILED if unreadable else Exit.DONE
+
+
+def _check_topic_absent(target: Path) -> None:
+    """Raise StartRefused if *target* already has partitions of the topic, because two logs cannot be merged."""
+    existing = sorted(path.name for path in target.glob(f"{TOPIC}-*") if not path.name.endswith("-delete"))
+    if existing:
+        raise StartRefused(f"{target} already contains {existing[0]}: move the directories of {TOPIC} away first")
+
+
+def _write_partitions(
+    bucket: Bucket, export: ExportPlan, target: Path, topic_id: Uuid, partitions: int, node_id: int
+) -> Sequence[SkippedSegment]:
+    """Write the partitions. Raise RemoteUnavailable (before any write), StartRefused, DiskFull or OSError."""
+    disk, now_ms = PosixDisk(), SystemClock().now_ms()
+    make_directory(disk, target)
+    lock = DirectoryLock(target)
+    try:
+        with progress_bar("export-metadata") as show:
+            encoded = encode_values(
+                bucket,
+                export,
+                partitions=partitions,
+                node_id=node_id,
+                now_ms=now_ms,
+                threads=_THREADS,
+                progress=lambda done: show(_progress(export, done)),
+            )
+        for number in range(partitions):
+            name = TopicPartition(TOPIC, number)
+            _remove_leftovers(disk, staging_path(target, name, topic_id))
+            make_partition(disk, target, name, topic_id, encode_batches(encoded.values.get(number, []), now_ms))
+        return encoded.unreadable
+    finally:
+        lock.release()
+
+
+def _remove_leftovers(disk: Disk, folder: Path) -> None:
+    """Remove the temporary directory of an interrupted run."""
+    if folder.is_dir():
+        for path in sorted(folder.iterdir()):
+            disk.unlink(path)
+        disk.rmdir(folder)
+
+
+def _progress(export: ExportPlan, done: int) -> Mapping[str, Any]:
+    total = export.segments
+    return {"segments_done": done, "segments": total, "bytes_done": done, "bytes": total, "detail": "read"}
+
+
+def _document(bucket: Bucket, export: ExportPlan, partitions: int, *, dry_run: bool) -> dict[str, Any]:
+    """Return the --json document. End offsets are exclusive."""
+    return {
+        "url": bucket.url,
+        "key_prefix": bucket.keys.prefix,
+        "dry_run": dry_run,
+        "segments": export.segments,
+        "records": export.records,
+        "requests": export.segments,
+        "partitions": [_partition_row(partition, partitions) for partition in export.partitions],
+        "deleted": [_deleted_row(partition, partitions) for partition in export.deleted],
+    }
+
+
+def _partition_row(exported: ExportedPartition, partitions: int) -> dict[str, Any]:
+    return {
+        "topic": exported.topic,
+        "topic_id": str(exported.part.topic_id),
+        "partition": exported.part.partition,
+        "metadata_partition": metadata_partition(exported.part, partitions),
+        "log_start": exported.log_start,
+        "log_end": exported.log_end,
+        "segments": len(exported.segments),
+        "released": exported.released,
+        "bytes": exported.size_bytes,
+        "lost": [{"start": start, "stop": stop} for start, stop in exported.lost],
+    }
+
+
+def _deleted_row(deleted: DeletedPartition, partitions: int) -> dict[str, Any]:
+    return {
+        "topic": deleted.topic,
+        "topic_id": str(deleted.part.topic_id),
+        "partition": deleted.part.partition,
+        "metadata_partition": metadata_partition(deleted.part, partitions),
+        "has_objects": deleted.has_objects,
+    }
+
+
+def _print_report(
+    export: ExportPlan, unreadable: Sequence[SkippedSegment], target: Path, partitions: int, *, dry_run: bool
+) -> None:
+    for partition in export.partitions:
+        where = f"{TOPIC}-{metadata_partition(partition.part, partitions)}"
+        released = f", {partition.released} of them pending deletion" if partition.released else ""
+        contents = f"{len(partition.segments)} segments, {size(partition.size_bytes)}{released}"
+        name = f"{partition.topic}-{partition.part.partition}"
+        click.echo(f"{name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}; {where}")
+        for start, stop in partition.lost:
+            click.echo(f"{name}: offsets {start} to {stop - 1} are missing", err=True)
+    undeleted = sorted({partition.topic for partition in export.deleted if partition.has_objects})
+    if undeleted:
+        click.echo(f"Kafka will not remove the objects of these deleted topics: {', '.join(undeleted)}", err=True)
+    for manifest in unreadable:
+        click.echo(f"NOT EXPORTED: {manifest.key}: {manifest.reason}", err=True)
+    outcome = "would be written" if dry_run else f"written to {target}"
+    click.echo(
+        f"{outcome}: {export.records} records of {export.segments} segments in {partitions} partitions of {TOPIC}"
+    )

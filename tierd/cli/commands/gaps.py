@@ -1,0 +1,96 @@
+"""`tierd gaps list|accept`: lists offset ranges that are missing from the bucket, and accepts their loss."""
+
+import getpass
+import os
+import socket
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from tierd.cli.common.control_client import Reply, send_request
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import print_json
+from tierd.cli.common.parameter_types import OffsetRangeType, PartitionType
+from tierd.config.load import CommandLineOptions, load
+
+
+@click.group("gaps", epilog="Example: tierd gaps list --data data")
+def gaps() -> None:
+    """List offset ranges that are missing from the bucket, or accept their loss."""
+
+
+@gaps.command("list", epilog="Example: tierd gaps list --data data")
+@location_options
+@json_option
+def list_(options: CommandLineOptions, as_json: bool) -> int:
+    """List the missing offset ranges, including those already accepted."""
+    reply = send_request(load(options).control_socket, "gaps")
+    _print_gaps(reply, as_json=as_json)
+    return reply.exit
+
+
+@gaps.command("accept", epilog="Example: tierd gaps accept orders-0 --data data --why 'deleted by mistake'")
+@click.argument("partition", metavar="TOPIC-PARTITION", type=PartitionType())
+@location_options
+@click.option(
+    "--offsets", metavar="FIRST-LAST", type=OffsetRangeType(), help="Accept only this range. Default: all gaps."
+)
+@click.option("--why", metavar="TEXT", required=True, help="Reason for the loss; stored in the bucket.")
+@click.option("--who", metavar="NAME", help="Who accepts the loss. Default: USER@HOST.")
+@dry_run_option
+@json_option
+def accept(
+    options: CommandLineOptions,
+    partition: tuple[str, int],
+    offsets: tuple[int, int] | None,
+    why: str,
+    who: str | None,
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Accept the loss of offsets, so that `tierd verify` passes and consumers skip them instead of waiting.
+
+    Offsets that are still on local disk cannot be accepted, because tierd uploads them again. The remaining objects of
+    the affected segments stay in the bucket.
+    """
+    if not why.strip():
+        raise click.UsageError("--why must not be empty")
+    reply = send_request(
+        load(options).control_socket,
+        "accept_gap",
+        topic=partition[0],
+        partition=partition[1],
+        start=offsets[0] if offsets else None,
+        stop=offsets[1] if offsets else None,
+        why=why,
+        who=who or _user_at_host(),
+        dry_run=dry_run,
+    )
+    _print_gaps(reply, as_json=as_json, label="would be accepted" if dry_run else "accepted")
+    return reply.exit
+
+
+def _user_at_host() -> str:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # a uid without a passwd entry, as in a container
+        user = f"uid {os.getuid()}"
+    return f"{user}@{socket.gethostname()}"
+
+
+def _print_gaps(reply: Reply, *, as_json: bool, label: str = "accepted") -> None:
+    """Print rows of {topic, partition, start, stop, accepted, why, who, accepted_ms}. `stop` is exclusive."""
+    if as_json:
+        print_json(reply.result)
+        return
+    for row in reply.result:
+        prefix = f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: "
+        click.echo(
+            prefix + (f"{label} by {row['who']}{_accepted_at(row)}: {row['why']}" if row["accepted"] else row["why"])
+        )
+
+
+def _accepted_at(row: dict[str, Any]) -> str:
+    ms = row["accepted_ms"]
+    return "" if ms is None else datetime.fromtimestamp(ms / 1000, UTC).strftime(", %Y-%m-%d %H:%M UTC")

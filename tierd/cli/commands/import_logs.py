@@ -1,0 +1,212 @@
+"""`tierd import`: copies Kafka log directories into a bucket, without a broker."""
+
+import asyncio
+import os
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import asdict, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tierd.base.clock import SystemClock
+from tierd.base.errors import StartRefused, UsageError
+from tierd.base.exit_codes import Exit
+from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
+from tierd.cli.common.options import config_option, dry_run_option, json_option, pass_options, set_option
+from tierd.cli.common.output import print_json, progress_bar, size
+from tierd.cli.common.state_lock import lock_state_dir
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import Settings
+from tierd.config.state_files import CATALOG, REGISTRY
+from tierd.daemon.offline.state_reader import require_directories
+from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.status.failures import printable
+from tierd.remote.store_factory import Bucket, create_limits, open_store, parse_location
+from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.tiering.admin.cost_forecast import count_upload_requests
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.importing.dry_run import plan_import
+from tierd.tiering.importing.importer import run_import
+from tierd.tiering.importing.report import ImportReport
+from tierd.tiering.importing.source_logs import Notice, Sources, find_sources
+from tierd.tiering.importing.staging import Upload
+from tierd.tiering.model.command_results import CommandProgress, Outcome
+from tierd.tiering.model.options import TiererOptions
+
+_HOLDER = "import_id"
+_PATH = click.Path(path_type=Path)
+
+
+@click.command("import", epilog="Example: tierd import --from logs --remote s3://my-bucket/ --state state")
+@click.option("--from", "sources", metavar="DIR", type=_PATH, multiple=True, required=True,
+              help="Kafka log directory, which is only read; may be repeated.")  # fmt: skip
+@click.option("--remote", metavar="URL", required=True, help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
+@click.option("--state", metavar="DIR", type=_PATH, required=True, help="Directory that stores the import's progress.")
+@click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Select matching topics; may be repeated.")
+@click.option("--active", is_flag=True, help="Include active segments, after Kafka's final clean shutdown.")
+@config_option
+@set_option
+@dry_run_option
+@json_option
+@pass_options
+def import_logs(
+    options: CommandLineOptions,
+    sources: tuple[Path, ...],
+    topics: tuple[str, ...],
+    active: bool,
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Copy the closed segments of Kafka log directories into a bucket.
+
+    The directories are only read, so Kafka may be running. Segments that are not flushed and replicated, or not before
+    every open transaction, are left for a later import. Running the command again, with the same or another replica,
+    continues the import and adds records that the bucket lacks. The bucket must not have another owner.
+
+    Exits with 1 if records are missing or cannot be imported (everything else is imported), with 3 if closed segments
+    are left for a later import, and with 5 if the bucket is unavailable.
+    """
+    settings = load(options)
+    if (settings.state_dir / REGISTRY).exists():
+        raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --state")
+    directories = tuple(path.absolute() for path in sources)
+    require_directories(directories)
+    _check_outside_sources(directories, settings)
+    found = find_sources(directories, topics, replace(settings.topic_defaults, tiering=True), include_active=active)
+    if dry_run:
+        return _dry_run(settings, found, as_json=as_json)
+    report = _import(settings, found)
+    if as_json:
+        extra = {"outcome": report.outcome.value, "detail": report.detail, "undeleted": report.undeleted}
+        print_json(_document(settings, report, dry_run=False) | extra)
+    else:
+        _print_report(report, "imported", report.detail)
+    if report.outcome in (Outcome.UNAVAILABLE, Outcome.LOST):
+        return Exit.BUCKET_SILENT
+    if report.errors or report.outcome is Outcome.FAILED:
+        return Exit.FAILED
+    return Exit.PINNED if report.deferred else Exit.DONE
+
+
+def _check_outside_sources(directories: Sequence[Path], settings: Settings) -> None:
+    """Kafka refuses to start if its log directory has a subdirectory that is not a partition."""
+    assert settings.remote.url is not None
+    location = parse_location(settings.remote.url)
+    written = {"--state": settings.state_dir} | (
+        {"--remote": Path(location.bucket)} if location.scheme == "file" else {}
+    )
+    for option, path in written.items():
+        for directory in directories:
+            if not path.exists() and path.resolve().is_relative_to(directory.resolve()):
+                raise UsageError(f"{option} {path} is inside the source {directory}, which an import must not change")
+
+
+def _open_bucket(settings: Settings, clock: SystemClock) -> Bucket:
+    remote = settings.remote
+    assert remote.url is not None
+    return open_store(remote.url, remote, disk=PosixDisk(), clock=clock, limits=create_limits(remote, clock))
+
+
+def _import(settings: Settings, sources: Sources) -> ImportReport:
+    from tierd.daemon.claim_identity import new_identity  # imports the whole daemon
+
+    clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
+    ring = load_key_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
+    make_directory(disk, state_dir)
+    with lock_state_dir(state_dir, "another import is running"), progress_bar("import") as show:
+
+        def on_progress(progress: CommandProgress) -> None:
+            show(asdict(progress) | {"detail": ""})
+
+        bucket = replace(_open_bucket(settings, clock), ring=ring)
+        catalog = Catalog.open(state_dir / CATALOG)
+        holder = catalog.get(_HOLDER) or str(Uuid(os.urandom(ID_BYTES)))
+        catalog.put(_HOLDER, holder)
+        owner = new_identity(Uuid.parse(holder), state_dir.stat().st_ino)
+        options = TiererOptions(remote=settings.remote, state_dir=state_dir)
+        return asyncio.run(run_import(options, clock, disk, bucket, catalog, sources, owner, on_progress))
+
+
+def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
+    clock, path = SystemClock(), settings.state_dir / CATALOG
+    with ExitStack() as stack:
+        catalog = stack.enter_context(closing(Catalog.open(path))) if path.exists() else None
+
+        @cache
+        def open_bucket() -> Bucket:
+            bucket = _open_bucket(settings, clock)
+            stack.callback(bucket.store.close)
+            return bucket
+
+        report = plan_import(sources, open_bucket, catalog, PosixDisk(), clock.now_ms())
+    requests: Counter[str] = Counter()
+    for upload in (upload for uploads in report.planned.values() for upload in uploads if upload.size_bytes):
+        requests += count_upload_requests(upload.size_bytes, settings.remote.part_bytes)
+    rows = [_plan_row(name, uploads) for name, uploads in report.planned.items()]
+    if as_json:
+        extra = {"requests": dict(sorted(requests.items())), "planned": rows}
+        print_json(_document(settings, report, dry_run=True) | extra)
+    else:
+        for row in rows:
+            if row["segments"]:
+                contents = (
+                    f"offsets {row['start']} to {row['stop'] - 1}, {row['segments']} segments, {size(row['bytes'])}"
+                )
+                click.echo(f"{row['topic']}-{row['partition']}: {contents}")
+        _print_report(report, "would be imported", f"{sum(requests.values())} requests")
+    return Exit.FAILED if report.errors else Exit.DONE
+
+
+def _plan_row(name: TopicPartition, uploads: Sequence[Upload]) -> dict[str, Any]:
+    """Return one row of `planned`. `stop` is exclusive."""
+    return {
+        "topic": name.topic,
+        "partition": name.partition,
+        "segments": len(uploads),
+        "bytes": sum(upload.size_bytes for upload in uploads),
+        "start": uploads[0].start if uploads else None,
+        "stop": uploads[-1].stop if uploads else None,
+    }
+
+
+def _sorted(notices: Sequence[Notice]) -> list[Notice]:
+    return sorted(notices, key=lambda notice: notice.name)
+
+
+def _notice_rows(notices: Sequence[Notice], **fields: object) -> list[dict[str, object]]:
+    return [
+        {"topic": notice.name.topic, "partition": notice.name.partition, "reason": notice.reason, **fields}
+        for notice in _sorted(notices)
+    ]
+
+
+def _document(settings: Settings, report: ImportReport, *, dry_run: bool) -> dict[str, object]:
+    return {
+        "url": settings.remote.url,
+        "dry_run": dry_run,
+        "segments": report.segments,
+        "bytes": report.size_bytes,
+        "replaced": report.replaced,
+        "left": _notice_rows(report.errors, failed=True) + _notice_rows(report.deferred, failed=False),
+        "warnings": _notice_rows(report.warnings),
+        "active_segments": report.active_segments,
+        "active_bytes": report.active_bytes,
+    }
+
+
+def _print_report(report: ImportReport, done: str, detail: str) -> None:
+    for label, notices in (("warning", report.warnings), ("left", report.errors), ("left", report.deferred)):
+        for notice in _sorted(notices):
+            click.echo(f"{label}: {notice.name}: {printable(notice.reason)}", err=True)
+    if report.undeleted is not None:
+        click.echo(f"warning: {printable(report.undeleted)}", err=True)
+    if report.active_segments:
+        contents = f"{report.active_segments} active segments, {size(report.active_bytes)}"
+        click.echo(f"not imported: {contents}: use --active after Kafka's final shutdown", err=True)
+    replaced = f", {report.replaced} of them replacements" if report.replaced else ""
+    more = f"; {printable(detail)}" if detail else ""
+    click.echo(f"{done}: {report.segments} segments{replaced}, {size(report.size_bytes)}{more}")

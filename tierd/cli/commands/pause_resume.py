@@ -1,0 +1,58 @@
+"""`tierd pause`: makes a running daemon stop uploading segments until `tierd resume`.
+
+`tierd resume`: makes a running daemon continue uploading after `tierd pause`.
+"""
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from tierd.cli.common.control_client import send_request
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import print_json, size
+from tierd.config.load import CommandLineOptions, load
+
+
+@click.command("pause", epilog="Example: tierd pause --data data --why 'network maintenance'")
+@location_options
+@click.option("--why", default="", metavar="TEXT", help="Reason, shown by `tierd status` during the pause.")
+@dry_run_option
+@json_option
+def pause(options: CommandLineOptions, why: str, dry_run: bool, as_json: bool) -> int:
+    """Pause copying to the bucket until `tierd resume`. The pause survives restarts.
+
+    Uploads in progress are cancelled and start over after the pause. Remote reads, retention, eviction and metadata
+    updates continue. Producers can write as long as there is free disk space.
+    """
+    socket = load(options).control_socket
+    reply = send_request(socket, "pause", why=why, since_ms=time.time_ns() // 1_000_000, dry_run=dry_run)
+    if as_json:
+        print_json(reply.result)
+    else:
+        click.echo(_format_result(reply.result, dry_run=dry_run))
+    return reply.exit
+
+
+def _format_result(result: Mapping[str, Any], *, dry_run: bool) -> str:
+    label = ("would be paused" if dry_run else "paused") if result["changed"] else "already paused"
+    active = f", {result['under_way']} uploads in progress" if result["under_way"] else ""
+    return f"{label}: {result['segments']} closed segments to be copied, {size(result['bytes'])}{active}"
+
+
+@click.command("resume", epilog="Example: tierd resume --data data")
+@location_options
+@dry_run_option
+@json_option
+def resume(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
+    """Resume copying to the bucket, oldest segments first."""
+    socket = load(options).control_socket
+    reply = send_request(socket, "resume", dry_run=dry_run)
+    result = reply.result
+    if as_json:
+        print_json(result)
+    else:
+        label = ("would be resumed" if dry_run else "resumed") if result["changed"] else "copying was not paused"
+        click.echo(f"{label}: {result['segments']} closed segments to be copied, {size(result['bytes'])}")
+    return reply.exit

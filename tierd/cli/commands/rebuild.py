@@ -1,0 +1,119 @@
+"""`tierd rebuild`: rebuilds the catalog of a stopped daemon from its bucket."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+
+from tierd.base.clock import SystemClock
+from tierd.base.errors import UsageError
+from tierd.base.exit_codes import Exit
+from tierd.base.ids import Uuid
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import print_json, size, stderr_console
+from tierd.cli.common.state_lock import lock_state_dir
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import Settings
+from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
+
+_MAX_LISTED_DIFFERENCES = 1000
+
+
+@click.command("rebuild", epilog="Example: tierd rebuild --data data --dry-run")
+@location_options
+@dry_run_option
+@json_option
+def rebuild_catalog(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
+    """Rebuild the catalog from the bucket, and list how the old catalog differed. Stop tierd first.
+
+    tierd also rebuilds a missing catalog at startup, but this command shows its progress and does not claim the bucket.
+    The bucket is only read, and the old catalog is kept in the state directory.
+    """
+    settings = load(options)
+    url, archive_id = _stored_bucket(settings)
+    with lock_state_dir(settings.state_dir, "tierd is running: stop it first"), _progress() as show:
+        result = _rebuild_catalog(settings, url, archive_id, show, dry_run=dry_run)
+    if as_json:
+        print_json(result)
+    else:
+        _print_report(result)
+    return Exit.DONE
+
+
+def _stored_bucket(settings: Settings) -> tuple[str, Uuid | None]:
+    """Return the bucket URL and, if it is known, the archive id from the registry."""
+    from tierd.broker.partitions.registry import Registry  # slow to import
+    from tierd.daemon import registry_state
+
+    if not (settings.state_dir / REGISTRY).exists():
+        raise UsageError(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
+    if (settings.state_dir / ARCHIVE_DATA).is_dir():
+        raise UsageError(f"{settings.state_dir} is used in archive mode, which rescans the bucket at every startup")
+    with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
+        url, archive_id = registry_state.stored_remote(registry), registry_state.archive_id(registry)
+    if url is None:
+        raise UsageError(f"{settings.state_dir} has no bucket")
+    return url, archive_id
+
+
+def _rebuild_catalog(
+    settings: Settings, url: str, archive_id: Uuid | None, show: Callable[[int, int], None], *, dry_run: bool
+) -> dict[str, Any]:
+    """Rebuild the catalog and return the --json document."""
+    from tierd.daemon.remote_binding import with_stored_remote
+    from tierd.remote.store_factory import open_store
+    from tierd.storage.fs.posix_disk import PosixDisk
+    from tierd.tiering.startup.catalog_rebuild import install_catalog, rebuild_catalog
+
+    clock, disk, old = SystemClock(), PosixDisk(), settings.state_dir / CATALOG
+    stored = with_stored_remote(settings.model_copy(update={"remote": settings.remote.model_copy(update={"url": url})}))
+    bucket = open_store(url, stored.remote, disk=disk, clock=clock)
+    try:
+        with TemporaryDirectory(prefix="rebuild-", dir=None if dry_run else settings.state_dir) as folder:
+            new = Path(folder) / CATALOG
+            rebuilt = rebuild_catalog(bucket, clock, old=old, new=new, archive_id=archive_id, on_part=show)
+            kept = None if dry_run else install_catalog(disk, new, old)
+    finally:
+        bucket.store.close()
+    return {
+        "url": url,
+        "archive_id": None if archive_id is None else str(archive_id),
+        "dry_run": dry_run,
+        "old": rebuilt.old,
+        "kept": None if kept is None else str(kept),
+        "partitions": rebuilt.partitions,
+        "segments": rebuilt.segments,
+        "bytes": rebuilt.bytes,
+        "different": len(rebuilt.differences),
+        "differences": [asdict(difference) for difference in rebuilt.differences[:_MAX_LISTED_DIFFERENCES]],
+    }
+
+
+@contextmanager
+def _progress() -> Iterator[Callable[[int, int], None]]:
+    """Show the progress if stderr is a terminal."""
+    console = stderr_console()
+    with console.status("listing the bucket") as status:
+        yield lambda done, total: status.update(f"{done} of {total} partitions")
+
+
+def _print_report(result: dict[str, Any]) -> None:
+    for row in result["differences"]:
+        where = f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}"
+        click.echo(f"{where}: {row['what']}")
+    if result["different"] > len(result["differences"]):
+        click.echo(f"... {result['different'] - len(result['differences'])} more")
+    label = "would be rebuilt" if result["dry_run"] else "rebuilt"
+    contents = f"{result['partitions']} partitions, {result['segments']} segments, {size(result['bytes'])}"
+    comparison = f"the old catalog was {result['old']}"
+    if result["old"] == "used":
+        comparison = (
+            f"{result['different']} differences" if result["different"] else "the old catalog matched the bucket"
+        )
+    click.echo(f"catalog {label} from {result['url']}: {contents}; {comparison}")
+    if result["kept"] is not None:
+        click.echo(f"the old catalog was moved to {result['kept']}")

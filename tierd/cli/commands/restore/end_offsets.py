@@ -1,0 +1,159 @@
+"""Parses and checks where a restore ends: `--until TIME` and `--offsets FILE`."""
+
+import re
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from tierd.base.clock import format_utc
+from tierd.base.errors import StartRefused, UsageError
+from tierd.base.ids import PartitionId
+from tierd.tiering.restore.journal import EndOffset, RestoreJournal, RestoreRequest
+from tierd.tiering.restore.plan import RestorePlan
+from tierd.tiering.restore.point_in_time import CutTarget
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_FORMATS = "a time with its zone, such as 2026-07-01T12:00:00Z, or epoch milliseconds, such as 1782907200000"
+
+
+def parse_request(
+    url: str, topics: Iterable[str], until: str | None, offsets: Path | None, *, keep_ids: bool, kafka: bool
+) -> RestoreRequest:
+    """Build the restore request from the command line. Raise UsageError if it is invalid."""
+    if until is not None and offsets is not None:
+        raise UsageError("--until and --offsets cannot be combined")
+    return RestoreRequest(
+        url=url,
+        wanted=tuple(sorted(set(topics))),
+        until_ms=None if until is None else parse_time_ms(until),
+        ends=() if offsets is None else read_ends(offsets),
+        keep_ids=keep_ids,
+        kafka=kafka,
+    )
+
+
+def parse_time_ms(text: str) -> int:
+    """Parse epoch milliseconds, or an ISO 8601 time with a zone, into epoch milliseconds. Raise UsageError."""
+    text = text.strip()
+    if re.fullmatch(r"\d+", text, re.ASCII):
+        return _epoch_ms(text)
+    try:
+        time = datetime.fromisoformat(text)
+        time.astimezone(UTC)
+    except (ValueError, OverflowError):
+        time = None
+    if time is None or time.tzinfo is None:
+        raise UsageError(f"--until {text!r}: expected {_TIME_FORMATS}")
+    return (time - _EPOCH) // timedelta(milliseconds=1)
+
+
+def _epoch_ms(digits: str) -> int:
+    """Accept only numbers that are plausible as epoch milliseconds (1973 to 2286) and are not a date."""
+    date = _compact_date(digits)
+    if date is not None:
+        advice = f"this looks like a date; write it with its zone, such as {date:%Y-%m-%dT%H:%M:%S}Z"
+    elif len(digits) in (12, 13) and not digits.startswith("0"):
+        return int(digits)
+    elif len(digits) == 10:
+        advice = f"this looks like epoch seconds; in milliseconds it is {digits}000"
+    elif len(digits) in (16, 19):
+        advice = f"this looks like epoch microseconds or nanoseconds; in milliseconds it is {digits[:13]}"
+    else:
+        advice = f"not a plausible time; expected {_TIME_FORMATS}"
+    raise UsageError(f"--until {digits}: {advice}")
+
+
+def _compact_date(digits: str) -> datetime | None:
+    """Parse YYYYMMDD, optionally followed by hh, hhmm or hhmmss."""
+    if len(digits) not in (8, 10, 12, 14) or not digits.startswith(("19", "20")):
+        return None
+    try:
+        return datetime.fromisoformat(f"{digits[:8]}T{digits[8:]:0<6}")
+    except ValueError:
+        return None
+
+
+class _OffsetRow(BaseModel):
+    model_config = ConfigDict(strict=True, extra="ignore")
+
+    topic: str
+    partition: int = Field(ge=0)
+    offset: int = Field(ge=0)
+
+
+class _OffsetsFile(BaseModel):
+    """The JSON format of kafka-delete-records.sh."""
+
+    model_config = ConfigDict(strict=True, extra="ignore")
+
+    partitions: list[_OffsetRow] = Field(min_length=1)
+
+
+def read_ends(path: Path) -> tuple[EndOffset, ...]:
+    """Read the file of --offsets. Raise UsageError if it is unreadable or invalid."""
+    try:
+        file = _OffsetsFile.model_validate_json(path.read_bytes())
+    except OSError as error:
+        raise UsageError(f"--offsets {path}: {error.strerror}") from error
+    except ValidationError as error:
+        example = '{"partitions": [{"topic": "orders", "partition": 0, "offset": 1000}]}'
+        raise UsageError(f"--offsets {path}: expected JSON such as {example}: {error.errors()[0]['msg']}") from error
+    rows = {(row.topic, row.partition): row.offset for row in file.partitions}
+    if len(rows) < len(file.partitions):
+        raise UsageError(f"--offsets {path}: a partition is listed twice")
+    return tuple(
+        EndOffset(topic=topic, partition=part, offset=offset) for (topic, part), offset in sorted(rows.items())
+    )
+
+
+def requested_bounds(plan: RestorePlan, journal: RestoreJournal) -> dict[PartitionId, CutTarget]:
+    """Return the requested end of each partition, or the ends that an interrupted run already resolved.
+
+    Raise UsageError if a requested partition or offset is not in the bucket.
+    """
+    names = {(planned.name.topic, planned.name.partition): planned for planned in plan.partitions}
+    if journal.ends:
+        saved = {(end.topic, end.partition): end.offset for end in journal.ends}
+        return {planned.source: CutTarget(offset=saved.get(name, 0)) for name, planned in names.items()}
+    if journal.asked.until_ms is not None:
+        return {planned.source: CutTarget(until_ms=journal.asked.until_ms) for planned in plan.partitions}
+    for end in journal.asked.ends:
+        planned = names.get((end.topic, end.partition))
+        if planned is None:
+            raise UsageError(f"--offsets: {end.topic}-{end.partition} is not among the restored partitions")
+        if not planned.log_start <= end.offset <= planned.log_end:
+            available = f"the bucket has offsets {planned.log_start} to {planned.log_end} (exclusive)"
+            raise UsageError(f"--offsets: {planned.name} cannot end at {end.offset}: {available}")
+    return {names[end.topic, end.partition].source: CutTarget(offset=end.offset) for end in journal.asked.ends}
+
+
+def check_ids(plan: RestorePlan, journal: RestoreJournal) -> None:
+    """Raise StartRefused if --keep-ids is used for a log that ends before its source.
+
+    One topic id would then have two histories, and the offsets of one would be mistaken for those of the other.
+    """
+    cut = next((planned for planned in plan.partitions if planned.is_cut), None)
+    if journal.asked.keep_ids and cut is not None:
+        reason = f"the bucket ends at offset {cut.source_end}, but the restore ends at {cut.log_end}"
+        raise StartRefused(f"{cut.name} cannot keep its topic id: {reason}; restore it without --keep-ids")
+
+
+def restore_warnings(plan: RestorePlan, request: RestoreRequest) -> Iterator[str]:
+    """Yield warnings about ways in which the result may differ from what the operator expects."""
+    yield from (f"cannot parse {key}: records that were deleted may be restored" for key in plan.unreadable)
+    if request.until_ms is not None:
+        yield f"restoring records before {format_utc(request.until_ms)} ({request.until_ms} ms)"
+    emptied = [planned for planned in plan.partitions if planned.is_cut and planned.log_end <= planned.log_start]
+    if emptied:
+        names = ", ".join(str(planned.name) for planned in emptied)
+        yield f"warning: the cut leaves no records in {names}"
+    uncut = [planned for planned in plan.partitions if not planned.is_cut]
+    if request.until_ms is not None and uncut:
+        names = ", ".join(str(planned.name) for planned in uncut)
+        yield f"{names}: the archive ends before --until; transactions may be incomplete if records were never copied"
+    remedy = "abort it with kafka-transactions.sh, or use --until" if request.kafka else "tierd aborts it at startup"
+    for planned in uncut:
+        if planned.open_from is not None:
+            yield f"{planned.name}: the transaction at offset {planned.open_from} is still open: {remedy}"

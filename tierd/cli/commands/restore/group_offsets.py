@@ -1,0 +1,82 @@
+"""Writes restored consumer group offsets as partitions of `__consumer_offsets`."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from tierd.base.clock import SystemClock
+from tierd.base.disk import Disk
+from tierd.base.ids import TopicPartition
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.groups.offset_backup import to_commit
+from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key
+from tierd.broker.partitions.registry import TopicRow
+from tierd.broker.topics.key_partitioner import partition_of
+from tierd.config.model import Settings
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.tiering.restore.generated_partition import EPOCH, make_partition
+from tierd.tiering.restore.group_offsets import RestoredOffsets
+from tierd.tiering.restore.journal import RestoreJournal
+
+_BATCH_RECORDS = 100
+
+
+def offsets_topic(settings: Settings, journal: RestoreJournal) -> TopicRow:
+    """Return the registry row of `__consumer_offsets`."""
+    assert journal.groups_id is not None
+    return TopicRow(
+        id=journal.groups_id,
+        name=OFFSETS_TOPIC,
+        partitions=settings.offsets_topic_partitions,
+        created_ms=SystemClock().now_ms(),
+    )
+
+
+def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffsets) -> Mapping[TopicPartition, int]:
+    """Write the partitions that hold a group and return their log end offsets. Raise DiskFull or OSError."""
+    records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
+    times = {commit.commit_ms for group in clamped.groups for commit in group.offsets}
+    for group in clamped.groups:
+        for commit in group.offsets:
+            key = encode_commit_key(CommitKey(group.group, commit.topic, commit.partition))
+            records[partition_of(group.group, topic.partitions)].append((key, encode_commit(to_commit(commit))))
+    now_ms = max(times, default=0)
+    ends = {}
+    for number, rows in sorted(records.items()):
+        name = TopicPartition(topic.name, number)
+        ends[name] = make_partition(disk, root, name, topic.id, _batches(rows, now_ms))
+    return ends
+
+
+def _batches(rows: Sequence[tuple[bytes, bytes]], now_ms: int) -> list[bytes]:
+    return [
+        encode_batch(
+            [
+                Record(start + i, now_ms, key, value)
+                for i, (key, value) in enumerate(rows[start : start + _BATCH_RECORDS])
+            ],
+            leader_epoch=EPOCH,
+        )
+        for start in range(0, len(rows), _BATCH_RECORDS)
+    ]
+
+
+def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
+    """Return the `groups` entry of the --json document."""
+    if clamped is None:
+        return None
+    return {
+        "taken_ms": clamped.taken_ms,
+        "groups": len({group.group for group in clamped.groups}),
+        "offsets": clamped.offsets,
+        "set_back": clamped.set_back,
+        "dropped": clamped.dropped,
+    }
+
+
+def format_groups(clamped: RestoredOffsets) -> str:
+    count = len({group.group for group in clamped.groups})
+    lowered = f", {clamped.set_back} lowered to the log end offset" if clamped.set_back else ""
+    return f"{clamped.offsets} offsets of {count} groups{lowered}"

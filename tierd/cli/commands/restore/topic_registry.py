@@ -1,0 +1,49 @@
+"""Adds restored topics to the registry, so that tierd can start on the restored directory."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import click
+
+from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.config.topic_definitions import TopicConfigError, check_overrides
+from tierd.tiering.restore.journal import RestoreJournal
+from tierd.tiering.restore.plan import RestorePlan
+
+
+def register_topics(path: Path, plan: RestorePlan, journal: RestoreJournal, groups: TopicRow | None) -> None:
+    """Register the ids and settings of the restored topics, and *groups*, the offsets topic, if there is one.
+
+    A bucket that tierd did not write has no topic settings. Its topics are marked as adopted, so that nothing expires
+    until an operator configures retention.
+    """
+    registry = Registry.open(path)
+    try:
+        registered = {row.name for row in registry.topics()}
+        for topic in (planned.topic for planned in plan.topics if planned.topic.name not in registered):
+            registry.add(
+                TopicRow(
+                    id=journal.new_id(topic.topic_id),
+                    name=topic.name,
+                    partitions=len(topic.partitions),
+                    created_ms=topic.created_ms,
+                    config=_supported_config(topic.name, topic.config),
+                    adopted=not plan.by_tierd,
+                )
+            )
+        if groups is not None and groups.name not in registered:
+            registry.add(groups)
+        registry.put(INHERITED, "restore")
+    finally:
+        registry.close()
+
+
+def _supported_config(topic: str, config: Mapping[str, str]) -> dict[str, str]:
+    """Drop the settings that this version does not accept, such as those written by a newer tierd."""
+    known: dict[str, str] = {}
+    for name, text in config.items():
+        try:
+            known |= check_overrides({name: text})
+        except TopicConfigError as error:
+            click.echo(f"topic {topic}: ignoring a setting: {error}", err=True)
+    return known

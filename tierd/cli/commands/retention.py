@@ -1,0 +1,126 @@
+"""`tierd retention --dry-run`: previews which segments retention will delete, when, and why."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+
+from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
+from tierd.cli.common.output import print_json, size
+from tierd.cli.common.parameter_types import DurationType
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import Settings
+from tierd.config.state_files import ARCHIVE_DATA
+from tierd.config.topic_settings import DAY_MS
+from tierd.config.units import show_ms
+
+
+@click.command("retention", epilog="Example: tierd retention --data data --dry-run --within 7d")
+@location_options
+@click.option("--remote", metavar="URL", help="Preview this bucket alone; no local state is needed.")
+@click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="With --remote: any setting; may be repeated.")
+@click.option("--dry-run", is_flag=True, help="Required. Only the daemon enforces retention.")
+@click.option("--topic", metavar="NAME", help="Show only this topic.")
+@click.option(
+    "--within", metavar="DURATION", type=DurationType(), default=DAY_MS, help="How far to look ahead. Default: 1d."
+)
+@json_option
+def retention(options: CommandLineOptions, dry_run: bool, topic: str | None, within: int, as_json: bool) -> int:
+    """Show which segments will be deleted from local disk and from the bucket, when, and under which limit.
+
+    Nothing is changed, and the forecast assumes no new writes. If the daemon is stopped, its files are read. With
+    --remote, and in archive mode, the command reads only the bucket and applies the retention settings of its owner.
+    """
+    if not dry_run:
+        raise click.UsageError(
+            "pass --dry-run: only the daemon enforces retention, every log.retention.check.interval.ms"
+        )
+    if options.remote is not None:
+        with TemporaryDirectory(prefix="tierd-") as empty_state:
+            document = _preview_remote(load(replace(options, data=(), state=Path(empty_state))), within, topic)
+    else:
+        document = _preview_daemon(load(replace(options, sets=())), within, topic)
+    if as_json:
+        print_json(document)
+    else:
+        _print_preview(document)
+    return 0
+
+
+def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
+    if settings.is_archive or (settings.state_dir / ARCHIVE_DATA).is_dir():
+        return _preview_remote(settings, within_ms, topic)
+    try:
+        document: dict[str, Any] = send_request(
+            settings.control_socket, "retention", within_ms=within_ms, topic=topic
+        ).result
+        return document
+    except NotRunning:
+        if not has_files(settings):
+            raise
+    from tierd.daemon.offline.retention_preview import preview_stored_state  # slow to import
+
+    return preview_stored_state(settings, within_ms, topic)
+
+
+def _preview_remote(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
+    from tierd.cli.common.bucket_scan import scan_bucket
+    from tierd.daemon.offline.retention_preview import preview_bucket
+    from tierd.daemon.remote_binding import with_stored_remote
+
+    settings = with_stored_remote(settings)
+    with scan_bucket(settings, require_bucket_url(settings)) as bucket_survey:
+        return preview_bucket(settings, bucket_survey, within_ms, topic)
+
+
+def _print_preview(document: Mapping[str, Any]) -> None:
+    now_ms, partitions = document["now_ms"], document["partitions"]
+    if document["trouble"]:
+        click.echo(f"retention is not running: {document['trouble']}")
+    for reason in document["unread"]:
+        click.echo(f"not included: {reason}", err=True)
+    for partition in partitions:
+        for line in _format_partition(partition, now_ms):
+            click.echo(f"{partition['topic']}-{partition['partition']}: {line}")
+    disk, bucket, log = (
+        sum(partition[f"{tier}_bytes"] for partition in partitions) for tier in ("local", "remote", "log")
+    )
+    period = f"within {show_ms(document['within_ms'])}" if document["within_ms"] else "now"
+    if not (disk or bucket or log):
+        click.echo(f"nothing expires {period}")
+        return
+    click.echo(
+        f"to be deleted {period}: {size(disk)} locally, {size(bucket)} in the bucket; logs shrink by {size(log)}"
+    )
+
+
+def _format_partition(partition: Mapping[str, Any], now_ms: int) -> Iterator[str]:
+    for row in partition["rows"]:
+        tier = "local disk" if row["tier"] == "local" else "the bucket"
+        summary = f"offsets {row['start']} to {row['stop'] - 1} are deleted from {tier}, {size(row['bytes'])}"
+        yield f"{summary}: {row['rule']}, {_format_due(row['at_ms'], now_ms)}"
+    if partition["more"]:
+        yield f"... and {partition['more']} more segments"
+    if partition["log_start_then"] != partition["log_start"]:
+        yield f"the log start offset moves from {partition['log_start']} to {partition['log_start_then']}"
+    if partition["future_segments"]:
+        summary = f"{partition['future_segments']} segments have timestamps in the future"
+        yield f"{summary}, up to {_format_due(partition['future_ms'], now_ms)}: retention uses their last append time"
+    retained = partition["stays"]
+    if retained is not None and not retained["copied"] and retained["due_ms"] is not None:
+        name = f"{partition['topic']}-{partition['partition']}"
+        summary = f"offsets {retained['start']} to {retained['stop'] - 1} stay on local disk until they are copied"
+        yield f"{summary}; {retained['rule']} is due {_format_due(retained['due_ms'], now_ms)} (tierd why {name})"
+
+
+def _format_due(at_ms: int | None, now_ms: int) -> str:
+    if at_ms is None:
+        return "when the bucket's owner deletes it"
+    if at_ms <= now_ms:
+        return "now"
+    return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M UTC")

@@ -1,0 +1,118 @@
+"""`tierd serve`: loads the settings, sets up logging and runs the daemon."""
+
+import logging
+from pathlib import Path
+
+import click
+
+from tierd.base import log_output
+from tierd.base.errors import TierdError
+from tierd.cli.common.options import PATH, advertise_option, listen_option, location_options, remote_option, set_option
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
+from tierd.config.summary import explain, find_warnings
+
+log = logging.getLogger(__name__)
+
+
+@click.command("serve", epilog="Example: tierd serve --data data --remote s3://my-bucket/logs/")
+@location_options
+@listen_option
+@advertise_option
+@remote_option
+@click.option(
+    "--lost",
+    metavar="DIR",
+    multiple=True,
+    type=PATH,
+    help="Declare this data directory permanently lost. Its partitions continue from the bucket, or start empty.",
+)
+@click.option(
+    "--take-over",
+    is_flag=True,
+    help="Take over the archive from the instance that claimed it. Local records that diverge from it are quarantined.",
+)
+@click.option(
+    "--recover",
+    is_flag=True,
+    help="Recover from the bucket alone into an empty data directory, after the host that wrote it was lost.",
+)
+@click.option(
+    "--mode",
+    type=click.Choice((OWN, ARCHIVE, WATCH)),
+    help="own (default): be the broker. archive: as `tierd archive`. watch: tier a Kafka broker's logs, given by "
+    "--data.",
+)
+@click.option(
+    "--kafka-config",
+    metavar="FILE",
+    type=PATH,
+    help="Watch mode: the broker's server.properties, for its log directories, node id and address.",
+)
+@click.option("--node-id", metavar="N", type=int, help="Node id; in watch mode, that of the Kafka broker.")
+@click.option("--bootstrap", metavar="HOST:PORT", help="Watch mode: bootstrap address of the Kafka cluster.")
+@set_option
+def serve(options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, recover: bool) -> int:
+    """Run the daemon until SIGTERM. A second SIGTERM stops it without waiting for clients.
+
+    Prints `tierd ready on HOST:PORT` to stdout when clients can connect.
+    """
+    settings = load(options, need_data=True)
+    if take_over and settings.remote.url is None:
+        raise click.UsageError("--take-over requires a bucket: pass --remote URL")
+    if recover and settings.remote.url is None:
+        raise click.UsageError("--recover requires a bucket: pass --remote URL")
+    if recover and lost:
+        raise click.UsageError(
+            "use --recover if the whole host is lost, or --lost DIR for one data directory, not both"
+        )
+    if settings.is_archive and (take_over or recover or lost):
+        raise click.UsageError("--take-over, --recover and --lost do not apply to archive mode, which is read-only")
+    if settings.is_watch and (take_over or recover or lost):
+        raise click.UsageError(
+            "--take-over, --recover and --lost do not apply to watch mode, where Kafka owns the logs"
+        )
+    if not settings.is_watch and (settings.watch.kafka_config or settings.watch.bootstrap):
+        raise click.UsageError("--kafka-config and --bootstrap require --mode watch")
+    return run_until_stopped(settings, options, take_over=take_over, recover=recover, lost=lost)
+
+
+def run_until_stopped(
+    settings: Settings,
+    options: CommandLineOptions,
+    *,
+    take_over: bool = False,
+    recover: bool = False,
+    lost: tuple[Path, ...] = (),
+) -> int:
+    """Log a summary of the settings, run the daemon, and return its exit code. A reload reads *options* again."""
+    log_output.configure_logging(settings.log_level)
+    for line in explain(settings):
+        log.info("%s", line)
+    for line in find_warnings(settings):
+        log.warning("%s", line)
+    from tierd.daemon.run import run as run_daemon  # slow to import
+
+    effective = _with_stored_connection(settings)
+    for name in ("endpoint", "region", "ca_bundle"):
+        if (value := getattr(effective.remote.s3, name)) != getattr(settings.remote.s3, name):
+            log.info(
+                "using a setting stored in the state directory", extra={f"remote.s3.{name.replace('_', '.')}": value}
+            )
+    return run_daemon(
+        effective,
+        lambda: _with_stored_connection(load(options, need_data=True)),
+        take_over=take_over,
+        recover=recover,
+        lost=[path.absolute() for path in lost],
+    )
+
+
+def _with_stored_connection(settings: Settings) -> Settings:
+    """Apply the stored connection settings. Errors are ignored here, because startup reports them with a remedy."""
+    from tierd.daemon.remote_binding import with_stored_remote
+
+    try:
+        return settings if settings.remote.url is None else with_stored_remote(settings)
+    except (TierdError, OSError):
+        return settings

@@ -1,0 +1,160 @@
+"""`tierd status`: each partition's offsets and size in both tiers, from a running daemon or from its files."""
+
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import click
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.options import has_files, json_option, location_options
+from tierd.cli.common.output import age, format_refused_delete, print_json, size
+from tierd.config.load import CommandLineOptions, load
+from tierd.daemon.offline.status import offline_status
+from tierd.remote.status.views import ClaimState
+
+COLUMNS = (
+    "partition",
+    "log start",
+    "local start",
+    "copied to",
+    "end",
+    "local",
+    "remote",
+    "oldest not copied",
+    "waiting",
+)
+_NUMERIC_COLUMNS = range(1, 7)
+_MAX_LISTED_PARTITIONS = 4  # per node; --json lists all
+_MAX_COLUMN_WIDTH, _MIN_TEXT_WIDTH = 40, 12
+
+
+@click.command("status", epilog="Example: tierd status --data data")
+@location_options
+@json_option
+def status(options: CommandLineOptions, as_json: bool) -> int:
+    """Show each partition's offsets and size in both tiers, and why its next segment is not copied yet.
+
+    The daemon does not have to be running. End offsets are exclusive. Unknown values are shown as - (null in JSON).
+    """
+    settings = load(options)
+    try:
+        document = send_request(settings.control_socket, "status").result
+    except NotRunning:
+        if not has_files(settings):
+            raise
+        document = offline_status(settings) | {"failures": None}
+    if as_json:
+        print_json(document)
+    else:
+        _print_status(document)
+    return 0
+
+
+def _print_status(document: Mapping[str, Any]) -> None:
+    running = "running" if document["running"] else "not running"
+    owner = f", epoch {_or_dash(document['epoch'])}, claim {_or_dash(document['claim'])}"
+    if document["claim"] == ClaimState.NONE:
+        owner = ""  # archive mode and watch mode do not claim the bucket
+    click.echo(f"tierd {document['version']}, {running}{owner}")
+    if document.get("trouble"):
+        click.echo(document["trouble"])
+    for directory in document.get("directories") or ():
+        if directory["state"] == "offline":
+            click.echo(
+                f"{directory['path']} is offline, with {directory['partitions']} partitions: {directory['reason']}"
+            )
+    for node in document.get("fleet") or ():
+        click.echo(_format_node(node, time.time_ns() // 1_000_000))
+    rows = [_partition_cells(row) for row in document["partitions"]]
+    console = Console()
+    if console.is_terminal:
+        console.print(terminal_table(rows))
+    else:
+        for line in _plain_table(rows):
+            click.echo(line)
+    for line in _notes(document):
+        click.echo(line)
+
+
+def _format_node(node: Mapping[str, Any], now_ms: int) -> str:
+    """Format the report of one watch-mode instance."""
+    backlog = "no backlog"
+    if node["waiting_segments"]:
+        oldest = age(now_ms - node["oldest_waiting_ms"])
+        backlog = f"{node['waiting_segments']} segments waiting ({size(node['waiting_bytes'])}, oldest {oldest})"
+    owned = ", ".join(node["owns"][:_MAX_LISTED_PARTITIONS]) or "nothing"
+    if len(node["owns"]) > _MAX_LISTED_PARTITIONS:
+        owned += f" and {len(node['owns']) - _MAX_LISTED_PARTITIONS} more"
+    line = f"node {node['node']} on {node['host']}, {age(now_ms - node['written_ms'])} ago: owns {owned}; {backlog}"
+    return f"{line}; {node['trouble']}" if node["trouble"] else line
+
+
+def terminal_table(rows: Sequence[Sequence[str]]) -> Table:
+    """Build a table that fits the terminal. Text columns are wrapped; numbers never are."""
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for number, name in enumerate(COLUMNS):
+        is_text = number in (0, len(COLUMNS) - 1)
+        table.add_column(
+            name if is_text else name.replace(" ", "\n"),
+            justify="right" if number in _NUMERIC_COLUMNS else "left",
+            no_wrap=not is_text,
+            overflow="fold",
+            min_width=_MIN_TEXT_WIDTH if is_text else None,
+        )
+    for row in rows:
+        table.add_row(*map(escape, row))
+    return table
+
+
+def _plain_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Format the table for a pipe. Nothing is truncated, and one long name does not widen the other rows."""
+    table = [COLUMNS, *rows]
+    widths = [min(max(map(len, column)), _MAX_COLUMN_WIDTH) for column in zip(*table, strict=True)]
+    for row in table:
+        cells = enumerate(zip(row, widths, strict=True))
+        yield "  ".join(f"{text:{'>' if i in _NUMERIC_COLUMNS else '<'}{width}}" for i, (text, width) in cells).rstrip()
+
+
+def _notes(document: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the problems and notes that are printed below the table."""
+    for problem in document.get("problems") or ():
+        yield f"{problem['where']}: {problem['detail']}"
+    bucket = document.get("bucket") or {"notes": (), "delete_refused": ()}
+    yield from map(format_refused_delete, bucket["delete_refused"])
+    yield from (f"bucket: {note}" for note in bucket["notes"])
+    yield from _compaction_summary(document["partitions"])
+    if document.get("set_aside"):
+        yield f"{document['set_aside']} corrupt files or parts of files were quarantined at startup"
+
+
+def _partition_cells(row: Mapping[str, Any]) -> list[str]:
+    offsets = [_or_dash(row[name]) for name in ("log_start", "local_start", "copied_to", "log_end")]
+    waiting = row["waiting"]
+    return [
+        f"{row['topic']}-{row['partition']}",
+        *offsets,
+        size(row["local_bytes"]),
+        size(row["remote_bytes"]),
+        age(row["oldest_uncopied_ms"]),
+        f"{waiting['reason']}: {waiting['detail']}" if waiting else "",
+    ]
+
+
+def _compaction_summary(rows: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield one summary line for all compacted partitions, if any of them has dirty bytes."""
+    compacted = [(f"{row['topic']}-{row['partition']}", row["compaction"]) for row in rows if row.get("compaction")]
+    dirty = [(stats["dirty_bytes"], name, stats["dirty_ratio"]) for name, stats in compacted if stats["dirty_bytes"]]
+    if dirty:
+        dirty_bytes, name, ratio = max(dirty)
+        yield (
+            f"compaction backlog: {len(dirty)} of {len(compacted)} compacted partitions; the largest is {name} with "
+            f"{size(dirty_bytes)}, {ratio:.0%} of its cleanable bytes"
+        )
+
+
+def _or_dash(value: object) -> str:
+    return "-" if value is None else str(value)

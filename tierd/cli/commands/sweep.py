@@ -1,0 +1,61 @@
+"""`tierd sweep`: makes a running daemon delete orphaned objects from the bucket."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from tierd.cli.common.control_client import send_request
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import format_lock, format_refused_delete, print_json, size
+from tierd.config.load import CommandLineOptions, load
+
+
+@click.command("sweep", epilog="Example: tierd sweep --data data --dry-run")
+@location_options
+@click.option("--purge-versions", is_flag=True, help="In a versioned bucket, also delete noncurrent versions.")
+@dry_run_option
+@json_option
+def sweep(options: CommandLineOptions, purge_versions: bool, dry_run: bool, as_json: bool) -> int:
+    """Delete orphaned objects: uncommitted copies, abandoned multipart uploads, and the remains of deleted topics.
+
+    Only recognized objects that are at least a day old are deleted; the others are listed. Deletes that the bucket
+    refused earlier are retried immediately. The daemon also sweeps once a day.
+
+    Exits with 1 if the bucket refuses a delete, and with 5 if the bucket is not claimed.
+    """
+    socket = load(options).control_socket
+    reply = send_request(socket, "sweep", dry_run=dry_run, purge=purge_versions)
+    if as_json:
+        print_json(reply.result)
+    else:
+        _print_report(reply.result, dry_run=dry_run, purge=purge_versions)
+    return reply.exit
+
+
+def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> None:
+    for row in result["leftovers"]:
+        summary = f"{row['kind']}: {row['keys'][0]}"
+        more = f" and {len(row['keys']) - 1} more" if len(row["keys"]) > 1 else ""
+        refused = (
+            f"; the bucket refuses to delete it: {row['refused']}{format_lock(row['until_ms'])}"
+            if row["refused"]
+            else ""
+        )
+        click.echo(f"{summary}{more}, {size(row['bytes'])}: {row['why']}{refused}")
+    hidden = result["found"] - len(result["leftovers"])
+    if hidden:
+        click.echo(f"... and {hidden} more")
+    label = "would be deleted" if dry_run else "deleted"
+    click.echo(f"{label}: {result['deleted']} of {result['found']} leftovers, {size(result['bytes'])}")
+    if result["unexplained"]:
+        click.echo(f"kept {result['unexplained']} unrecognized objects", err=True)
+    if result["versions"] and not purge:
+        summary = f"{result['versions']} noncurrent versions, {size(result['version_bytes'])}"
+        click.echo(f"the bucket holds {summary}: delete them with --purge-versions")
+    if purge and result["versions"] is None:
+        click.echo("the bucket is not versioned, or its versioning state cannot be read (s3:GetBucketVersioning)")
+    for refusal in result["delete_refused"]:
+        click.echo(format_refused_delete(refusal), err=True)
+    if result["detail"]:
+        click.echo(f"{result['outcome']}: {result['detail']}", err=True)

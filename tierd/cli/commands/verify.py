@@ -1,0 +1,259 @@
+"""`tierd verify`: checks that the data in the bucket is complete and intact. It needs no daemon and only reads."""
+
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import asdict, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+
+from tierd.base.clock import SystemClock
+from tierd.base.errors import StartRefused, TierdError, UsageError
+from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.ids import Uuid
+from tierd.cli.common.control_client import RequestFailed, send_request
+from tierd.cli.common.options import PATH, json_option, location_options, set_option
+from tierd.cli.common.output import print_json, progress_bar, size
+from tierd.cli.common.parameter_types import PercentType, SizeType
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import Settings
+from tierd.config.state_files import CATALOG, VERIFY
+from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.store_factory import open_store
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.verify import checkpoint as standing
+from tierd.tiering.verify.checkpoint import PartitionReport, VerifyCheckpoint
+from tierd.tiering.verify.findings import RangeVerdict, Verdict
+from tierd.tiering.verify.local_state import LocalState, read_local_state
+from tierd.tiering.verify.request_budget import Budget
+from tierd.tiering.verify.verifier import Verifier, VerifyProgress, VerifyReport
+
+_THREADS = 4
+_RANGES_PER_REQUEST = 500
+
+
+@click.command("verify", epilog="Example: tierd verify --remote s3://my-bucket/logs/ --deep --sample 10%")
+@location_options
+@click.option("--remote", metavar="URL", help="Bucket URL; no local state is needed.")
+@set_option
+@click.option("--deep", is_flag=True, help="Read all data, and check every batch's CRC and the indexes.")
+@click.option("--sample", metavar="N%", type=PercentType(), default="100", help="Check only N% of the segments.")
+@click.option("--budget-requests", metavar="N", type=click.IntRange(min=1), help="Make at most N requests.")
+@click.option("--budget-bytes", metavar="N", type=SizeType(1), help="Read at most N bytes, such as 10GiB.")
+@click.option("--resume", metavar="FILE", type=PATH, help="Save progress to FILE and resume from it on the next run.")
+@click.option("--heal", is_flag=True, help="Make the daemon re-upload corrupt segments that are still local.")
+@click.option("--anew", is_flag=True, help="Start over instead of resuming an unfinished run.")
+@json_option
+def verify(
+    options: CommandLineOptions,
+    deep: bool,
+    sample: float,
+    budget_requests: int | None,
+    budget_bytes: int | None,
+    resume: Path | None,
+    heal: bool,
+    anew: bool,
+    as_json: bool,
+) -> int:
+    """Check that the archive is complete and intact, and print a verdict for each range of offsets.
+
+    By default only metadata is checked: object sizes, manifests, record counts, leader epochs, topic files, and the
+    checksums that the server reports. --deep reads every record batch. Nothing is written to the bucket. If a run
+    reaches its budget, the next run resumes where it stopped.
+
+    Exits with 1 if any verdict is FAILURE.
+    """
+    if heal and not (options.data or options.state or options.config):
+        raise click.UsageError("--heal requires a running tierd: pass --data, --state or -c")
+    with _load_settings(options) as (settings, has_state):
+        url = settings.remote.url
+        if url is None:
+            raise UsageError(
+                "no bucket given: pass --remote URL, or the --data, --state or -c of a tierd with a bucket"
+            )
+        file = resume or (settings.state_dir / VERIFY if has_state else None)
+        report = _run_verification(
+            settings,
+            VerifyCheckpoint(url=url, deep=deep, percent=sample),
+            Budget(budget_requests, budget_bytes),
+            file,
+            anew=anew,
+            local=_local_state(settings) if has_state and options.remote is None else None,
+        )
+    if as_json:
+        print_json(_document(report))
+    else:
+        _print_report(report, resumable=file is not None)
+    if heal:
+        try:
+            _heal(report, settings.control_socket)
+        except TierdError as error:  # Do not let main print a second JSON document after the report.
+            click.echo(f"tierd: {error}", err=True)
+            return error.exit if isinstance(error, RequestFailed) else exit_code_for(error)
+    return Exit.FAILED if report.verdict is Verdict.FAILURE else Exit.DONE
+
+
+def _heal(report: VerifyReport, socket: Path) -> None:
+    """Send the failed ranges to the daemon, which reads those segments itself before it repairs them."""
+    segments = 0
+    for partition in report.checkpoint.reports:
+        failed = [[checked.start, checked.stop] for checked in partition.ranges if checked.verdict is Verdict.FAILURE]
+        for start in range(0, len(failed), _RANGES_PER_REQUEST):
+            ranges = failed[start : start + _RANGES_PER_REQUEST]
+            reply = send_request(
+                socket, "look_into", topic_id=str(partition.topic_id), partition=partition.partition, ranges=ranges
+            )
+            segments += reply.result["segments"]
+    click.echo(f"the daemon is rechecking {segments} segments; `tierd status` lists any it cannot repair", err=True)
+
+
+@contextmanager
+def _load_settings(options: CommandLineOptions) -> Iterator[tuple[Settings, bool]]:
+    """Yield the settings and whether a state directory exists. With only --remote, no local file is read."""
+    if options.data or options.state or options.config or options.remote is None:
+        settings = _with_stored_remote(load(options))
+        yield settings, settings.state_dir.is_dir()
+        return
+    with TemporaryDirectory(prefix="tierd-") as empty_state:
+        yield load(CommandLineOptions(state=Path(empty_state), remote=options.remote, sets=options.sets)), False
+
+
+def _with_stored_remote(settings: Settings) -> Settings:
+    from tierd.daemon.remote_binding import with_stored_remote  # slow to import
+
+    try:
+        return with_stored_remote(settings)
+    except (StartRefused, OSError):
+        if settings.remote.url is None:
+            raise
+        return settings  # a bucket given by URL can be verified even if the registry is unreadable
+
+
+def _local_state(settings: Settings) -> LocalState | None:
+    from tierd.tiering.catalog.catalog import HELD_EPOCH  # slow to import
+
+    path = settings.state_dir / CATALOG
+    if not path.exists():
+        return None
+    try:
+        with closing(Catalog.open(path)) as catalog:
+            return read_local_state(catalog, is_owner=catalog.get(HELD_EPOCH) is not None)
+    except (TierdError, OSError, sqlite3.Error) as error:
+        click.echo(f"cannot compare the bucket with the local catalog: {error}", err=True)
+        return None
+
+
+def _run_verification(
+    settings: Settings,
+    fresh: VerifyCheckpoint,
+    budget: Budget,
+    file: Path | None,
+    *,
+    anew: bool,
+    local: LocalState | None,
+) -> VerifyReport:
+    clock, disk = SystemClock(), PosixDisk()
+
+    def keep(checkpoint: VerifyCheckpoint) -> None:
+        if file is not None:
+            standing.save_checkpoint(disk, file, checkpoint)
+
+    saved = None if file is None else standing.load_checkpoint(file)
+    ring = load_key_ring(settings.remote.encryption.key_files)
+    bucket = replace(open_store(fresh.url, settings.remote, disk=disk, clock=clock), ring=ring)
+    try:
+        with progress_bar("verify") as show:
+            initial = standing.starting_checkpoint(saved, fresh, anew=anew)
+            return Verifier(
+                bucket,
+                clock,
+                initial,
+                budget=budget,
+                threads=_THREADS,
+                keep=keep,
+                report=_progress_callback(show),
+                local=local,
+            ).run()
+    finally:
+        bucket.store.close()
+
+
+def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[VerifyProgress], None]:
+    def report(progress: VerifyProgress) -> None:
+        counts = {
+            "segments_done": progress.segments_done,
+            "segments": progress.segments,
+            "bytes_done": progress.bytes_done,
+        }
+        show({**counts, "bytes": None, "detail": progress.detail})
+
+    return report
+
+
+def _document(report: VerifyReport) -> dict[str, Any]:
+    """Return the --json document. End offsets are exclusive."""
+    checkpoint = report.checkpoint
+    return {
+        "url": checkpoint.url,
+        "archive_id": report.archive_id,
+        "deep": checkpoint.deep,
+        "sample_percent": checkpoint.percent,
+        "verdict": report.verdict,
+        "complete": report.complete,
+        "requests": checkpoint.requests,
+        "bytes": checkpoint.bytes,
+        "problems": list(report.problems),
+        "warnings": list(report.warnings),
+        "partitions": [_partition_row(partition) for partition in checkpoint.reports],
+    }
+
+
+def _partition_row(report: PartitionReport) -> dict[str, Any]:
+    fields = {name: getattr(report, name) for name in ("topic", "partition", "log_start", "copied_to", "segments")}
+    ranges = [asdict(checked) for checked in report.ranges]
+    rest = {
+        "topic_id": str(report.topic_id),
+        "looked_into": report.looked_into,
+        "verdict": report.verdict,
+        "ranges": ranges,
+    }
+    return fields | rest
+
+
+def _print_report(report: VerifyReport, *, resumable: bool) -> None:
+    checkpoint = report.checkpoint
+    for problem in report.problems:
+        click.echo(f"{Verdict.FAILURE}: {problem}")
+    for warning in report.warnings:
+        click.echo(f"{Verdict.WARNING}: {warning}")
+    ids: dict[str, set[Uuid]] = {}
+    for partition in checkpoint.reports:
+        ids.setdefault(partition.topic, set()).add(partition.topic_id)
+    for partition in checkpoint.reports:
+        suffix = (
+            f" (topic id {partition.topic_id})" if len(ids[partition.topic]) > 1 else ""
+        )  # the topic name was reused
+        for checked in partition.ranges:
+            click.echo(f"{partition.topic}-{partition.partition}{suffix}: {_format_range(checked)}")
+    segments, checked_count = (
+        sum(partition.segments for partition in checkpoint.reports),
+        sum(partition.looked_into for partition in checkpoint.reports),
+    )
+    scope = "checked with their records" if checkpoint.deep else "checked by metadata only (--deep reads the records)"
+    click.echo(
+        f"{report.verdict}: {len(checkpoint.reports)} partitions, {checked_count} of {segments} segments {scope},"
+        f" {checkpoint.requests} requests, {size(checkpoint.bytes)}"
+    )
+    if checkpoint.cursor is not None:
+        position = f"{checkpoint.cursor.topic}-{checkpoint.cursor.partition}, offset {checkpoint.cursor.offset}"
+        hint = "repeat the command to continue" if resumable else "use --resume FILE to be able to continue"
+        click.echo(f"incomplete: the budget ran out at {position}; {hint}", err=True)
+
+
+def _format_range(checked: RangeVerdict) -> str:
+    line = f"{checked.verdict}: offsets {checked.start} to {checked.stop - 1}"
+    return f"{line}: {'; '.join(checked.reasons)}" if checked.reasons else line

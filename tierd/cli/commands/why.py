@@ -1,0 +1,61 @@
+"""`tierd why`: explains why a segment is not copied, not evicted, or not deleted from the bucket."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from tierd.base.ids import TopicPartition
+from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.options import has_files, json_option, location_options
+from tierd.cli.common.output import print_json, size
+from tierd.cli.common.parameter_types import PartitionType
+from tierd.config.load import CommandLineOptions, load
+
+_MESSAGES = {
+    "copy": ("are not in the bucket", "everything is copied to the bucket"),
+    "local": ("are still on local disk", "nothing is on local disk"),
+    "remote": ("are still in the bucket", "nothing is in the bucket"),
+}
+"""For each question: the state of the affected offsets, and the message if there are none."""
+
+
+@click.command("why", epilog="Example: tierd why orders-0 --data data --local")
+@click.argument("partition", metavar="TOPIC-PARTITION", type=PartitionType())
+@location_options
+@click.option("--local", "question", flag_value="local", help="Explain why the oldest local segment is not evicted.")
+@click.option("--remote", "question", flag_value="remote", help="Explain why the oldest remote segment is not deleted.")
+@json_option
+def why(options: CommandLineOptions, partition: tuple[str, int], question: str | None, as_json: bool) -> int:
+    """Explain why the next segment of a partition is not copied: the reason, the details, and what to do."""
+    question = question or "copy"
+    settings = load(options)
+    topic, number = partition
+    try:
+        answers: Mapping[str, Any] = send_request(settings.control_socket, "why", topic=topic, partition=number).result
+    except NotRunning:
+        if not has_files(settings):
+            raise
+        from tierd.daemon.offline.why import explain_offline  # slow to import
+
+        answers = explain_offline(settings, TopicPartition(topic, number))
+    failures = answers.get("failures")
+    if as_json:
+        fields = {"question": question, "why": answers[question], "failures": failures}
+        print_json({"topic": topic, "partition": number, **fields})
+        return 0
+    _print_answer(f"{topic}-{number}", question, answers[question])
+    for failure in failures or ():
+        click.echo(f"failing: {failure['where']}: {failure['detail']}")
+    return 0
+
+
+def _print_answer(name: str, question: str, answer: Mapping[str, Any] | None) -> None:
+    state, if_empty = _MESSAGES[question]
+    if answer is None:
+        click.echo(f"{name}: {if_empty}")
+        return
+    if answer["start"] is not None:
+        click.echo(f"{name}: offsets {answer['start']} to {answer['stop'] - 1} ({size(answer['bytes'])}) {state}")
+    click.echo(f"reason: {answer['reason']}: {answer['detail']}")
+    click.echo(f"next: {answer['next']}")

@@ -1,0 +1,1 @@
+"""Options, output formatting and daemon access that several commands share."""

@@ -1,0 +1,33 @@
+"""Opens a bucket read-only with a temporary catalog, for commands that need no state directory."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tierd.base.clock import SystemClock
+from tierd.config.model import Settings
+from tierd.config.state_files import CATALOG
+from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.store_factory import open_store
+from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+
+
+@contextmanager
+def scan_bucket(settings: Settings, url: str) -> Iterator[BucketInventory]:
+    """Yield a scanner that has not read the bucket yet. Its catalog is deleted when the block ends."""
+    disk, clock = PosixDisk(), SystemClock()
+    ring = load_key_ring(settings.remote.encryption.key_files)
+    writable = open_store(url, settings.remote, disk=disk, clock=clock)
+    bucket = replace(writable, store=ReadOnlyStore(writable.store), ring=ring)
+    with TemporaryDirectory(prefix="tierd-") as folder:
+        catalog = Catalog.open(Path(folder) / CATALOG)
+        try:
+            yield BucketInventory(bucket, catalog)
+        finally:
+            catalog.close()
+            bucket.store.close()

@@ -1,0 +1,84 @@
+"""Client of the daemon's control socket, `<state>/control.sock`. The protocol is in `tierd.web.control_socket`."""
+
+import json
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tierd.base.errors import TierdError, UsageError
+from tierd.base.exit_codes import Exit
+from tierd.ipc.socket_address import socket_address
+
+
+class NotRunning(TierdError):
+    """No daemon listens on the control socket."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(f"no daemon is running (cannot connect to {path}); start it with `tierd serve`")
+
+
+class NoStateDirectory(NotRunning, UsageError):
+    """The state directory does not exist, which usually means that its path was mistyped."""
+
+    def __init__(self, path: Path) -> None:
+        UsageError.__init__(
+            self, f"no daemon is running: no state directory at {path.parent}; check --data, --state or -c"
+        )
+
+
+class RequestFailed(TierdError):
+    """The daemon returned an error. `exit` is the exit code that it reported."""
+
+    def __init__(self, text: str, code: int) -> None:
+        super().__init__(text)
+        self.exit = code
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    result: Any
+    exit: int
+
+
+def send_request(
+    path: Path, command: str, /, *, on_progress: Callable[[Mapping[str, Any]], None] = lambda _: None, **fields: object
+) -> Reply:
+    """Send one request and wait for its result without a timeout. Raise NotRunning or RequestFailed."""
+    with _connect(path) as connection, connection.makefile("rwb") as stream:
+        try:
+            stream.write(json.dumps({"do": command, **fields}).encode() + b"\n")
+            stream.flush()
+            for line in stream:
+                response = json.loads(line)
+                if "progress" in response:
+                    on_progress(response["progress"])
+                elif "error" in response:
+                    raise RequestFailed(response["error"], response["exit"])
+                else:
+                    return Reply(response["result"], response["exit"])
+        except ConnectionError:
+            pass  # handled like a connection that closes without a response
+    raise RequestFailed("the daemon exited before it responded", Exit.FAILED)
+
+
+def _connect(path: Path) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        with socket_address(path) as address:
+            connection.connect(address)
+    except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
+        connection.close()
+        raise (NotRunning if path.parent.is_dir() else NoStateDirectory)(path) from None
+    except PermissionError as error:
+        connection.close()
+        user = "the user that runs tierd"
+        with suppress(OSError, KeyError):
+            user = f"user {path.parent.owner()}"
+        raise PermissionError(f"cannot connect to {path}: {error.strerror}; run this command as {user}") from error
+    except OSError:
+        connection.close()
+        raise
+    return connection

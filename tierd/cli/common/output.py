@@ -1,0 +1,117 @@
+"""Output helpers for all commands. Results go to stdout; progress and diagnostics go to stderr.
+
+Formatting of deletes that the bucket refused, for `tierd status` and `tierd sweep`.
+
+The final report of `tierd copy`, `tierd evict` and `tierd keys rotate`.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn, TransferSpeedColumn
+
+from tierd.cli.common.control_client import Reply
+
+
+def print_json(document: object) -> None:
+    click.echo(json.dumps(document, indent=2))
+
+
+def stderr_console() -> Console:
+    return Console(stderr=True)
+
+
+@contextmanager
+def progress_bars() -> Iterator[Progress]:
+    """Show progress bars that count bytes. They are drawn only on a terminal and removed at the end."""
+    columns = (
+        TextColumn("{task.description}"),
+        BarColumn(),
+        DownloadColumn(binary_units=True),
+        TransferSpeedColumn(),
+        TimeElapsedColumn(),
+        TextColumn("{task.fields[detail]}"),
+    )
+    console = stderr_console()
+    with Progress(*columns, console=console, disable=not console.is_terminal, transient=True) as bars:
+        yield bars
+
+
+@contextmanager
+def progress_bar(label: str) -> Iterator[Callable[[Mapping[str, Any]], None]]:
+    """Show one progress bar, and yield a callback that takes the daemon's progress messages."""
+    with progress_bars() as bars:
+        task = bars.add_task(label, total=None, detail="")
+
+        def update(progress: Mapping[str, Any]) -> None:
+            detail = f"{progress['segments_done']}/{progress['segments']} segments {progress['detail']}"
+            bars.update(task, completed=progress["bytes_done"], total=progress["bytes"], detail=detail)
+
+        yield update
+
+
+def age(duration_ms: int | None) -> str:
+    """Format a duration with its two largest units: 93784000 -> 1d 2h."""
+    if duration_ms is None:
+        return "-"
+    remaining_s = max(duration_ms, 0) // 1000
+    parts: list[str] = []
+    for unit, seconds in (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)):
+        if remaining_s >= seconds or (unit == "s" and not parts):
+            parts.append(f"{remaining_s // seconds}{unit}")
+            remaining_s %= seconds
+    return " ".join(parts[:2])
+
+
+def money(amount: float) -> str:
+    """Format an amount with two decimals, or with six if it is below one cent."""
+    return f"{amount:,.2f}" if amount >= 0.01 or not amount else f"{amount:.6f}"
+
+
+def size(size_bytes: int | None) -> str:
+    """Format a size with about three digits and a unit: 1536 -> 1.5 KiB."""
+    if size_bytes is None:
+        return "-"
+    amount, unit = float(size_bytes), "B"
+    for larger in ("KiB", "MiB", "GiB", "TiB", "PiB"):
+        if amount < 1024:
+            break
+        amount, unit = amount / 1024, larger
+    return f"{amount:.0f} {unit}" if unit == "B" or amount >= 100 else f"{amount:.1f} {unit}"
+
+
+def format_refused_delete(refusal: Mapping[str, Any]) -> str:
+    """Format one entry of `delete_refused`."""
+    summary = f"{refusal['where']}: delete refused: {refusal['objects']}, {size(refusal['bytes'])}"
+    return f"{summary}: {refusal['why']}{format_lock(refusal['until_ms'])}; next attempt at {_format_time(refusal['again_ms'])}"
+
+
+def format_lock(until_ms: int | None) -> str:
+    return "" if until_ms is None else f", locked until {_format_time(until_ms)}"
+
+
+def _format_time(ms: int) -> str:
+    return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="seconds").removesuffix("+00:00") + "Z"
+
+
+def print_result(label: str, reply: Reply, *, as_json: bool) -> None:
+    """Print the result of `copy`, `evict` or `keys rotate`. *label* says what happened to the segments."""
+    result = reply.result
+    if as_json:
+        print_json(result)
+        return
+    for row in result["planned"]:
+        contents = f"{row['segments']} segments, {size(row['bytes'])}"
+        click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {contents}")
+    click.echo(f"{label}: {result['segments']} segments, {size(result['bytes'])}")
+    if result["detail"] and all(row["detail"] != result["detail"] for row in result["left"]):
+        click.echo(f"{result['outcome']}: {result['detail']}", err=True)
+    for row in result["left"]:
+        click.echo(f"left: {row['topic']}-{row['partition']}: {row['reason']}: {row['detail']}", err=True)
+    for row in result.get("failures", ()):
+        click.echo(f"failing: {row['where']}: {row['detail']}", err=True)

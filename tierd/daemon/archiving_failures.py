@@ -1,0 +1,50 @@
+"""Combines the archiving failures that the broker knows with those of the tierer. Event loop thread only."""
+
+import asyncio
+from collections.abc import Iterable
+
+from tierd.base.errors import TierdError
+from tierd.broker.broker import Broker
+from tierd.broker.monitoring.problems import Problem, ProblemKind
+from tierd.broker.monitoring.status import TIERER_WAIT_S
+from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
+from tierd.remote.status.failures import Failure, Operation
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.client import TiererClient
+
+
+async def all_failures(broker: Broker, link: TiererClient | None) -> tuple[list[Failure], list[Problem]]:
+    """Return all archiving failures, and the problems that they add to the broker's own."""
+    if link is None:
+        return [], []
+    remote = [*export_failures(broker), *await _tierer_failures(link)]
+    return [*unarchived_partitions(broker.partitions), *remote], _problems(remote)
+
+
+def export_failures(broker: Broker) -> list[Failure]:
+    """Return the failures to produce group and ACL backups. Failures to write them are recorded by the tierer."""
+    return [export.failure for export in broker.components.exports if export.failure is not None]
+
+
+async def _tierer_failures(link: TiererClient) -> tuple[Failure, ...]:
+    """Return nothing while the tierer is unresponsive, which is reported separately."""
+    if link.heartbeat.unresponsive_reason is not None:
+        return ()
+    try:
+        async with asyncio.timeout(TIERER_WAIT_S):
+            return await link.call(m.GetFailures())
+    except (TierdError, TimeoutError):
+        return ()
+
+
+def _problems(failures: Iterable[Failure]) -> list[Problem]:
+    """Convert failures to problems, except refused deletes, which have their own list in the status document."""
+    return [
+        Problem(
+            ProblemKind.UNARCHIVED if failure.operation is Operation.ARCHIVE else ProblemKind.FAILING,
+            failure.where,
+            failure.detail,
+        )
+        for failure in failures
+        if failure.operation is not Operation.REFUSED_DELETE
+    ]

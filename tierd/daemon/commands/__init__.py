@@ -1,0 +1,1 @@
+"""The daemon's side of the commands: handlers for requests on the control socket."""

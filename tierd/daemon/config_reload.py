@@ -1,0 +1,72 @@
+"""Reloads the settings of a running daemon, on SIGHUP and for `tierd config reload`."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import asdict
+
+from tierd.base.errors import UsageError
+from tierd.broker.broker import Broker
+from tierd.config.load import SettingsError
+from tierd.config.model import Settings
+from tierd.config.reload import UNCHANGED, Change, apply_live_settings, find_changes
+from tierd.daemon.startup.assembly import tierer_options
+from tierd.tiering.service.client import TiererClient
+from tierd.web.control_socket import Progress, Request, Response
+
+log = logging.getLogger(__name__)
+
+SettingsLoader = Callable[[], Settings]
+"""Loads the settings from the daemon's command line and configuration file. It blocks, and raises SettingsError."""
+
+
+class ConfigReloader:
+    """Event loop thread only."""
+
+    def __init__(self, broker: Broker, link: TiererClient | None, read: SettingsLoader) -> None:
+        self._broker = broker
+        self._link = link
+        self._read = read
+        self._lock = asyncio.Lock()
+
+    async def reload(self) -> tuple[Change, ...]:
+        """Apply the live settings and return all differences from the settings that were in effect.
+
+        Raise SettingsError if the new settings are invalid. Nothing is changed in that case.
+        """
+        async with self._lock:
+            current = self._broker.settings
+            diff, settings = await asyncio.get_running_loop().run_in_executor(
+                None, lambda: _compare(current, self._read())
+            )
+            if settings != current:
+                self._broker.reconfigure(settings)
+                if self._link is not None:
+                    await self._link.reconfigure(tierer_options(settings))
+        for change in diff:
+            level, label = (logging.INFO, "changed") if change.live else (logging.WARNING, "needs a restart")
+            log.log(level, "%s: %s", label, change)
+        return diff
+
+    async def run(self, requested: asyncio.Event) -> None:
+        """Reload and log the result each time *requested* is set, until cancelled."""
+        while True:
+            await requested.wait()
+            requested.clear()
+            try:
+                if not await self.reload():
+                    log.info("no settings changed")
+            except SettingsError as error:
+                log.error("%s: %s", UNCHANGED, error)
+
+    async def handle_request(self, request: Request, progress: Progress) -> Response:
+        """Handle `tierd config reload`. The result is [{path, before, after, live}]."""
+        try:
+            return Response([asdict(change) for change in await self.reload()])
+        except SettingsError as error:
+            raise UsageError(f"{UNCHANGED}:\n{error}") from error
+
+
+def _compare(current: Settings, requested: Settings) -> tuple[tuple[Change, ...], Settings]:
+    """Return the differences and the settings to apply. Runs in a thread, because validation accesses the disk."""
+    return find_changes(current, requested), apply_live_settings(current, requested)

@@ -1,0 +1,207 @@
+"""Computes /health, /metrics and the systemd status line on demand from the state of the broker and the tierer."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+
+from tierd import __version__
+from tierd.base.errors import TierdError
+from tierd.broker.broker import Broker
+from tierd.broker.monitoring.problems import Problem, ProblemKind, list_problems
+from tierd.broker.monitoring.status import TIERER_WAIT_S, build_status
+from tierd.broker.partitions.data_dirs import DataDir
+from tierd.daemon.archiving_failures import all_failures, export_failures
+from tierd.daemon.commands.sweep_gaps_pause import abort_on_error
+from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.views import ClaimState
+from tierd.tiering.core.bucket_usage import UsageRow
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.client import TiererClient
+from tierd.web.http_server import Health, HealthState
+from tierd.web.metrics import Sample, broker_samples, partition_samples
+from tierd.wire.api_versions import ApiKey
+
+_MAX_LISTED = 5
+"""How many problems of each kind /health lists. `tierd status` lists all."""
+
+
+class HealthMonitor:
+    """Event loop thread only. All methods are fast and read-only."""
+
+    def __init__(self, broker: Broker, link: TiererClient | None) -> None:
+        self._broker = broker
+        self._link = link
+
+    def summary(self) -> str:
+        """Return the status line for systemd."""
+        claim = "no bucket" if self._link is None else f"claim {self._link.claim.state}"
+        if self._broker.settings.is_archive:
+            claim = "archive mode (read-only)"
+        elif self._broker.settings.is_watch:
+            claim = f"watch mode for Kafka node {self._broker.settings.node_id}"
+        elif self._link is not None and self._link.heartbeat.paused:
+            claim += ", copying is paused (tierd resume)"
+        if self._throttled_directories():
+            claim += ", low on disk space: producers are throttled"
+        connections = self._broker.server.connections
+        return f"{self._partition_count} partitions, {connections} connections, {claim}"
+
+    def _throttled_directories(self) -> list[DataDir]:
+        return self._broker.components.disk_throttle.throttled_dirs()
+
+    @property
+    def _partition_count(self) -> int:
+        return len(self._broker.partitions) + len(self._broker.partitions.read_only)
+
+    async def refresh(self) -> None:
+        """Update the tierer state that `health` reports."""
+        if self._link is not None:
+            await self._link.heartbeat.refresh()
+
+    def health(self) -> Health:
+        failing, degraded = self._reasons()
+        state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
+        claim = None if self._link is None else str(self._link.claim.state)
+        details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
+        return Health(state, (*failing, *degraded), details)
+
+    def _reasons(self) -> tuple[list[str], list[str]]:
+        reserve = self._broker.settings.disk_reserve_bytes
+        directories = list(self._broker.partitions.data_dirs)
+        failing = [
+            f"{directory.path} is full: Produce requests are rejected"
+            for directory in directories
+            if (space := directory.space()) is not None and space[1] < reserve
+        ]
+        degraded = [
+            f"{directory.path} is offline: {directory.reason}" for directory in directories if not directory.online
+        ]
+        degraded += [
+            f"{directory.path} is low on space: producers are throttled" for directory in self._throttled_directories()
+        ]
+        degraded += [
+            f"the certificate of listener {name} has expired"
+            for name, expires_ms in self._broker.listeners.expiries_ms.items()
+            if expires_ms < self._broker.partitions.clock.now_ms()
+        ]
+        if self._link is not None:
+            claim = self._link.claim
+            if claim.state is ClaimState.LOST:
+                failing.append(f"the bucket has another owner: {claim.detail}")
+            elif claim.state is ClaimState.PENDING:
+                degraded.append(f"uploads are suspended: {claim.detail}")
+            if self._link.problem is not None:
+                degraded.append(self._link.problem)
+            degraded += self._link.heartbeat.blocking_conditions
+            degraded += self._link.heartbeat.failures
+            degraded += map(str, export_failures(self._broker))
+        degraded += _summarize(list_problems(self._broker.partitions))
+        return failing, degraded
+
+    async def samples(self) -> Iterable[Sample]:
+        document, (failures, failure_problems) = await asyncio.gather(
+            build_status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
+        )
+        rows = document["partitions"]
+        assert isinstance(rows, list)
+        per_partition = (sample for row in rows for sample in partition_samples(row))
+        return [
+            *self._process_samples(),
+            *self._problem_samples(failure_problems),
+            *self._failure_samples(failures),
+            *await self._bucket_samples(),
+            *per_partition,
+        ]
+
+    async def _bucket_samples(self) -> list[Sample]:
+        """Return the tierer's bucket request counters, or nothing while it is unresponsive."""
+        if self._link is None:
+            return []
+        link = self._link
+        try:
+            async with asyncio.timeout(TIERER_WAIT_S):
+                rows = await abort_on_error(
+                    link.call(m.GetUsage(since_start=True)), lambda: link.heartbeat.unresponsive_reason
+                )
+        except (TierdError, TimeoutError):
+            return []
+        return [sample for row in rows for sample in _usage_samples(row)]
+
+    def _process_samples(self) -> list[Sample]:
+        broker, counters = self._broker, self._broker.counters
+        return [
+            Sample("tierd_up", 1),
+            Sample("tierd_build_info", 1, (__version__,)),
+            Sample("tierd_owner_epoch", broker.partitions.epoch),
+            Sample("tierd_partitions", self._partition_count),
+            Sample("tierd_connections", broker.server.connections),
+            *broker_samples(counters, lambda key: ApiKey(key).name),
+            *(
+                Sample("tierd_tls_certificate_expiry_timestamp_seconds", expires_ms / 1000, (name,))
+                for name, expires_ms in broker.listeners.expiries_ms.items()
+            ),
+            *self._session_samples(),
+            *self._directory_samples(),
+            *self._tier_samples(),
+        ]
+
+    def _session_samples(self) -> Iterator[Sample]:
+        sessions = self._broker.components.fetch_sessions
+        yield Sample("tierd_fetch_sessions", len(sessions))
+        yield Sample("tierd_fetch_session_partitions", sessions.partitions)
+        yield Sample("tierd_fetch_session_evictions", sessions.evicted)
+
+    def _directory_samples(self) -> Iterator[Sample]:
+        for directory in self._broker.partitions.data_dirs:
+            label, space = (str(directory.path),), directory.space()
+            yield Sample("tierd_directory_offline", int(not directory.online), label)
+            yield Sample("tierd_disk_free_bytes", None if space is None else space[1], label)
+            if (throttle := self._broker.components.disk_throttle).enabled:
+                yield Sample("tierd_disk_pause_seconds", throttle.delay_for(directory) / 1000, label)
+                yield Sample("tierd_disk_pause_milliseconds", throttle.delay_for(directory), label)
+        yield Sample("tierd_moves", len(list(self._broker.moves)))
+
+    def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
+        if self._link is not None:
+            counts = Counter(failure.operation for failure in failures)
+            yield from (Sample("tierd_archiving_failures", counts[name], (name.value,)) for name in Operation)
+
+    def _problem_samples(self, failure_problems: Sequence[Problem]) -> Iterator[Sample]:
+        counts = Counter(problem.kind for problem in (*list_problems(self._broker.partitions), *failure_problems))
+        for kind in ProblemKind:
+            yield Sample("tierd_problems", counts[kind], (str(kind),))
+
+    def _tier_samples(self) -> list[Sample]:
+        if self._link is None:
+            return []
+        return [
+            *(Sample("tierd_claim", int(self._link.claim.state is state), (str(state),)) for state in ClaimState),
+            Sample("tierd_tierer_up", int(self._link.ready and self._link.heartbeat.unresponsive_reason is None)),
+            Sample("tierd_tierer_silent_seconds", self._link.heartbeat.unresponsive_ms / 1000),
+            Sample("tierd_tierer_silent_milliseconds", self._link.heartbeat.unresponsive_ms),
+            Sample("tierd_bucket_silent_seconds", self._link.heartbeat.bucket_unresponsive_ms / 1000),
+            Sample("tierd_bucket_silent_milliseconds", self._link.heartbeat.bucket_unresponsive_ms),
+            Sample("tierd_tierer_starts", 1 + self._link.restarts),
+            Sample("tierd_copies_paused", int(self._link.heartbeat.paused)),
+            Sample("tierd_pinned_bytes", self._link.heartbeat.pinned_bytes),
+        ]
+
+
+def _usage_samples(row: UsageRow) -> Iterator[Sample]:
+    labels = (row.topic, row.operation)
+    yield Sample("tierd_bucket_requests", row.requests, labels)
+    if row.sent_bytes:
+        yield Sample("tierd_bucket_sent_bytes", row.sent_bytes, labels)
+    if row.received_bytes:
+        yield Sample("tierd_bucket_received_bytes", row.received_bytes, labels)
+
+
+def _summarize(all_problems: Sequence[Problem]) -> Iterator[str]:
+    """List the first few problems of each kind and count the rest, because one failed disk can cause thousands."""
+    by_kind: dict[ProblemKind, list[Problem]] = {}
+    for problem in all_problems:
+        by_kind.setdefault(problem.kind, []).append(problem)
+    for kind, of_kind in by_kind.items():
+        yield from map(str, of_kind[:_MAX_LISTED])
+        if len(of_kind) > _MAX_LISTED:
+            yield f"{len(of_kind) - _MAX_LISTED} more problems of kind '{kind}'"

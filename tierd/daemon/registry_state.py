@@ -1,0 +1,76 @@
+"""What the registry records about its daemon: mode, claim holder, bucket URL, archive id and last epoch."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from tierd.base.errors import StartRefused
+from tierd.base.ids import Uuid
+from tierd.broker.partitions.registry import Registry
+from tierd.config.model import OWN
+from tierd.storage.logdir.log_directory import LogDirectory
+
+_REMOTE, _NO_REMOTE = "remote.url", ""
+_HOLDER = "holder"
+_EPOCH = "tier.epoch"
+_ARCHIVE = "archive_id"
+_MODE, _KNOWN_DIRECTORIES = "mode", "directory.ids"
+
+
+def claim_holder(registry: Registry, directories: Sequence[LogDirectory]) -> tuple[Uuid, int]:
+    """Return the (directory.id, inode) that identify this instance in claims. They stay those of its first directory.
+
+    While that directory is in use, its current inode is returned, so that a copy of it is a different holder.
+    """
+    stored = json.loads(registry.get(_HOLDER) or "null")
+    known = str(directories[0].directory_id) if stored is None else stored["directory_id"]
+    inode = next((d.path.stat().st_ino for d in directories if str(d.directory_id) == known), None)
+    if inode is None:
+        return Uuid.parse(known), int(stored["inode"])
+    if stored is None or stored["inode"] != inode:
+        registry.put(_HOLDER, json.dumps({"directory_id": known, "inode": inode}))
+    return Uuid.parse(known), inode
+
+
+def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
+    """Record the mode at the first startup. Afterwards, raise StartRefused if the mode differs."""
+    known = registry.get(_MODE) or (OWN if registry.get(_KNOWN_DIRECTORIES) else None)
+    if known is None:
+        registry.put(_MODE, mode)
+    elif known != mode:
+        raise StartRefused(
+            f"{state_dir} was used in {known} mode and cannot be used in {mode} mode: pass another --state"
+        )
+
+
+def record_url(registry: Registry, url: str | None) -> None:
+    """Record the URL. `remote_binding` decides when it is binding."""
+    if registry.get(_REMOTE) != (url or _NO_REMOTE):
+        registry.put(_REMOTE, url or _NO_REMOTE)
+
+
+def last_epoch(registry: Registry) -> int | None:
+    """Return the epoch of the last run that used this registry. Bucket metadata of a later epoch is newer."""
+    known = registry.get(_EPOCH)
+    return None if known is None else int(known)
+
+
+def record_epoch(registry: Registry, epoch: int) -> None:
+    """Record the epoch. Call this before clients can change anything."""
+    registry.put(_EPOCH, str(epoch))
+
+
+def archive_id(registry: Registry) -> Uuid | None:
+    """Return the archive id, or None if the bucket has never responded."""
+    known = registry.get(_ARCHIVE)
+    return None if known is None else Uuid.parse(known)
+
+
+def record_archive_id(registry: Registry, bucket_archive_id: Uuid | None) -> None:
+    """Record the archive id, so that the empty mount point of a file bucket is not mistaken for a new bucket."""
+    if bucket_archive_id is not None and registry.get(_ARCHIVE) != str(bucket_archive_id):
+        registry.put(_ARCHIVE, str(bucket_archive_id))
+
+
+def stored_remote(registry: Registry) -> str | None:
+    return registry.get(_REMOTE) or None

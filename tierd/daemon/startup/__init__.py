@@ -1,0 +1,1 @@
+"""Startup: opens the data directories, claims the bucket, and assembles the broker."""

@@ -1,0 +1,75 @@
+"""Restores ACLs and quotas from the bucket after the registry was lost. Losing them must never grant more access."""
+
+import asyncio
+import logging
+from typing import Final
+
+from tierd.base.clock import format_utc
+from tierd.base.errors import CorruptFile, StartRefused
+from tierd.broker.partitions.registry import Registry
+from tierd.broker.security.acl_quota_backup import RESTORE_PENDING_KEY, AccessBackupStore
+from tierd.config.authorization import AccessSettings
+from tierd.remote.metadata.acl_quota_files import AccessFile
+from tierd.remote.status.views import ClaimState
+
+log = logging.getLogger(__name__)
+
+_EARLIER_RUN, _POSSIBLE_EARLIER_RUN, _RESTORED = "an earlier run", "perhaps an earlier run", ""
+_REMEDY: Final = "start with allow.everyone.if.no.acl.found=false; it can be enabled again afterwards"
+
+
+def mark_pending(registry: Registry, *, earlier: bool) -> None:
+    """Record that a new registry still needs the bucket's ACLs. *earlier*: the bucket is known to have been used."""
+    registry.put(RESTORE_PENDING_KEY, _EARLIER_RUN if earlier else _POSSIBLE_EARLIER_RUN)
+
+
+def refusal_reason(file: AccessFile | None, access: AccessSettings, *, earlier: bool) -> str | None:
+    """Return why starting would admit clients that the lost ACLs denied, or None. *file* is the bucket's backup."""
+    if file is None:
+        if earlier and access.authorizer and access.allow_without_acl:
+            return f"the ACLs of this archive are lost, so protected resources would be open to everyone: {_REMEDY}"
+        return None
+    if file.enforced and not access.authorizer:
+        return (
+            "this archive was protected by ACLs, but these settings would allow every operation: start with "
+            "authorizer.enable=true; it can be disabled again afterwards"
+        )
+    return None
+
+
+async def restore_pending(registry: Registry, tier: AccessBackupStore, access: AccessSettings) -> None:
+    """Restore pending ACLs and quotas before clients connect. If the bucket is unreachable, they stay pending.
+
+    Raise StartRefused, RemoteUnavailable or DiskFull.
+    """
+    pending = registry.get(RESTORE_PENDING_KEY)
+    if not pending:
+        return
+    if tier.claim.state is not ClaimState.HELD:
+        if access.authorizer and access.allow_without_acl:
+            raise StartRefused(f"cannot load ACLs because the bucket is unreachable: {_REMEDY}")
+        log.warning("ACLs and quotas were not loaded; restart when the bucket is reachable")
+        return
+    try:
+        file = await tier.newest_access()
+    except CorruptFile as error:
+        raise StartRefused(f"cannot restore ACLs: {error}; remove that object to use the previous backup") from error
+    if (reason := refusal_reason(file, access, earlier=pending == _EARLIER_RUN)) is not None:
+        raise StartRefused(reason)
+    await asyncio.to_thread(_apply_backup, registry, file)
+
+
+def _apply_backup(registry: Registry, file: AccessFile | None) -> None:
+    """Merge the backup into the registry. Quotas that were set locally in the meantime take precedence."""
+    if file is not None:
+        local_keys = {row[:2] for row in registry.quotas()}
+        registry.change_acls(file.acls, ())
+        registry.change_quotas([row for row in file.quotas if row[:2] not in local_keys], ())
+        fields = {"rules": len(file.acls), "quotas": len(file.quotas), "as of": format_utc(file.taken_ms)}
+        log.info("restored ACLs and quotas from the bucket", extra=fields)
+        if file.users and not registry.passwords():
+            fields = {"users": file.users}
+            log.warning(
+                "passwords are not stored in the bucket: recreate the users with `tierd users add`", extra=fields
+            )
+    registry.put(RESTORE_PENDING_KEY, _RESTORED)

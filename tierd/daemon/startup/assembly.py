@@ -1,0 +1,336 @@
+"""Assembles the daemon in the only safe order: locks, registry, logs, bucket claim, partitions, broker."""
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from tierd.base.clock import Clock, SystemClock
+from tierd.base.disk import Disk
+from tierd.base.errors import StartRefused
+from tierd.base.ids import TopicPartition
+from tierd.broker.broker import Broker
+from tierd.broker.disaster_recovery import abort_inherited_transactions, clear_adopted_flags
+from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
+from tierd.broker.partitions.data_dirs import DataDir
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry, settings_for, topic_id_for
+from tierd.broker.topics.archive_mode import ArchivedTopics, remote_only_log_factory
+from tierd.broker.topics.watch_mode import WatchedTopics
+from tierd.broker.transactions.producer_ids import skip_earlier_ids
+from tierd.config.model import Settings
+from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
+from tierd.daemon import registry_state, remote_binding
+from tierd.daemon.claim_identity import new_identity
+from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.startup import acl_recovery, disaster_recovery
+from tierd.daemon.startup.data_directories import DataDirectories, open_registry
+from tierd.daemon.startup.topic_id_lookup import TopicIdLookup, bucket_source, catalog_source, sibling_source
+from tierd.remote.status.views import ClaimState
+from tierd.storage.fs import ballast
+from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.segment.load_progress import OnProgress, no_progress
+from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions, TopicState
+from tierd.tiering.model.watch_options import watch_options
+from tierd.tiering.service.archive_session import ArchiveSession
+from tierd.tiering.service.client import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, TiererClient
+from tierd.tiering.service.own_session import OwnSession
+from tierd.tiering.service.watch_session import WatchSession
+from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class LocalStorage:
+    """The data directories and the registry. They are opened in a thread, and belong to the event loop afterwards."""
+
+    settings: Settings
+    clock: Clock = field(default_factory=SystemClock)
+    disk: Disk = field(default_factory=PosixDisk)
+    tierer_command: Sequence[str] = COMMAND
+    """The command line that starts the tierer."""
+    archive_command: Sequence[str] = ARCHIVE_COMMAND
+    """The command line that starts the tierer in archive mode."""
+    on_progress: OnProgress = no_progress
+    lost: Sequence[Path] = ()
+    """Data directories that the operator declared permanently lost."""
+    _directories: DataDirectories = field(init=False)
+    _registry: Registry | None = None
+
+    def __post_init__(self) -> None:
+        self._directories = DataDirectories(self.settings.data_dirs, frozenset(self.lost))
+
+    @property
+    def directories(self) -> list[LogDirectory]:
+        """The usable data directories."""
+        return self._directories.usable
+
+    @property
+    def unusable(self) -> list[DataDir]:
+        return self._directories.unusable
+
+    @property
+    def registry(self) -> Registry:
+        """Created only after a data directory is locked, because that lock also protects the state directory."""
+        if self._registry is None:
+            self._registry = Registry.open(self.settings.state_dir / REGISTRY)
+        return self._registry
+
+    @property
+    def cluster_id(self) -> str:
+        return self.directories[0].cluster_id
+
+    def open(self) -> None:
+        """Lock the data directories, check that they match the state directory, and recover them in parallel.
+
+        Raise StartRefused, DiskFull, OSError, or an error of `on_progress`. The caller must then call `close`.
+        """
+        try:
+            make_directory(self.disk, self.settings.state_dir)
+        except OSError as error:
+            raise StartRefused(
+                f"cannot create the state directory {self.settings.state_dir}: {error.strerror}; pass --state DIR"
+            ) from error
+        ballast.update_ballast(self.settings.state_dir)
+        self._registry = open_registry(self.settings.state_dir / REGISTRY)
+        self._directories.lock(self._lock, self._registry)
+        registry_state.check_mode(self.registry, self.settings.mode, self.settings.state_dir)
+        self._directories.check(self.registry, self.settings.state_dir)
+        remote_binding.check_remote(self.registry, self.settings)
+        settings_of = settings_for(self.registry, self.settings.topic_defaults)
+        topic_ids = self._topic_ids()
+
+        def load(directory: LogDirectory) -> None:
+            directory.load(settings_for=settings_of, topic_id_for=topic_ids, on_progress=self.on_progress)
+
+        self._directories.load(load)
+
+    def _topic_ids(self) -> TopicIdLookup:
+        settings = self.settings
+        registered = topic_id_for(self.registry)
+        return TopicIdLookup(
+            [
+                ("the registry", lambda topic: filter(None, [registered(TopicPartition(topic, 0))])),
+                ("the other partitions", sibling_source(directory.path for directory in self.directories)),
+                ("the catalog", catalog_source(settings.state_dir / CATALOG)),
+                ("the bucket", bucket_source(settings.remote, self.disk, self.clock)),
+            ]
+        )
+
+    def record_directories(self) -> None:
+        """Record the data directories. Call this once all their partitions are in the registry."""
+        self._directories.record(self.registry)
+
+    def _lock(self, path: Path, cluster_id: str | None) -> LogDirectory:
+        return LogDirectory.lock(
+            path,
+            self.disk,
+            self.clock,
+            node_id=self.settings.node_id,
+            cluster_id=cluster_id,
+            set_aside=self.settings.state_dir / SET_ASIDE,
+            reserve_bytes=ballast.reserve_bytes(self.settings.state_dir, path, self.settings.disk_reserve_bytes),
+        )
+
+    def close(self, *, clean: bool) -> None:
+        """Try to close every directory, and raise the first error at the end."""
+        first_error: OSError | None = None
+        for directory in self.directories:
+            try:
+                directory.close(clean)
+            except OSError as error:
+                log.error("cannot close a data directory cleanly: %s", error, extra={"directory": str(directory.path)})
+                first_error = first_error or error
+        if self._registry is not None:
+            self._registry.close()
+        if first_error is not None:
+            raise first_error
+
+
+async def assemble_own_mode(
+    storage: LocalStorage,
+    *,
+    take_over: bool = False,
+    recover: bool = False,
+    begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
+) -> tuple[Broker, TiererClient | None]:
+    """Claim the bucket, start each log at or after its remote end offset, and build the broker.
+
+    *begin_phase* receives a function that describes the progress of each slow phase. Raise StartRefused.
+    """
+    settings, registry, clock = storage.settings, storage.registry, storage.clock
+    recovering = disaster_recovery.begin_recovery(registry, storage.directories, settings.remote.url, asked_for=recover)
+    partitions = _load_partitions(storage)
+    if take_over and recovering is None:
+        _require_partitions(settings, partitions)
+    local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
+    if settings.remote.url is None:
+        await partitions.begin(local_epoch + 1, {}, None)
+        broker = _build_broker(storage, partitions, None)
+        await abort_inherited_transactions(partitions, broker.components.markers)
+        return broker, None
+    local = TiererCallbacks(partitions, storage.clock)
+    local.tier = link = TiererClient(tierer_options(settings), clock, command=storage.tierer_command)
+    begin_phase(_describe_scan(clock))
+    request = OpenRequest(
+        views=tuple(partition.view() for partition in partitions),
+        topics=tuple(_topic_states(partitions)),
+        claimed=None,
+        local_epoch=local_epoch,
+        identity=new_identity(*registry_state.claim_holder(registry, storage.directories)),
+        recover=take_over or recover,
+        registry_epoch=registry_state.last_epoch(registry),
+        archive_id=registry_state.archive_id(registry),
+        offline=tuple(part for part, _ in partitions.offline_partitions),
+        lost_host=recovering is not None,
+        only_if_owner_idle=not take_over,
+    )
+    report = await link.start(OwnSession(link, local, request))
+    remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
+    await _record_bucket_state(registry, partitions, local, link, report)
+    try:
+        await acl_recovery.restore_pending(registry, MetadataBackupClient(link), settings.access)
+        if recovering is not None:
+            await recovering.create_topics(partitions, report)
+        begin_phase(partial(_describe_partition_start, partitions))
+        await partitions.begin(
+            report.claim.epoch, report.remotes, link, waiting=report.waiting, outside=report.diverged
+        )
+        broker = _build_broker(storage, partitions, link)
+        if recovering is not None:
+            await recovering.finish(broker, link)
+        await abort_inherited_transactions(partitions, broker.components.markers)
+    except BaseException:
+        await link.close()
+        raise
+    local.begin_waiting()
+    return broker, link
+
+
+def _load_partitions(storage: LocalStorage) -> PartitionManager:
+    settings = storage.settings
+    partitions = PartitionManager(
+        storage.registry,
+        storage.directories,
+        settings.topic_defaults,
+        storage.clock,
+        node_id=settings.node_id,
+        unusable=storage.unusable,
+    )
+    partitions.load()
+    storage.record_directories()
+    return partitions
+
+
+def _require_partitions(settings: Settings, partitions: PartitionManager) -> None:
+    """Raise StartRefused if there are no user partitions, because --take-over needs a copy of a data directory."""
+    if all(partition.internal for partition in partitions):
+        raise StartRefused(
+            f"no partitions in {', '.join(map(str, settings.data_dirs))}: --take-over needs a copy of the owner's "
+            "data directory; use --recover to continue from the bucket alone"
+        )
+
+
+async def _record_bucket_state(
+    registry: Registry, partitions: PartitionManager, local: TiererCallbacks, link: TiererClient, report: OpenReport
+) -> None:
+    """Record what the tierer found in the bucket, for starting the partitions and for the next startup."""
+    await partitions.changes.drain()
+    if registry_state.last_epoch(registry) is None:  # a new registry inherits its predecessor's state from the bucket
+        if report.claimed_ms is not None:
+            skip_earlier_ids(registry, report.claimed_ms)
+        if report.claimed_ms is not None or report.claim.state is not ClaimState.HELD:
+            acl_recovery.mark_pending(registry, earlier=report.claimed_ms is not None)
+        await clear_adopted_flags(
+            partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), link
+        )
+    if not local.unsaved_configs:  # otherwise the next startup must read the bucket's newer settings again
+        registry_state.record_epoch(registry, report.claim.epoch)
+    if report.claim.state is ClaimState.HELD:
+        registry_state.record_archive_id(registry, report.archive_id)
+
+
+def _describe_scan(clock: Clock) -> Callable[[], str]:
+    """Always report progress. The scan is bounded by the timeouts for an unresponsive bucket or tierer."""
+    started_ms = clock.monotonic_ms()
+    return lambda: f"scanning the bucket ({(clock.monotonic_ms() - started_ms) // 1000} s)"
+
+
+def _describe_partition_start(partitions: PartitionManager) -> str:
+    started = sum(partition.log.leader_epoch == partitions.epoch for partition in partitions)
+    return f"starting partitions: {started} of {len(partitions)}"
+
+
+async def assemble_read_only(storage: LocalStorage) -> tuple[Broker, TiererClient]:
+    """Build the broker for archive mode or watch mode, without claiming the bucket.
+
+    It serves the bucket's topics and, in watch mode, Kafka's local segments. Only its internal topics are writable.
+    Raise StartRefused or RemoteUnavailable.
+    """
+    settings, registry, clock, partitions = storage.settings, storage.registry, storage.clock, _load_partitions(storage)
+    directory = storage.directories[0]
+    link = TiererClient(
+        tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else storage.archive_command
+    )
+    if settings.is_watch:
+        await link.start(WatchSession(link, WatchedTopics(partitions, directory)))
+    else:
+        await link.start(ArchiveSession(link, ArchivedTopics(partitions, remote_only_log_factory(directory))))
+    remote_binding.store_remote(registry, settings.remote)
+    try:
+        local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
+        await partitions.begin(local_epoch + 1, {}, None)
+    except BaseException:
+        await link.close()
+        raise
+    return _build_broker(storage, partitions, link), link
+
+
+def tierer_options(settings: Settings) -> TiererOptions:
+    return TiererOptions(
+        remote=settings.remote,
+        state_dir=settings.state_dir,
+        node_id=settings.node_id,
+        retention_interval_ms=settings.retention_check_ms,
+        delete_interval_ms=settings.retention_check_ms,
+        disk_evict_bytes=settings.disk_evict_bytes,
+        disk_drop_bytes=settings.disk_drop_bytes,
+        topics=settings.topic_defaults,
+        watch=watch_options(settings.watch) if settings.is_watch else None,
+    )
+
+
+def _build_broker(storage: LocalStorage, partitions: PartitionManager, link: TiererClient | None) -> Broker:
+    settings, clock = storage.settings, storage.clock
+    worker = WorkerClient(clock, command=LOW_PRIORITY_COMMAND) if settings.cleaner.enabled else None
+    return Broker(
+        settings,
+        storage.registry,
+        partitions,
+        link,
+        clock,
+        cluster_id=storage.cluster_id,
+        worker=worker,
+        looker=WorkerClient(clock),
+        files=None if link is None else MetadataBackupClient(link),
+    )
+
+
+def _topic_states(partitions: PartitionManager) -> list[TopicState]:
+    """Return the live topics and the deleted ones whose tombstone is not in the bucket yet, except internal topics."""
+    live = [topic.row for topic in partitions.topics() if not topic.internal and not topic.read_only]
+    return [
+        TopicState(
+            topic=row.name,
+            topic_id=row.id,
+            partitions=row.partitions,
+            config=dict(row.config),
+            created_ms=row.created_ms,
+            deleted_ms=row.deleted_ms,
+            adopted=row.adopted,
+        )
+        for row in (*live, *partitions.registry.deleted())
+    ]

@@ -1,0 +1,198 @@
+"""Opens the data directories at startup. Unusable ones are logged and taken offline, as long as one usable remains.
+
+The registry records the id and path of each data directory. A known path that is now empty is most likely an unmounted
+disk, so nothing is written to it.
+"""
+
+import json
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tierd.base.errors import CorruptFile, DiskFull, StartRefused
+from tierd.broker.partitions.data_dirs import DataDir, unusable_data_dir
+from tierd.broker.partitions.offline import NO_DIRECTORY
+from tierd.broker.partitions.registry import Registry
+from tierd.config.model import Settings
+from tierd.storage.format.file_names import META_PROPERTIES
+from tierd.storage.format.metadata_files import ZOOKEEPER_VERSION, MetaProperties
+from tierd.storage.fs.node_and_topic_ids import read_identity
+from tierd.storage.logdir.log_directory import LogDirectory
+
+log = logging.getLogger(__name__)
+
+_DIRECTORIES, _PATHS = "directory.ids", "directory.paths"
+
+Lock = Callable[[Path, str | None], LogDirectory]
+"""Locks the directory at a path. The second argument is the cluster id that it must have, if that is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    """The identity of a directory, read before it is locked or modified."""
+
+    meta: MetaProperties | None
+    """None if the directory is new, or if its meta.properties is corrupt, which locking then reports."""
+    problem: str | None = None
+
+
+def _probe(path: Path) -> _Probe:
+    try:
+        return _Probe(read_identity(path))
+    except CorruptFile:
+        return _Probe(None)
+    except OSError as error:
+        return _Probe(None, str(error))
+
+
+def with_adopted_node_id(settings: Settings) -> Settings:
+    """Use the `broker.id` of ZooKeeper-mode data directories as the node id, unless `node.id` is configured."""
+    if "node_id" in settings.model_fields_set:
+        return settings
+    for meta in (_probe(path).meta for path in settings.data_dirs):
+        if meta is not None and meta.version == ZOOKEEPER_VERSION and meta.node_id is not None:
+            return settings.model_copy(update={"node_id": meta.node_id})
+    return settings
+
+
+@dataclass(slots=True)
+class DataDirectories:
+    """The data directories during startup. Call `lock`, `check` and `load` in this order."""
+
+    paths: Sequence[Path]
+    lost: frozenset[Path] = frozenset()
+    """Directories that the operator declared lost. Their partitions continue from the bucket, or start empty."""
+    usable: list[LogDirectory] = field(default_factory=list)
+    unusable: list[DataDir] = field(default_factory=list)
+    _disk_full: bool = False
+    """Whether a directory failed because its disk is full, in which case a restart may succeed."""
+    _known: dict[str, Path | None] = field(default_factory=dict)
+
+    def lock(self, lock: Lock, registry: Registry | None) -> None:
+        """Lock the usable directories. *registry* is None at the first startup. Raise StartRefused or DiskFull."""
+        self._known = {} if registry is None else known_directories(registry)
+        probes = {path: _probe(path) for path in self.paths}
+        present_ids = {str(probe.meta.directory_id) for probe in probes.values() if probe.meta is not None}
+        clusters = [probe.meta.cluster_id for probe in probes.values() if probe.meta is not None]
+        cluster = next((known_id for known_id in clusters if known_id is not None), None)
+        for path, probe in probes.items():
+            previous_id = self._id_at(path, present_ids)
+            reason = probe.problem
+            if reason is None and probe.meta is None and previous_id is not None and path not in self.lost:
+                reason = (
+                    f"data directory {previous_id} was here, but {META_PROPERTIES} is missing: is its disk mounted?"
+                )
+            if reason is None:
+                try:
+                    opened = lock(path, cluster)
+                except (OSError, DiskFull) as error:
+                    reason = str(error)
+                    self._disk_full |= isinstance(error, DiskFull)
+                else:
+                    self.usable.append(opened)
+                    cluster = opened.cluster_id
+                    continue
+            known_id = None if probe.meta is None or probe.meta.directory_id is None else str(probe.meta.directory_id)
+            self._mark_unusable(path, known_id or previous_id, reason)
+        self._require_usable()
+
+    def _id_at(self, path: Path, present_ids: Iterable[str]) -> str | None:
+        """Return the id of the directory that was last at *path*, unless that id is present at another path."""
+        return next(
+            (
+                known_id
+                for known_id, last_path in self._known.items()
+                if last_path == path and known_id not in present_ids
+            ),
+            None,
+        )
+
+    def _mark_unusable(self, path: Path, directory_id: str | None, reason: str) -> None:
+        log.error("data directory cannot be used", extra={"path": str(path), "why": reason})
+        if path not in self.lost:
+            self.unusable.append(unusable_data_dir(path, directory_id, reason))
+
+    def _require_usable(self) -> None:
+        if not self.usable:
+            reasons = "; ".join(f"{directory.path}: {directory.reason}" for directory in self.unusable)
+            message = f"no data directory can be used: {reasons}"
+            raise DiskFull(message) if self._disk_full else StartRefused(message)
+
+    def check(self, registry: Registry, state_dir: Path) -> None:
+        """Raise StartRefused unless every data directory of this state directory is accounted for."""
+        ids = {str(directory.directory_id) for directory in self.usable}
+        if not self._known:
+            registry.put(_DIRECTORIES, json.dumps(sorted(ids)))
+            return
+        if not ids & self._known.keys():
+            raise StartRefused(
+                f"{state_dir} belongs to {self._describe(self._known)}, not to {', '.join(sorted(ids))}: pass the "
+                "--state that belongs to this --data"
+            )
+        missing = [
+            known_id for known_id in self._known if known_id not in ids | {offline.id for offline in self.unusable}
+        ]
+        for known_id in missing:
+            if self._known[known_id] in self.lost:
+                self._forget(registry, known_id)
+            elif self._known[known_id] is None or known_id in registry.placements().values():
+                self._refuse_missing(state_dir, known_id)
+
+    def _refuse_missing(self, state_dir: Path, known_id: str) -> None:
+        if any(offline.id is None for offline in self.unusable):
+            return  # the unusable directory without an id may be the missing one
+        raise StartRefused(
+            f"{state_dir} was last used with {self._describe(self._known)}: {self._describe([known_id])} is missing;"
+            " pass every --data, or --lost DIR if it is permanently lost"
+        )
+
+    def _forget(self, registry: Registry, lost_id: str) -> None:
+        partitions = [partition for partition, directory_id in registry.placements().items() if directory_id == lost_id]
+        log.warning("data directory is lost", extra={"path": str(self._known[lost_id]), "partitions": len(partitions)})
+        registry.place(dict.fromkeys(partitions, NO_DIRECTORY))
+        del self._known[lost_id]
+
+    def _describe(self, ids: Iterable[str]) -> str:
+        return ", ".join(f"{self._known.get(id_) or 'directory.id'} ({id_})" for id_ in sorted(ids))
+
+    def load(self, load: Callable[[LogDirectory], None]) -> None:
+        """Load and recover the directories in parallel.
+
+        Raise StartRefused or DiskFull if none remains usable. Errors of *load* other than OSError are propagated.
+        """
+        with ThreadPoolExecutor(len(self.usable), thread_name_prefix="directory") as threads:
+            loading = [(directory, threads.submit(load, directory)) for directory in self.usable]
+        for directory, done in loading:
+            error = done.exception()
+            if isinstance(error, (OSError, DiskFull)):
+                self._disk_full |= isinstance(error, DiskFull)
+                self.usable.remove(directory)
+                directory.close(clean=False)
+                self._mark_unusable(directory.path, str(directory.directory_id), directory.health.reason or str(error))
+            elif error is not None:
+                raise error
+        self._require_usable()
+
+    def record(self, registry: Registry) -> None:
+        """Record the directories, after all their partitions are registered. An empty one may be omitted later."""
+        paths = {str(directory.directory_id): str(directory.path) for directory in self.usable}
+        offline = {
+            unusable_dir.id: str(unusable_dir.path) for unusable_dir in self.unusable if unusable_dir.id is not None
+        }
+        has_unidentified = any(unusable_dir.id is None for unusable_dir in self.unusable)
+        unaccounted = {known: str(path) for known, path in self._known.items() if has_unidentified and path is not None}
+        all_paths = {**unaccounted, **offline, **paths}
+        registry.put(_DIRECTORIES, json.dumps(sorted(all_paths)))
+        registry.put(_PATHS, json.dumps(all_paths))
+
+
+def known_directories(registry: Registry) -> dict[str, Path | None]:
+    """Return the id and last path of every registered data directory. Older versions did not record the path."""
+    ids, paths = registry.get(_DIRECTORIES), json.loads(registry.get(_PATHS) or "{}")
+    return {known: Path(paths[known]) if known in paths else None for known in json.loads(ids or "[]")}
+
+
+def open_registry(path: Path) -> Registry | None:
+    return Registry.open(path) if path.exists() else None

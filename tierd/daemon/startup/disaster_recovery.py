@@ -1,0 +1,110 @@
+"""Disaster recovery (`serve --recover`): starts from the bucket alone after the host that wrote it was lost.
+
+A marker in the registry lasts until the recovery is complete. A startup that finds the marker continues the recovery
+and serves no clients until then. Topics are recovered first, then their logs, which start at the remote end offset, and
+finally consumer group offsets.
+"""
+
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from tierd.base.clock import format_utc
+from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.broker.broker import Broker
+from tierd.broker.disaster_recovery import restore_groups, restore_topics
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.remote.status.views import ClaimState
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.tiering.model.options import OpenReport, TopicState
+from tierd.tiering.service.client import TiererClient
+
+log = logging.getLogger(__name__)
+
+_MARKER, _IN_PROGRESS, _DONE = "recovery", "under way", ""
+
+
+@dataclass(frozen=True, slots=True)
+class DisasterRecovery:
+    """A recovery in progress. Event loop thread only."""
+
+    registry: Registry
+
+    async def create_topics(self, partitions: PartitionManager, report: OpenReport) -> None:
+        """Create the topics that the bucket has. Raise RemoteUnavailable, DiskFull or OSError."""
+        if report.claim.state is not ClaimState.HELD:
+            raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
+        await restore_topics(partitions, _live_topics(report.topics))
+
+    async def finish(self, broker: Broker, link: TiererClient) -> None:
+        """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
+        partitions = broker.partitions
+        file = await MetadataBackupClient(link).newest_groups()
+        if file is None:
+            log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
+        else:
+            restored = await restore_groups(file, broker.components.coordinator, partitions)
+            taken = format_utc(file.taken_ms)
+            fields = {"groups": restored.groups, "offsets": restored.offsets, "as of": taken}
+            log.info("restored consumer group offsets from the bucket", extra=fields)
+            if restored.clamped or restored.dropped:
+                fields = {"moved back": restored.clamped, "of topics that are gone": restored.dropped}
+                log.warning(
+                    "some group offsets were past the end of the bucket's logs or belonged to deleted topics",
+                    extra=fields,
+                )
+        self.registry.put(INHERITED, "recovery")
+        self.registry.put(_MARKER, _DONE)
+        log.info("recovered from the bucket", extra={"partitions": len(partitions)})
+
+
+def begin_recovery(
+    registry: Registry, directories: Sequence[LogDirectory], url: str | None, *, asked_for: bool
+) -> DisasterRecovery | None:
+    """Start or resume a recovery, and record it in the registry. Return None if none is requested or unfinished.
+
+    Call this before any partition is loaded or created. Raise StartRefused if there is no bucket *url*, or if a
+    recovery is requested although local data exists.
+    """
+    unfinished = registry.get(_MARKER) == _IN_PROGRESS
+    if not asked_for and not unfinished:
+        return None
+    if url is None:
+        raise StartRefused("an unfinished recovery must complete before clients are served: start with --remote")
+    if not unfinished:
+        _require_empty(registry, directories)
+        registry.put(_MARKER, _IN_PROGRESS)
+    log.warning("resuming the recovery from the bucket" if unfinished else "recovering from the bucket")
+    return DisasterRecovery(registry)
+
+
+def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:
+    for directory in directories:
+        if directory.logs or directory.read_only:
+            raise StartRefused(
+                f"{directory.path} holds partitions: --recover needs an empty data directory and is for the loss of "
+                "all data directories; start without it (if one disk of several is lost, use --lost DIR)"
+            )
+    if topics := registry.topics():
+        raise StartRefused(
+            f"the state directory has topics, such as {topics[0].name}: --recover needs an empty one; if only the "
+            "disks are lost, start with --lost DIR for each former data directory"
+        )
+
+
+def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:
+    """Return the topics that are not deleted. One without a topic file counts as adopted, so it has no retention."""
+    return [
+        TopicRow(
+            id=topic.topic_id,
+            name=topic.topic,
+            partitions=topic.partitions,
+            created_ms=topic.created_ms,
+            config=topic.config,
+            adopted=topic.adopted is not False,
+        )
+        for topic in topics
+        if topic.deleted_ms is None
+    ]

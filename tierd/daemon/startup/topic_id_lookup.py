@@ -1,0 +1,117 @@
+"""Finds the topic id of a partition directory whose `partition.metadata` is missing.
+
+The sources are tried in this order: the registry, the topic's other partitions, the catalog, the bucket. If two live
+topics have had the name, no id is chosen, because a wrong id would join the log to another topic's segments.
+"""
+
+import logging
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.errors import TierdError
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.config.model import RemoteSettings
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.metadata.topic_ids import read_topic_ids
+from tierd.remote.object_keys import TopicFileKey
+from tierd.remote.store_factory import Bucket, open_store
+from tierd.storage.format.file_names import parse_partition_directory
+from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id, read_topic_id
+from tierd.tiering.catalog.catalog import Catalog
+
+log = logging.getLogger(__name__)
+
+Source = Callable[[str], Iterable[Uuid]]
+"""Returns the ids of the live topics with a name. Raises TierdError or OSError if the source is unavailable."""
+
+
+class TopicIdLookup:
+    """The `topic_id_for` callback of `LogDirectory.load`. It caches its results and is thread-safe."""
+
+    def __init__(self, sources: Sequence[tuple[str, Source]]) -> None:
+        """Each source has a name, which is used in log lines."""
+        self._sources = sources
+        self._lock = threading.Lock()
+        self._known: dict[str, Uuid | None] = {}
+
+    def __call__(self, partition: TopicPartition) -> Uuid | None:
+        with self._lock:
+            if partition.topic not in self._known:
+                self._known[partition.topic] = self._find(partition.topic)
+            return self._known[partition.topic]
+
+    def _find(self, topic: str) -> Uuid | None:
+        for name, source in self._sources:
+            try:
+                ids = set(source(topic))
+            except (TierdError, OSError) as error:
+                log.warning("cannot look up the topic id", extra={"topic": topic, "asked": name, "why": str(error)})
+                continue
+            if len(ids) == 1:
+                topic_id = ids.pop()
+                log.info("topic id found", extra={"topic": topic, "topic_id": str(topic_id), "asked": name})
+                return topic_id
+            if ids:
+                log.error("ambiguous topic id", extra={"topic": topic, "asked": name, "ids": sorted(map(str, ids))})
+                return None
+        return None
+
+
+def sibling_source(data_dirs: Iterable[Path]) -> Source:
+    """Return a source that reads the directories of the topic's other partitions."""
+    dirs = tuple(data_dirs)
+
+    def ids(topic: str) -> Iterator[Uuid]:
+        for directory in (entry for path in dirs for entry in sorted(path.iterdir()) if entry.is_dir()):
+            partition = parse_partition_directory(directory.name)
+            if partition is not None and partition.topic == topic:
+                topic_id = read_topic_id(directory)
+                if topic_id is not None:
+                    yield topic_id
+
+    return ids
+
+
+def catalog_source(path: Path) -> Source:
+    """Adopted topics are left to the bucket, because only it knows whether tierd assigned their id."""
+
+    def ids(topic: str) -> list[Uuid]:
+        if not path.exists():
+            return []
+        with closing(Catalog.open(path)) as catalog:
+            live = [row for row in catalog.topics() if row.topic == topic and row.deleted_ms is None]
+            return [] if any(row.adopted for row in live) else [row.topic_id for row in live]
+
+    return ids
+
+
+def bucket_source(remote: RemoteSettings, disk: Disk, clock: Clock) -> Source:
+    """Return a source that reads the bucket's topic files. It blocks for up to the bucket's request timeouts."""
+
+    def ids(topic: str) -> list[Uuid]:
+        if remote.url is None:
+            return []
+        bucket = open_store(remote.url, remote, disk=disk, clock=clock)
+        try:
+            return list(_live_topic_ids(bucket, topic))
+        finally:
+            bucket.store.close()
+
+    return ids
+
+
+def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:
+    """An id that tierd assigned is never taken by name alone: `tierd assign-ids` compares the records first."""
+    if read_topic_ids(bucket.store, bucket.keys, topic)[0].histories:
+        return
+    for info in bucket.store.list(f"{bucket.keys.topics_folder}{topic}-"):
+        key = bucket.keys.parse(info.key)
+        # Version 0.1.0 also wrote topic files for topics without an id.
+        if isinstance(key, TopicFileKey) and key.topic == topic and key.topic_id != placeholder_topic_id(topic):
+            file = read_topic(bucket.store, bucket.keys, topic, key.topic_id)
+            if file is not None and file.deleted_ms is None:
+                yield key.topic_id

@@ -1,0 +1,1 @@
+"""The logic of admin commands: copy, evict, status, why, cost, plan, keys and relocate."""

@@ -1,0 +1,124 @@
+"""Checks that a bucket holds a complete copy of the archive that a catalog describes. Blocking and read-only.
+
+Objects are compared by key and size. ETags and modification times may differ.
+"""
+
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.archive_id import check_archive, read_archive
+from tierd.remote.metadata.heads import Head, read_head
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.object_keys import SegmentName
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.tiering.catalog.lost_segments import LostSegments, fetch_faults
+from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.options import TopicState
+
+_THREADS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class CopyReport:
+    partitions: int
+    segments: int
+    bytes: int
+    problems: tuple[str, ...]
+    """What is missing or outdated in the copy; empty if it is complete."""
+
+
+def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *, is_owner: bool) -> CopyReport:
+    """Compare *bucket* with *catalogs*. The counts are those of the first catalog.
+
+    *is_owner*: the catalog is that of the archive's only writer. Otherwise other writers may have changed the archive.
+    Raises WrongBucket if the bucket holds another archive or none, and the errors of the store.
+    """
+    check_archive(read_archive(bucket.store, bucket.keys), archive_id, bucket.url)
+    problems = list(_claim_problems(bucket, catalogs[0])) if is_owner else []
+    with ThreadPoolExecutor(_THREADS, "relocate") as pool:
+        for catalog in catalogs:
+            check = partial(_partition_problems, bucket, catalog, LostSegments(catalog), is_owner=is_owner)
+            problems += [problem for found in pool.map(check, catalog.partitions()) for problem in found]
+            topics = [topic for topic in catalog.topics() if not catalog.is_topic_dirty(topic.topic_id)]
+            problems += filter(None, pool.map(partial(_topic_problem, bucket, is_owner=is_owner), topics))
+    live = [row for row in catalogs[0].in_state(CopyState.COPY_FINISHED) if row.released_ms is None]
+    size_bytes = sum(row.remote.size_bytes for row in live)
+    return CopyReport(len(catalogs[0].partitions()), len(live), size_bytes, tuple(dict.fromkeys(problems)))
+
+
+def _claim_problems(bucket: Bucket, catalog: Catalog) -> Iterator[str]:
+    epoch = catalog.get(HELD_EPOCH)
+    if epoch is None:
+        return
+    ours = claims.read_claim(bucket.store, bucket.keys, int(epoch))
+    newest = claims.read_newest_claim(bucket.store, bucket.keys)
+    if ours is None:
+        yield f"{bucket.keys.owner(int(epoch))} is missing: the copy is older than the last start of this tierd"
+    elif newest is not None and claims.is_foreign(newest, ours.holder):
+        yield f"another tierd has claimed the copy: {newest.describe()}"
+
+
+def _partition_problems(
+    bucket: Bucket, catalog: Catalog, losses: LostSegments, partition: CatalogPartition, *, is_owner: bool
+) -> list[str]:
+    part, name = partition.part, f"{partition.topic}-{partition.part.partition}"
+    try:
+        stored = read_head(bucket.store, bucket.keys, partition.topic, part.topic_id, part.partition)
+    except CorruptFile as error:
+        return [f"{name}: the partition head is unreadable: {error}"]
+    head = None if stored is None else stored.head
+    problems = []
+    if is_owner and not partition.head_dirty and _is_outdated(head, partition):
+        problems.append(f"{name}: the partition head is {'missing' if head is None else 'outdated'}")
+    log_start = 0 if is_owner or head is None else head.log_start
+    lost = {loss.segment_id for loss in losses.of(part)}  # already missing in the original
+    rows = [
+        _in_bucket(bucket, row)
+        for row in catalog.segments(part, CopyState.COPY_FINISHED)
+        if row.released_ms is None and row.remote.next_base > log_start and row.remote.segment_id not in lost
+    ]
+    if not is_owner and head is None and rows:
+        problems.append(f"{name}: the partition head is missing")
+    found = fetch_faults(bucket.store, bucket.keys, rows)
+    for remote in (row.remote for row in rows if row.remote.segment_id in found):
+        problems.append(f"{name}: offsets {remote.base} to {remote.next_base - 1}: {found[remote.segment_id]}")
+    return problems
+
+
+def _in_bucket(bucket: Bucket, row: CatalogSegment) -> CatalogSegment:
+    """*row* with the keys that its objects have under the prefix of *bucket*."""
+    remote, part = row.remote, row.remote.part
+    name = SegmentName(
+        topic=remote.topic,
+        topic_id=part.topic_id,
+        partition=part.partition,
+        base=remote.base,
+        segment_id=remote.segment_id,
+    )
+    return replace(row, remote=replace(remote, stem=bucket.keys.stem(name)))
+
+
+def _is_outdated(head: Head | None, partition: CatalogPartition) -> bool:
+    if partition.copied_to is None:
+        return False
+    return head is None or (head.copied_to or 0) < partition.copied_to or head.log_start < (partition.log_start or 0)
+
+
+def _topic_problem(bucket: Bucket, topic: TopicState, *, is_owner: bool) -> str | None:
+    try:
+        file = read_topic(bucket.store, bucket.keys, topic.topic, topic.topic_id)
+    except CorruptFile as error:
+        return f"{topic.topic}: the topic file is unreadable: {error}"
+    if file is None:  # the sweep removes the file of a deleted topic eventually
+        return None if topic.deleted_ms is not None else f"{topic.topic}: the topic file is missing"
+    expected = topic.partitions, topic.config, topic.deleted_ms is None
+    if is_owner and (file.partitions, dict(file.config), file.deleted_ms is None) != expected:
+        return f"{topic.topic}: the topic file is outdated"
+    return None

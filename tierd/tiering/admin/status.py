@@ -1,0 +1,61 @@
+"""The tierer's part of `tierd status`: a row for each partition, and messages about the bucket and the disks."""
+
+import asyncio
+from pathlib import Path
+
+from tierd.base.ids import PartitionId
+from tierd.remote.status.views import RemoteStatus, Waiting, WaitReason
+from tierd.storage.view import SegmentView
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.retention.emergency_drop import describe_all_dropped
+from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
+from tierd.tiering.upload.scheduler import UploadScheduler
+
+_YIELD_EVERY = 50
+"""The number of partitions to process before yielding to the event loop."""
+
+
+async def partition_statuses(
+    context: TiererContext, scheduler: UploadScheduler, blocking_reason: str | None
+) -> list[RemoteStatus]:
+    """Return the upload status of each partition. *blocking_reason* says why evictions and deletes are suspended."""
+    rows = []
+    for row in context.catalog.partitions():
+        waiting = scheduler.waiting(row.part) if row.part in context.views else None
+        if waiting is None and blocking_reason is not None:
+            reason = WaitReason.CLOCK if context.held else WaitReason.CLAIM
+            waiting = Waiting(reason, f"evictions and deletes are suspended: {blocking_reason}")
+        oldest_ms = _oldest_age_ms(context, scheduler, row.part)
+        rows.append(RemoteStatus(remote=context.remote(row.part), oldest_uncopied_ms=oldest_ms, waiting=waiting))
+        if len(rows) % _YIELD_EVERY == 0:
+            await asyncio.sleep(0)
+    return rows
+
+
+def _oldest_age_ms(context: TiererContext, scheduler: UploadScheduler, part: PartitionId) -> int | None:
+    """Return the age of the oldest record that is not uploaded, or None if there is none."""
+    view = context.views.get(part)
+    if view is None or not view.settings.remote_storage_enable:
+        return None
+    closed = scheduler.uncopied(part)
+    since_ms = closed[0].append_ms if closed else view.active_append_ms
+    return None if since_ms is None else max(0, context.clock.now_ms() - since_ms)
+
+
+def status_notes(
+    context: TiererContext, scheduler: UploadScheduler, disk_space: DiskSpaceMonitor, verify_note: str | None
+) -> list[str]:
+    """Return the messages that are not about one partition. *verify_note* is that of the scheduled verification."""
+    waiting: dict[Path, list[tuple[str, SegmentView]]] = {}
+    for part, view in context.views.items():
+        segments = waiting.setdefault(view.directory.parent, [])
+        if view.settings.remote_storage_enable and disk_space.is_low(view.directory.parent):
+            segments += [(str(view.name), entry) for entry in scheduler.uncopied(part)]
+    disk_notes = [disk_space.status_note(path, backlog) for path, backlog in waiting.items()]
+    paused = None if context.paused is None else str(context.paused)
+    return [
+        *context.probe_warnings,
+        *context.config_warnings,
+        *describe_all_dropped(context),
+        *(entry for entry in (*disk_notes, verify_note, paused) if entry is not None),
+    ]

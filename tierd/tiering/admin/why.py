@@ -1,0 +1,176 @@
+"""`tierd why`: explains why a segment has not been uploaded, evicted or deleted yet. No I/O.
+
+The explanations come from the real retention policy, evaluated with an unlimited time horizon.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from tierd.base.clock import format_utc
+from tierd.config.units import show_bytes, show_ms
+from tierd.remote.status.remedies import next_step
+from tierd.remote.status.views import Waiting, WaitReason
+from tierd.storage.retention import SegmentRemoval, plan_local_retention, plan_total_retention
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+
+_FOREVER_MS = 2**62
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Explanation:
+    """An explanation for offsets [start, stop). *reason* is a key of `NEXT_STEPS`."""
+
+    reason: str
+    detail: str
+    start: int | None = None
+    stop: int | None = None
+    bytes: int | None = None
+
+
+def explanation_document(why: Explanation | None) -> dict[str, Any] | None:
+    """Return *why* as JSON values, with the suggested next step."""
+    return None if why is None else {**asdict(why), "next": next_step(why.reason)}
+
+
+def explain_upload(view: PartitionView, waiting: Waiting | None, uncopied: Sequence[SegmentView]) -> Explanation | None:
+    """Explain why the next segment has not been uploaded. Returns None if nothing is waiting."""
+    if waiting is None:
+        return None
+    if uncopied:
+        return _for_segment(uncopied[0], waiting.reason, waiting.detail)
+    if not view.active_bytes:
+        return Explanation(reason=waiting.reason, detail=waiting.detail)
+    return Explanation(
+        reason=waiting.reason,
+        detail=waiting.detail,
+        start=view.active_base,
+        stop=view.log_end,
+        bytes=view.active_bytes,
+    )
+
+
+def explain_local_segment(
+    view: PartitionView,
+    committed: Iterable[tuple[int, int]],
+    *,
+    now_ms: int,
+    trouble: Waiting | None,
+    waiting: Waiting | None,
+) -> Explanation | None:
+    """Explain why the oldest local segment has not been evicted. Returns None if the local log is empty.
+
+    *trouble* is the condition that suspends all evictions, and *waiting* the one that delays the next upload.
+    """
+    expiring, retained = plan_local_retention(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
+    if not view.closed:
+        if not view.active_bytes:
+            return None
+        active = "the only local segment is the active one, which is never evicted"
+        return Explanation(
+            reason="active", detail=active, start=view.active_base, stop=view.log_end, bytes=view.active_bytes
+        )
+    if not expiring:
+        assert retained is not None
+        if not retained.copied:
+            why = waiting or Waiting(WaitReason.UNKNOWN, "the reason is unknown")
+            return _for_segment(retained.segment, why.reason, f"the segment is not in the bucket: {why.detail}")
+        return _for_segment(retained.segment, "kept", _describe_local_limits(view))
+    first = expiring[0]
+    if first.at_ms > now_ms:
+        return _for_segment(first.segment, "kept", _describe_expiry(view, first))
+    if trouble is not None:
+        return _for_segment(first.segment, trouble.reason, trouble.detail)
+    return _for_segment(first.segment, "due", f"the segment has exceeded {first.rule}")
+
+
+def explain_remote_segment(
+    view: PartitionView | None,
+    rows: Iterable[CatalogSegment],
+    *,
+    now_ms: int,
+    bucket_ms: int,
+    delay_ms: int,
+    trouble: Waiting | None,
+) -> Explanation | None:
+    """Explain why the oldest remote segment has not been deleted, if there is one. *bucket_ms* is the server's time."""
+    stored = sorted((row for row in rows if row.state is not CopyState.COPY_STARTED), key=lambda row: row.remote.base)
+    if not stored:
+        return None
+    first = stored[0]
+    segment = first.remote.view
+    if first.state is CopyState.DELETE_STARTED or first.released_ms is not None:
+        return _explain_pending_delete(first, bucket_ms, delay_ms, trouble)
+    if view is None:
+        return _for_segment(segment, "due", "the topic has been deleted")
+    committed = [row.remote.view for row in stored if row.state is CopyState.COPY_FINISHED and row.released_ms is None]
+    expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
+    if not expiring:
+        return _for_segment(segment, "within limits", _describe_total_limits(view))
+    if expiring[0].at_ms > now_ms:
+        return _for_segment(segment, "within limits", _describe_expiry(view, expiring[0]))
+    due = Waiting(WaitReason.DUE, f"the segment has exceeded {expiring[0].rule}") if trouble is None else trouble
+    return _for_segment(segment, due.reason, due.detail)
+
+
+def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, trouble: Waiting | None) -> Explanation:
+    """Explain a segment that has expired or whose deletion has started."""
+    segment = row.remote.view
+    if row.state is CopyState.DELETE_STARTED and row.due_ms is not None and row.due_ms > bucket_ms:
+        if row.released_ms is None:
+            detail = f"a failed or superseded upload, kept until {_format_time(row.due_ms)} in case of delayed requests"
+            return _for_segment(segment, "delayed", detail)
+        return _for_segment(
+            segment, "refused", f"the bucket refused the delete; next attempt at {_format_time(row.due_ms)}"
+        )
+    since = "" if row.released_ms is None else f"expired at {_format_time(row.released_ms)}"
+    if row.released_ms is not None and row.released_ms + delay_ms > bucket_ms:
+        until = f"tierd.delete.delay.ms ({show_ms(delay_ms)}) keeps it until {_format_time(row.released_ms + delay_ms)}"
+        return _for_segment(segment, "delayed", f"{since}, {until}")
+    if trouble is not None:
+        return _for_segment(segment, trouble.reason, trouble.detail)
+    return _for_segment(segment, "due", since or "deletion has started")
+
+
+def _for_segment(segment: SegmentView, reason: str, detail: str) -> Explanation:
+    return Explanation(
+        reason=reason, detail=detail, start=segment.base, stop=segment.next_base, bytes=segment.size_bytes
+    )
+
+
+def _format_time(at_ms: int) -> str:
+    """Format a timestamp, including one beyond the range of the calendar."""
+    try:
+        return format_utc(at_ms)
+    except (OverflowError, ValueError, OSError):
+        return "the distant future"
+
+
+def _describe_expiry(view: PartitionView, expiry: SegmentRemoval) -> str:
+    """Describe the time limit that keeps the segment."""
+    keep_ms: int = getattr(view.settings, expiry.rule.replace(".", "_"))
+    return f"{expiry.rule} ({show_ms(keep_ms)}) keeps it until {_format_time(expiry.at_ms)}"
+
+
+def _describe_local_limits(view: PartitionView) -> str:
+    settings = view.settings
+    usage = f"{sum(segment.size_bytes for segment in view.closed) + view.active_bytes} bytes are on local disk"
+    return _describe_limits(settings.local_retention_ms, settings.local_retention_bytes, "local.retention", usage)
+
+
+def _describe_total_limits(view: PartitionView) -> str:
+    settings = view.settings
+    if not settings.deletes:
+        return "cleanup.policy=compact, so retention limits do not apply"
+    return _describe_limits(
+        settings.retention_ms, settings.retention_bytes, "retention", "which the log does not exceed"
+    )
+
+
+def _describe_limits(keep_ms: int | None, keep_bytes: int | None, name: str, usage: str) -> str:
+    if keep_ms is None and keep_bytes is None:
+        return f"retention is unlimited: {name}.ms=-1, {name}.bytes=-1"
+    by_size = "" if keep_bytes is None else f"{name}.bytes={show_bytes(keep_bytes)}, {usage}"
+    return by_size or f"{name}.ms={show_ms(keep_ms or 0)}"

@@ -1,1 +1,0 @@
-"""Archive mode: polls a read-only bucket and reports its topics to the broker."""

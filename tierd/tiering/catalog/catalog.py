@@ -1,0 +1,512 @@
+"""The catalog: a SQLite cache of remote segments, partitions and topics, which can be rebuilt from the bucket.
+
+`copied_to` is a partition's remote end offset, where the next upload starts. A head or topic is dirty if its object in
+the bucket must be rewritten.
+"""
+
+import json
+import sqlite3
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Self
+
+from tierd.base.errors import DiskFull
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span, covers
+from tierd.remote.metadata.heads import Gap
+from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
+from tierd.remote.status.views import RemotePartition
+from tierd.storage.fs.database import open_database, transaction, translate_errors
+from tierd.storage.view import SegmentView
+from tierd.tiering.catalog import segment_lifecycle
+from tierd.tiering.catalog.gap_records import AcceptedGaps, DroppedOffsets
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import (
+    ADOPTED,
+    COLUMNS,
+    SCHEMA,
+    TRANSFORMS,
+    CatalogPartition,
+    CatalogSegment,
+    from_row,
+    to_row,
+)
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.model.options import TopicState
+
+# Keys of the `meta` table.
+ARCHIVE_ID = "archive_id"
+HELD_EPOCH = "held_epoch"
+"""The epoch of the last claim that was held with this catalog."""
+HEADS_MS = "heads_ms"
+"""The `updated_ms` of the latest heads, stored before they are written. It always increases, so even a recent backup of
+the catalog has a smaller value than any head written since."""
+GAPS = "accepted_gaps"
+_DROPPED = "dropped"
+_PREFIX = "key_prefix"
+_MARKS = ", ".join("?" * len(COLUMNS.split(",")))
+_SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
+_VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
+_OF = "WHERE topic_id = ? AND partition = ? "
+_OF_SEGMENT = _OF + "AND base = ? AND segment_id = ? "
+_DELETE_SEGMENT = f"DELETE FROM segments {_OF_SEGMENT}"  # noqa: S608
+_READABLE = f"AND state = {int(CopyState.COPY_FINISHED)} "
+_PARTITIONS = "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty FROM partitions "
+_TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty FROM topics "
+_INTO_TOPICS = (
+    "INTO topics (topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty)"
+    " VALUES (?, ?, ?, ?, ?, ?, ?"
+)
+
+
+class Catalog:
+    """Thread-safe: one connection under one lock. Each write is a durable transaction and may raise DiskFull."""
+
+    def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
+        self._db = connection
+        self._path = path
+        self._lock = threading.Lock()
+        self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
+        self.dropped = DroppedOffsets(self.get(_DROPPED))
+
+    @classmethod
+    def open(cls, path: Path) -> Self:
+        """Open or create. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
+        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog"), path)
+
+    def close(self) -> None:
+        with self._lock:
+            self._db.close()
+
+    @contextmanager
+    def _commit(self) -> Iterator[sqlite3.Connection]:
+        with self._lock, transaction(self._db, self._path) as db:
+            yield db
+
+    def _rows(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+        with self._lock, translate_errors(self._path):
+            return self._db.execute(query, values).fetchall()
+
+    def get(self, key: str) -> str | None:
+        rows = self._rows("SELECT value FROM meta WHERE key = ?", (key,))
+        return rows[0][0] if rows else None
+
+    def put(self, key: str, value: str) -> None:
+        with self._commit() as db:
+            db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, value))
+
+    def meta_items(self) -> dict[str, str]:
+        return {key: value for key, value in self._rows("SELECT key, value FROM meta")}
+
+    def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
+        return [from_row(row) for row in self._rows(_SELECT + where, values)]
+
+    def use_prefix(self, keys: Keys) -> None:
+        """Rewrite the object keys of all segments if the archive has been relocated to another prefix."""
+        if self.get(_PREFIX) == keys.prefix:
+            return
+        moved = []
+        for topic, topic_id, partition, base, segment_id, stem in self._rows(
+            "SELECT topic, topic_id, partition, base, segment_id, stem FROM segments"
+        ):
+            name = SegmentName(
+                topic=topic, topic_id=Uuid(topic_id), partition=partition, base=base, segment_id=Uuid(segment_id)
+            )
+            if (expected := keys.stem(name)) != stem:
+                moved.append((expected, topic_id, partition, base, segment_id))
+        try:
+            with self._commit() as db:
+                db.executemany(f"UPDATE segments SET stem = ? {_OF_SEGMENT}", moved)  # noqa: S608
+                db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_PREFIX, keys.prefix))
+        except DiskFull:
+            if moved:
+                raise
+
+    # --- lookups for readers (SegmentSource) -------------------------------------------------------------------------
+    def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
+        found = self._segments(
+            _OF + _READABLE + "AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1",
+            (*_key(part), offset, offset),
+        )
+        return found[0].remote if found else None
+
+    def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
+        found = self._segments(_OF + _READABLE + "AND base >= ? ORDER BY base LIMIT 1", (*_key(part), offset))
+        return found[0].remote if found else None
+
+    def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
+        return [row.remote for row in self.committed(part, start, stop)]
+
+    # --- segments ----------------------------------------------------------------------------------------------------
+    def segments(self, part: PartitionId, state: CopyState | None = None) -> list[CatalogSegment]:
+        """Return the partition's rows in offset order, optionally only those in *state*."""
+        if state is None:
+            return self._segments(_OF + "ORDER BY base", _key(part))
+        return self._segments(_OF + "AND state = ? ORDER BY base", (*_key(part), int(state)))
+
+    def committed(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
+        """Return the committed segments that overlap [start, stop), ascending."""
+        where = _OF + _READABLE + "AND base < ? AND next_base > ? ORDER BY base"
+        return self._segments(where, (*_key(part), stop, start))
+
+    def views(self, part: PartitionId) -> list[SegmentView]:
+        """Return summaries of the committed segments, ascending. This is ten times cheaper than reading full rows."""
+        return [_view(row) for row in self._rows(_VIEWS + _OF + _READABLE + "ORDER BY base", _key(part))]
+
+    def oldest_above(self, part: PartitionId, offset: int) -> SegmentView | None:
+        """Return the first committed segment that ends above *offset*."""
+        where = _OF + _READABLE + "AND next_base > ? ORDER BY base, next_base DESC LIMIT 1"
+        rows = self._rows(_VIEWS + where, (*_key(part), offset))
+        return _view(rows[0]) if rows else None
+
+    def bytes_above(self, part: PartitionId, offset: int) -> int:
+        """Return the total size of the committed segments that end above *offset*. Overlaps count twice."""
+        query = f"SELECT coalesce(sum(size_bytes), 0) FROM segments {_OF} {_READABLE} AND next_base > ?"  # noqa: S608
+        ((size_bytes,),) = self._rows(query, (*_key(part), offset))
+        return int(size_bytes)
+
+    def ids_in(self, part: PartitionId, start: int, stop: int) -> set[Uuid]:
+        """Return the ids of the committed segments that overlap [start, stop)."""
+        query = f"SELECT segment_id FROM segments {_OF} {_READABLE} AND base < ? AND next_base > ?"  # noqa: S608
+        return {Uuid(raw) for (raw,) in self._rows(query, (*_key(part), stop, start))}
+
+    def in_state(self, state: CopyState) -> list[CatalogSegment]:
+        return self._segments(f"WHERE state = {int(state)} ORDER BY topic_id, partition, base")
+
+    def segment(self, part: PartitionId, base: int, segment_id: Uuid) -> CatalogSegment | None:
+        found = self._segments(_OF_SEGMENT, (*_key(part), base, segment_id.raw))
+        return found[0] if found else None
+
+    def last(self, part: PartitionId) -> CatalogSegment | None:
+        """Return the committed segment with the highest base offset, even if it is released."""
+        found = self._segments(_OF + _READABLE + "ORDER BY base DESC LIMIT 1", _key(part))
+        return found[0] if found else None
+
+    def key_uses(self) -> dict[str, tuple[int, int]]:
+        """Return the number of segments and their `.log` bytes for each key id, excluding those being deleted."""
+        query = (
+            "SELECT key_id, count(*), coalesce(sum(stored_bytes), 0) FROM segments"  # noqa: S608
+            f" WHERE key_id IS NOT NULL AND state <> {int(CopyState.DELETE_STARTED)} GROUP BY key_id"
+        )
+        return {key_id: (segments, size_bytes) for key_id, segments, size_bytes in self._rows(query)}
+
+    def stored_by_topic(self) -> list[tuple[str, int, int]]:
+        """Return (topic, segments, bytes) for each topic that has objects in the bucket."""
+        query = (
+            "SELECT topic, count(*), sum(coalesce(stored_bytes, size_bytes) + indexes_bytes + manifest_bytes)"  # noqa: S608
+            f" FROM segments WHERE state <> {int(CopyState.COPY_STARTED)} AND size_bytes > 0 GROUP BY topic"
+        )
+        return sorted(self._rows(query))
+
+    def segments_with_key(self, key_id: str, limit: int) -> list[CatalogSegment]:
+        return self._segments(f"WHERE key_id = ? {_READABLE}LIMIT ?", (key_id, limit))
+
+    def segments_with_other_keys(self, key_id: str) -> list[CatalogSegment]:
+        """Return the committed segments that are encrypted with a key other than *key_id*, by partition."""
+        where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}ORDER BY topic_id, partition, base"
+        return self._segments(where, (key_id,))
+
+    def record_rewrap(self, segment: CatalogSegment, key_id: str, manifest_bytes: int) -> None:
+        """Record that key rotation rewrote the segment's manifest, and mark the head dirty."""
+        with self._commit() as db:
+            query = f"UPDATE segments SET key_id = ?, manifest_bytes = ? {_OF_SEGMENT}"  # noqa: S608
+            db.execute(query, (key_id, manifest_bytes, *_segment_key(segment.remote)))
+            _mark_head_dirty(db, segment.remote.part)
+
+    def record_etag(self, segment: RemoteSegment, kind: ObjectKind, etag: str) -> None:
+        """Store the new ETag of a `.log` or `.indexes` object whose content has been checked."""
+        column = "log_etag" if kind is ObjectKind.LOG else "indexes_etag"
+        with self._commit() as db:
+            query = f"UPDATE segments SET {column} = ? {_OF_SEGMENT}"  # noqa: S608
+            db.execute(query, (etag, *_segment_key(segment)))
+
+    def mark_copy_started(self, segment: CatalogSegment) -> None:
+        """Call this before the first byte is uploaded."""
+        segment_lifecycle.check_transition(segment.remote.stem, CopyState.COPY_STARTED, segment.state)
+        with self._commit() as db:
+            _insert(db, replace(segment, state=CopyState.COPY_STARTED))
+
+    def mark_copy_finished(self, *segments: CatalogSegment) -> None:
+        """Insert or update the rows, and advance the remote end offset past them."""
+        with self._commit() as db:
+            for segment in segments:
+                _check_transition(db, segment, CopyState.COPY_FINISHED)
+                _insert(db, replace(segment, state=CopyState.COPY_FINISHED, due_ms=None))
+                _advance_copied_to(db, segment.remote.part, segment.remote.topic, segment.remote.next_base)
+
+    def mark_delete_started(self, *segments: CatalogSegment, due_ms: int | None = None) -> None:
+        """Insert or update the rows. Their objects are not deleted before *due_ms*, by the bucket's clock."""
+        with self._commit() as db:
+            for segment in segments:
+                _check_transition(db, segment, CopyState.DELETE_STARTED)
+                _insert(db, replace(segment, state=CopyState.DELETE_STARTED, due_ms=due_ms))
+                _mark_head_dirty(db, segment.remote.part)
+
+    def discard_unsent(self, segment: CatalogSegment) -> None:
+        """Remove the COPY_STARTED row of an upload that stored nothing."""
+        with self._commit() as db:
+            db.execute(_DELETE_SEGMENT + "AND state = ?", (*_segment_key(segment.remote), int(CopyState.COPY_STARTED)))
+
+    def mark_delete_finished(self, *segments: CatalogSegment) -> None:
+        """Remove the rows. All their objects must be confirmed deleted."""
+        with self._commit() as db:
+            for segment in segments:
+                _check_transition(db, segment, CopyState.DELETE_FINISHED)
+                db.execute(_DELETE_SEGMENT, _segment_key(segment.remote))
+
+    def accept_gaps(self, part: PartitionId, spans: Sequence[Span], segments: Sequence[CatalogSegment]) -> None:
+        """Record *spans* as accepted gaps and remove the rows of *segments* atomically. Their objects are kept."""
+
+        def save(text: str) -> None:
+            with self._commit() as db:
+                db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (GAPS, text))
+                for segment in segments:
+                    db.execute(_DELETE_SEGMENT, _segment_key(segment.remote))
+                _mark_head_dirty(db, part)
+
+        self.gaps.add(part, spans, save)
+
+    def release(self, part: PartitionId, log_start: int, now_ms: int) -> int:
+        """Mark the segments below *log_start* as released, which starts their delete delay. Return how many."""
+        with self._commit() as db:
+            query = f"UPDATE segments SET released_ms = ? {_OF} {_READABLE} AND next_base <= ? AND released_ms IS NULL"  # noqa: S608
+            return db.execute(query, (now_ms, *_key(part), log_start)).rowcount
+
+    def released_partitions(self) -> list[PartitionId]:
+        """Return the partitions that have released segments whose deletion has not started."""
+        query = "SELECT DISTINCT topic_id, partition FROM segments WHERE released_ms IS NOT NULL " + _READABLE  # noqa: S608
+        return [PartitionId(Uuid(raw), number) for raw, number in self._rows(query)]
+
+    def released_before(self, part: PartitionId, limit_ms: int) -> list[CatalogSegment]:
+        return self._segments(_OF + _READABLE + "AND released_ms <= ? ORDER BY base", (*_key(part), limit_ms))
+
+    # --- partitions --------------------------------------------------------------------------------------------------
+    def partitions(self) -> list[CatalogPartition]:
+        return [_partition(row) for row in self._rows(_PARTITIONS + "ORDER BY topic, partition")]
+
+    def partition(self, part: PartitionId) -> CatalogPartition | None:
+        rows = self._rows(_PARTITIONS + _OF, _key(part))
+        return _partition(rows[0]) if rows else None
+
+    def ensure_partition(self, part: PartitionId, topic: str, delete_delay_ms: int | None = None) -> None:
+        """Create the partition's row if necessary. An existing row keeps its offsets."""
+        self.ensure_partitions([(part, topic, delete_delay_ms)])
+
+    def ensure_partitions(self, parts: Iterable[tuple[PartitionId, str, int | None]]) -> None:
+        """Like `ensure_partition`, in one transaction, because startup may register thousands of partitions."""
+        with self._commit() as db:
+            db.executemany(
+                "INSERT INTO partitions (topic_id, partition, topic, delete_delay_ms) VALUES (?, ?, ?, ?)"
+                " ON CONFLICT DO UPDATE SET topic = excluded.topic,"
+                " delete_delay_ms = coalesce(excluded.delete_delay_ms, delete_delay_ms)",
+                [(*_key(part), topic, delay_ms) for part, topic, delay_ms in parts],
+            )
+
+    def set_log_start(self, part: PartitionId, log_start: int) -> bool:
+        """Raise the log start offset and mark the head dirty. Return False if it is already that high."""
+        with self._commit() as db:
+            query = f"UPDATE partitions SET log_start = ?, head_dirty = 1 {_OF} AND coalesce(log_start, -1) < ?"  # noqa: S608
+            return db.execute(query, (log_start, *_key(part), log_start)).rowcount > 0
+
+    def lower_log_start(self, part: PartitionId, log_start: int) -> None:
+        """Lower the log start offset. Only an import does this, if its source has older records than the archive."""
+        with self._commit() as db:
+            query = f"UPDATE partitions SET log_start = ?, head_dirty = 1 {_OF} AND log_start > ?"  # noqa: S608
+            db.execute(query, (log_start, *_key(part), log_start))
+
+    def set_copied_to(self, part: PartitionId, copied_to: int) -> None:
+        """Raise the remote end offset to the head's value, which matters once all segments have expired."""
+        with self._commit() as db:
+            query = f"UPDATE partitions SET copied_to = ? {_OF} AND coalesce(copied_to, -1) < ?"  # noqa: S608
+            db.execute(query, (copied_to, *_key(part), copied_to))
+
+    def drop_uncopied(self, part: PartitionId, topic: str, gap: Gap) -> None:
+        """Atomically record that *gap* will never be uploaded, and advance the remote end offset past it."""
+        text = self.dropped.json_with(part, gap)
+        with self._commit() as db:
+            db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_DROPPED, text))
+            _advance_copied_to(db, part, topic, gap.stop)
+        self.dropped.load(text)
+
+    def is_known_gap(self, part: PartitionId, start: int, stop: int) -> bool:
+        """Return whether all of [start, stop) is accepted as lost or was dropped, so that readers may skip it."""
+        dropped = ((gap.start, gap.stop) for gap in self.dropped.of(part))
+        return covers((*self.gaps.spans(part), *dropped), start, stop)
+
+    def dirty_heads(self) -> list[PartitionId]:
+        rows = self._rows("SELECT topic_id, partition FROM partitions WHERE head_dirty = 1")
+        return [PartitionId(Uuid(raw), number) for raw, number in rows]
+
+    def mark_head_dirty(self, part: PartitionId) -> None:
+        with self._commit() as db:
+            _mark_head_dirty(db, part)
+
+    def mark_all_heads_dirty(self) -> None:
+        with self._commit() as db:
+            db.execute("UPDATE partitions SET head_dirty = 1")
+
+    def mark_head_clean(self, part: PartitionId) -> None:
+        """Call this before reading the rows for a head, so that later changes mark it dirty again."""
+        with self._commit() as db:
+            db.execute(f"UPDATE partitions SET head_dirty = 0 {_OF}", _key(part))  # noqa: S608
+
+    def drop_partition(self, part: PartitionId) -> None:
+        self.gaps.drop(part)
+        if self.dropped.of(part):
+            text = self.dropped.json_without(part)
+            self.put(_DROPPED, text)
+            self.dropped.load(text)
+        with self._commit() as db:
+            db.execute(f"DELETE FROM partitions {_OF}", _key(part))  # noqa: S608
+
+    def reset_partition(self, part: PartitionId) -> None:
+        """Remove the partition so that it can be reloaded. The rows of unresolved uploads are kept."""
+        with self._commit() as db:
+            db.execute(f"DELETE FROM segments {_OF} AND state <> {int(CopyState.COPY_STARTED)}", _key(part))  # noqa: S608
+        self.drop_partition(part)
+
+    def rewind(self, part: PartitionId, copied_to: int) -> None:
+        """Lower the remote end offset, because the data after it belongs to a truncated history."""
+        with self._commit() as db:
+            db.execute(f"UPDATE partitions SET copied_to = ?, head_dirty = 1 {_OF}", (copied_to, *_key(part)))  # noqa: S608
+
+    def remote_partition(self, part: PartitionId) -> RemotePartition:
+        """Summarize the partition. Released segments and those being deleted count only in `deleting_bytes`."""
+        row = self.partition(part)
+        finished, deleting = int(CopyState.COPY_FINISHED), int(CopyState.DELETE_STARTED)
+        live = f"state = {finished} AND released_ms IS NULL"
+        query = (
+            f"SELECT min(CASE WHEN {live} THEN base END), coalesce(sum(CASE WHEN {live} THEN size_bytes END), 0),"  # noqa: S608
+            f" coalesce(sum(CASE WHEN state = {deleting} OR (state = {finished} AND released_ms IS NOT NULL)"
+            f" THEN size_bytes END), 0) FROM segments {_OF}"
+        )
+        ((start, size, deleting_bytes),) = self._rows(query, _key(part))
+        last = self.last(part)
+        epochs = last.remote.epochs if last else ()
+        return RemotePartition(
+            id=part,
+            start=start,
+            copied_to=row.copied_to if row else None,
+            log_start=row.log_start if row else None,
+            size_bytes=size,
+            leader_epoch=epochs[-1].epoch if epochs else None,
+            deleting_bytes=deleting_bytes,
+        )
+
+    # --- topics -------------------------------------------------------------------------------------------------------
+    def set_topic(self, state: TopicState) -> bool:
+        """Store the registry's state of a topic. Return whether its topic file is dirty."""
+        old = self.topic(state.topic_id)
+        if old is not None and (old[0] == state or old[0].deleted_ms is not None):
+            return old[1]
+        with self._commit() as db:
+            db.execute(f"INSERT OR REPLACE {_INTO_TOPICS}, 1)", _topic_row(state))
+        return True
+
+    def load_topic_file(self, state: TopicState) -> None:
+        """Store a topic from the bucket unless the registry has supplied it. A tombstone always takes effect."""
+        insert = f"INSERT {_INTO_TOPICS}, 0) ON CONFLICT DO "
+        with self._commit() as db:
+            if state.deleted_ms is None:
+                db.execute(insert + "NOTHING", _topic_row(state))
+            else:
+                db.execute(insert + "UPDATE SET deleted_ms = ?, dirty = 0", (*_topic_row(state), state.deleted_ms))
+
+    def adopt_topic(self, state: TopicState) -> None:
+        """Replace the topic with the bucket's newer settings, without marking it dirty."""
+        with self._commit() as db:
+            db.execute(f"INSERT OR REPLACE {_INTO_TOPICS}, 0)", _topic_row(state))
+
+    def topic(self, topic_id: Uuid) -> tuple[TopicState, bool] | None:
+        """Return the topic and whether its topic file is dirty."""
+        rows = self._rows(_TOPICS + "WHERE topic_id = ?", (topic_id.raw,))
+        return (_topic(rows[0]), bool(rows[0][7])) if rows else None
+
+    def topics(self, *, dirty: bool = False) -> list[TopicState]:
+        return [_topic(row) for row in self._rows(_TOPICS + ("WHERE dirty = 1" if dirty else ""))]
+
+    def is_topic_dirty(self, topic_id: Uuid) -> bool:
+        found = self.topic(topic_id)
+        return found is not None and found[1]
+
+    def mark_topic_dirty(self, topic_id: Uuid) -> bool:
+        """Return False if the topic is unknown."""
+        with self._commit() as db:
+            return db.execute("UPDATE topics SET dirty = 1 WHERE topic_id = ?", (topic_id.raw,)).rowcount > 0
+
+    def mark_topic_clean(self, state: TopicState) -> None:
+        """Record that *state* was written to the bucket. The topic stays dirty if it has changed meanwhile."""
+        with self._commit() as db:
+            db.execute(
+                "UPDATE topics SET dirty = 0 WHERE topic_id = ? AND config = ? AND partitions = ? AND deleted_ms IS ?",
+                (state.topic_id.raw, json.dumps(state.config, sort_keys=True), state.partitions, state.deleted_ms),
+            )
+
+
+def _key(part: PartitionId) -> tuple[bytes, int]:
+    return part.topic_id.raw, part.partition
+
+
+def _segment_key(segment: RemoteSegment) -> tuple[bytes, int, int, bytes]:
+    return *_key(segment.part), segment.base, segment.segment_id.raw
+
+
+def _insert(db: sqlite3.Connection, segment: CatalogSegment) -> None:
+    db.execute(f"INSERT OR REPLACE INTO segments ({COLUMNS}) VALUES ({_MARKS})", to_row(segment))  # noqa: S608
+
+
+def _check_transition(db: sqlite3.Connection, segment: CatalogSegment, new: CopyState) -> None:
+    query = f"SELECT state FROM segments {_OF_SEGMENT}"  # noqa: S608
+    for (old,) in db.execute(query, _segment_key(segment.remote)).fetchall():
+        segment_lifecycle.check_transition(segment.remote.stem, CopyState(old), new)
+
+
+def _advance_copied_to(db: sqlite3.Connection, part: PartitionId, topic: str, copied_to: int) -> None:
+    db.execute(
+        "INSERT INTO partitions (topic_id, partition, topic, copied_to, head_dirty) VALUES (?, ?, ?, ?, 1)"
+        " ON CONFLICT DO UPDATE SET copied_to = max(coalesce(copied_to, 0), excluded.copied_to), head_dirty = 1",
+        (*_key(part), topic, copied_to),
+    )
+
+
+def _mark_head_dirty(db: sqlite3.Connection, part: PartitionId) -> None:
+    db.execute(f"UPDATE partitions SET head_dirty = 1 {_OF}", _key(part))  # noqa: S608
+
+
+def _view(row: tuple[Any, ...]) -> SegmentView:
+    base, stop, size_bytes, largest_ms, append_ms = row
+    return SegmentView(
+        base=base, next_base=stop, size_bytes=size_bytes, largest_timestamp_ms=largest_ms, append_ms=append_ms
+    )
+
+
+def _partition(row: tuple[Any, ...]) -> CatalogPartition:
+    return CatalogPartition(
+        part=PartitionId(Uuid(row[0]), row[1]),
+        topic=row[2],
+        copied_to=row[3],
+        log_start=row[4],
+        delete_delay_ms=row[5],
+        head_dirty=bool(row[6]),
+    )
+
+
+def _topic_row(state: TopicState) -> tuple[Any, ...]:
+    config = json.dumps(state.config, sort_keys=True)
+    times = state.created_ms, state.deleted_ms
+    return state.topic_id.raw, state.topic, state.partitions, config, *times, state.adopted
+
+
+def _topic(row: tuple[Any, ...]) -> TopicState:
+    return TopicState(
+        topic_id=Uuid(row[0]),
+        topic=row[1],
+        partitions=row[2],
+        config=json.loads(row[3]),
+        created_ms=row[4],
+        deleted_ms=row[5],
+        adopted=None if row[6] is None else bool(row[6]),
+    )

@@ -1,0 +1,105 @@
+"""Decides which segments are authoritative when the bucket has several for the same offsets.
+
+Every reader of the bucket applies the same rules (remote/LAYOUT.md, "One writer"). Segments that a later run has
+superseded are excluded. Among the rest, the higher epoch wins, then an intact segment, then one that the head lists,
+and then the smaller id.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from tierd.base.ids import Uuid
+from tierd.remote.metadata.heads import Head
+from tierd.tiering.catalog.schema import CatalogSegment
+
+
+@dataclass(frozen=True, slots=True)
+class RunStart:
+    """A claimed epoch and the offset of its first append to a partition."""
+
+    epoch: int
+    first_append: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OverlapCriteria:
+    """What the claims, the head and the listing contribute to the decision for one partition."""
+
+    runs: Sequence[RunStart] = ()
+    head_epoch: int | None = None
+    in_head: frozenset[Uuid] = field(default_factory=frozenset)
+    faulty: frozenset[Uuid] = field(default_factory=frozenset)
+    """Segments with a missing or corrupt object."""
+    prefer_head: bool = False
+    """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
+
+    @classmethod
+    def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "OverlapCriteria":
+        if head is None:
+            return cls(runs=runs, faulty=frozenset(faulty))
+        listed_ids = frozenset(entry.segment_id for entry in head.entries)
+        return cls(
+            runs=runs,
+            head_epoch=head.epoch,
+            in_head=listed_ids,
+            faulty=frozenset(faulty),
+            prefer_head=head.node is not None,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class OverlapResolution:
+    authoritative: tuple[CatalogSegment, ...]
+    """Ascending, without overlap."""
+    superseded: tuple[CatalogSegment, ...]
+
+
+def resolve_overlaps(segments: Iterable[CatalogSegment], lineage: OverlapCriteria) -> OverlapResolution:
+    winners: list[CatalogSegment] = []  # ascending, without overlap
+    superseded: list[CatalogSegment] = []
+    for segment in sorted(segments, key=lambda candidate: _rank(candidate, lineage)):
+        if _is_in_current_history(segment, lineage) and _fits_between(winners, segment):
+            insort(winners, segment, key=_base)
+        else:
+            superseded.append(segment)
+    return OverlapResolution(tuple(winners), tuple(sorted(superseded, key=_base)))
+
+
+def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> bool:
+    index = bisect_left(winners, segment.remote.base, key=_base)
+    return not any(_overlap(segment, neighbour) for neighbour in winners[max(0, index - 1) : index + 1])
+
+
+def _rank(segment: CatalogSegment, lineage: OverlapCriteria) -> tuple[int, bool, bool, Uuid]:
+    segment_id = segment.remote.segment_id
+    return (
+        0 if lineage.prefer_head else -_last_epoch(segment),
+        segment_id in lineage.faulty,
+        segment_id not in lineage.in_head,
+        segment_id,
+    )
+
+
+def _last_epoch(segment: CatalogSegment) -> int:
+    return segment.remote.epochs[-1].epoch if segment.remote.epochs else -1
+
+
+def _base(segment: CatalogSegment) -> int:
+    return segment.remote.base
+
+
+def _overlap(first: CatalogSegment, second: CatalogSegment) -> bool:
+    return first.remote.base < second.remote.next_base and second.remote.base < first.remote.next_base
+
+
+def _is_in_current_history(segment: CatalogSegment, lineage: OverlapCriteria) -> bool:
+    """Return False if a later run reused the segment's offsets, or if an earlier owner wrote it and the head omits
+    it."""
+    remote = segment.remote
+    for run in lineage.runs:
+        if remote.epochs and _last_epoch(segment) < run.epoch and remote.next_base > run.first_append:
+            return False
+    if lineage.head_epoch is None or segment.owner_epoch is None or remote.segment_id in lineage.in_head:
+        return True
+    return segment.owner_epoch >= lineage.head_epoch

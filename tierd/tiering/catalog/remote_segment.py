@@ -1,0 +1,109 @@
+"""The description of a remote segment, and the interfaces between the catalog, the remote reader and the tierer."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.segment.index_bundle import IndexLayout
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.view import LogSlice, SegmentView, TimestampOffset
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemoteSegment:
+    """A committed segment over offsets [base, next_base)."""
+
+    part: PartitionId
+    topic: str
+    """The topic's name at upload time. It is part of the key."""
+    base: int
+    next_base: int
+    segment_id: Uuid
+    stem: str
+    """The full key of its three objects, without the suffix."""
+    size_bytes: int
+    """The size of the local file. An empty segment has no objects."""
+    indexes_bytes: int
+    log_etag: str | None
+    """A hint (see `etag_check`). If it is None, the content is checked before the first read."""
+    indexes_etag: str | None
+    log_crc: int | None
+    """The CRC-32C of the whole object, if it was recorded."""
+    indexes_crc: int | None
+    layout: IndexLayout
+    largest_timestamp_ms: int | None
+    largest_timestamp_offset: int | None
+    """The offset of the first record with the largest timestamp, if known."""
+    append_ms: int
+    """The wall clock time of the last append."""
+    epochs: tuple[EpochStart, ...]
+    """The leader epochs in the segment, with start offsets clipped to `base`."""
+    stored_bytes: int | None = None
+    """The size of the `.log` object if it is compressed or encrypted. None if it is identical to the local file."""
+    key_id: str | None = None
+    """The id of the encryption key."""
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the `.log` object."""
+        return self.size_bytes if self.stored_bytes is None else self.stored_bytes
+
+    @property
+    def view(self) -> SegmentView:
+        return SegmentView(
+            base=self.base,
+            next_base=self.next_base,
+            size_bytes=self.size_bytes,
+            largest_timestamp_ms=self.largest_timestamp_ms,
+            append_ms=self.append_ms,
+        )
+
+    @property
+    def log_key(self) -> str:
+        return self.stem + ".log"
+
+    @property
+    def indexes_key(self) -> str:
+        return self.stem + ".indexes"
+
+    @property
+    def manifest_key(self) -> str:
+        return self.stem + ".rsm-manifest"
+
+
+class SegmentSource(Protocol):
+    """Looks up committed segments; the catalog implements it. Thread-safe, with one short query per call.
+
+    Segments whose deletion has started are not returned. If two overlap, the higher base offset is preferred.
+    """
+
+    def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
+        """Return the segment with base <= *offset* < next_base."""
+
+    def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
+        """Return the first segment with base >= *offset*. Pass a segment's `next_base` to get its successor."""
+
+    def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
+        """Return the segments that overlap [start, stop), ascending."""
+
+
+class RemoteReads(Protocol):
+    """The tierer's interface to `RemoteReader`, with the semantics of the broker's `RemoteTier`. Event loop only.
+
+    A returned LogSlice refers to cache files. They stay open and cached until the broker has sent them and the slice is
+    released.
+    """
+
+    async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice: ...
+
+    async def by_time(
+        self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int
+    ) -> TimestampOffset | None: ...
+
+    async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None: ...
+
+    def forget(self, segment_id: Uuid) -> None:
+        """Drop the unused cache entries of a segment that is being deleted."""
+
+    async def close(self) -> None: ...

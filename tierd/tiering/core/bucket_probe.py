@@ -1,0 +1,100 @@
+"""Reports the server's capabilities at startup, and harmful bucket configuration at startup and once a day."""
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from tierd.base.backoff import Backoff
+from tierd.base.clock import SystemClock
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.remote.features.bucket_config import bucket_warnings, read_bucket_config
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.tiering.core.context import TiererContext
+
+if TYPE_CHECKING:
+    from tierd.remote.s3.capability_probe import Prober
+
+log = logging.getLogger(__name__)
+
+_STOP_POLL_S = 0.1
+_MAX_BACKOFF_FACTOR = 300
+
+
+async def report_capabilities(context: TiererContext) -> None:
+    """Complete the capability probe and report its results. Retries with backoff until the tierer stops."""
+    prober = await context.blocking(lambda: _prober_of(context.bucket))
+    delays_s = Backoff(context.options.retry_ms, _MAX_BACKOFF_FACTOR * context.options.retry_ms).delays_s()
+    is_complete = await _complete_probe(context, prober)
+    await check_bucket_config(context)
+    while not is_complete:
+        for _ in range(max(1, round(next(delays_s) / _STOP_POLL_S))):
+            if context.stopping or not context.held:
+                return
+            await asyncio.sleep(_STOP_POLL_S)
+        is_complete = await _complete_probe(context, prober)
+
+
+async def has_conditional_writes(context: TiererContext) -> bool:
+    return await context.blocking(lambda: _prober_of(context.bucket).has_conditional_writes())
+
+
+async def require_ranged_reads(context: TiererContext) -> None:
+    """Call before evicting. Raises RemoteUnavailable unless the server is known to support ranged reads."""
+    prober = _own_prober(context.bucket)
+    if prober is not None and not prober.result("ranges") and not await context.blocking(prober.has_ranged_reads):
+        raise RemoteUnavailable(
+            "cannot evict: the bucket's server does not support ranged reads, so consumers could not read evicted"
+            " segments; fix the server or its proxy, then restart tierd"
+        )
+
+
+async def _complete_probe(context: TiererContext, prober: "Prober") -> bool:
+    """Publish the results so far in the log and in `status`. False if a check has to be repeated."""
+    failures = []
+    try:
+        await context.blocking(prober.report)
+    except TierdError as error:
+        failures.append(f"the capability probe is incomplete and will be retried: {error}")
+    table = prober.table()
+    notes = (*(f"{name}: no: {consequence}" for name, supported, consequence in table if not supported), *failures)
+    for note in notes:
+        if note not in context.probe_warnings:
+            log.warning("bucket: %s", note)
+    for name, supported, _ in table:
+        if supported and not failures:
+            log.info("bucket: %s: yes", name)
+    context.probe_warnings = notes
+    return not failures
+
+
+async def check_bucket_config(context: TiererContext) -> None:
+    """Read the lifecycle, versioning and lock configuration, which may change at any time, and log new warnings."""
+    bucket = context.bucket
+    try:
+        config = await context.blocking(lambda: read_bucket_config(bucket.store))
+    except TierdError as error:
+        log.warning("cannot read the bucket configuration: %s", error)
+        return
+    if config is not None:
+        found = tuple(bucket_warnings(config, bucket.keys.prefix))
+        for line in found:
+            if line not in context.config_warnings:
+                log.warning("bucket: %s", line)
+        context.config_warnings = found
+
+
+def _own_prober(bucket: Bucket) -> "Prober | None":
+    """The prober of an S3 store from `open_store`, below any wrappers; None for other stores."""
+    store: object = bucket.store
+    while hasattr(store, "plain"):
+        store = store.plain
+    return getattr(store, "prober", None)
+
+
+def _prober_of(bucket: Bucket) -> "Prober":
+    """Blocks, because it may import boto3."""
+    from tierd.remote.s3.capability_probe import Prober
+
+    store = bucket.store.plain if isinstance(bucket.store, MonitoredStore) else bucket.store
+    return _own_prober(bucket) or Prober(store, bucket.keys.own_folder, SystemClock())

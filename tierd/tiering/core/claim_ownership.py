@@ -1,0 +1,71 @@
+"""Fencing in own mode: the run with the newest claim owns the whole bucket."""
+
+import logging
+from dataclasses import dataclass
+
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId
+from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.heads import Head
+from tierd.remote.status.failures import Operation, printable
+from tierd.remote.status.views import Claim, ClaimState
+from tierd.storage.view import PartitionView
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.ownership import COMMIT_WITHIN_MS, Ownership
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class BucketClaimOwnership(Ownership):
+    """Checks ownership with one LIST request for newer claims. Once fenced, it stays fenced for all partitions."""
+
+    context: TiererContext
+    verified_ms: int | None = None
+    """Monotonic start time of the last successful check."""
+
+    async def verify(self, max_age_ms: int = 0) -> bool:
+        context = self.context
+        if not context.held:
+            return False
+        try:
+            await context.blocking(lambda: self._require_newest_claim(max_age_ms))
+        except ClaimLost as lost:
+            self._mark_claim_lost(str(lost))
+        except TierdError as error:  # includes a newer claim that cannot be read: nothing is written meanwhile
+            if not isinstance(error, RemoteUnavailable):
+                log.error("cannot verify bucket ownership: %s", error)
+            context.claim_status.verify_error = f"cannot verify bucket ownership: {printable(str(error))}"
+            context.failures.failed(Operation.CLAIM, error)
+            return False
+        context.claim_status.verify_error = None
+        context.failures.succeeded(Operation.CLAIM)
+        return context.held
+
+    def require_can_commit(self, part: PartitionId, epoch: int) -> None:
+        self._require_newest_claim(COMMIT_WITHIN_MS)
+
+    def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
+        return new
+
+    def mark_fenced(self, part: PartitionId, detail: str) -> None:
+        self._mark_claim_lost(detail)
+
+    def owns(self, part: PartitionId) -> bool:
+        return True
+
+    def leader_epoch(self, part: PartitionId) -> int:
+        return self.context.claim.epoch
+
+    def is_log_reconciled(self, view: PartitionView) -> bool:
+        return self.context.held and view.leader_epoch == self.context.claim.epoch
+
+    def _mark_claim_lost(self, detail: str) -> None:
+        self.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=self.context.claim.epoch, detail=detail))
+
+    def _require_newest_claim(self, max_age_ms: int) -> None:
+        started_ms, bucket = self.context.clock.monotonic_ms(), self.context.bucket
+        if self.verified_ms is None or started_ms - self.verified_ms >= max_age_ms:
+            claims.check_not_fenced(bucket.store, bucket.keys, self.context.claim.epoch)
+            self.verified_ms = started_ms

@@ -1,0 +1,99 @@
+"""The dependencies that all components of the tierer share."""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor
+from dataclasses import InitVar, dataclass, field, replace
+from typing import TypeVar
+
+from tierd.base.clock import Clock
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.state_files import PAUSED
+from tierd.remote.status.failures import Operation
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.lost_segments import LostSegments
+from tierd.tiering.catalog.refused_deletes import RefusedDeletes
+from tierd.tiering.core.clock_guard import ClockGuard
+from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.core.ownership import ClaimStatus, Ownership
+from tierd.tiering.core.partition_views import PartitionViews
+from tierd.tiering.core.upload_pause import Pause, read_pause
+from tierd.tiering.model.local_tier import LocalTier
+from tierd.tiering.model.options import TiererOptions
+
+Result = TypeVar("Result")
+
+
+@dataclass(slots=True)
+class TiererContext:
+    """Passed to every component. Only the event loop thread modifies it."""
+
+    options: TiererOptions
+    clock: Clock
+    bucket: Bucket
+    catalog: Catalog
+    local: LocalTier
+    threads: Executor
+    """Runs blocking calls. Never submit upload parts here: their callers wait in this pool and could deadlock."""
+    clock_guard: ClockGuard
+    losses: LostSegments
+    create_ownership: InitVar[Callable[["TiererContext"], Ownership]]
+    drop_cached: Callable[[Uuid], None] = lambda _: None
+    """Removes a segment from the read caches."""
+    failures: FailureTracker = field(default_factory=FailureTracker)
+    views: PartitionViews = field(init=False)
+    claim_status: ClaimStatus = field(init=False)
+    ownership: Ownership = field(init=False)
+    refusals: RefusedDeletes = field(init=False)
+    paused: Pause | None = field(init=False)
+    """Set by `tierd pause` and cleared by `tierd resume`. Nothing is uploaded while it is set."""
+    stopping: bool = False
+    node: int | None = None
+    """In watch mode, the id of the watched Kafka broker."""
+    corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
+    """The parse error of each partition whose head is corrupt."""
+    probe_warnings: tuple[str, ...] = ()
+    """Warnings about features that the bucket's server lacks."""
+    config_warnings: tuple[str, ...] = ()
+    """Warnings about harmful bucket configuration, such as lifecycle rules."""
+
+    def __post_init__(self, create_ownership: Callable[["TiererContext"], Ownership]) -> None:
+        self.views = PartitionViews(self.catalog)
+        self.claim_status = ClaimStatus(self.failures, lambda claim: self.local.claim_changed(claim))
+        self.ownership = create_ownership(self)
+        self.refusals = RefusedDeletes(self.catalog)
+        self.failures.add_source(self.refusals.failures)
+        self.paused = read_pause(self.options.state_dir / PAUSED)
+
+    async def blocking(self, work: Callable[[], Result]) -> Result:
+        return await asyncio.get_running_loop().run_in_executor(self.threads, work)
+
+    @property
+    def claim(self) -> Claim:
+        return self.claim_status.claim
+
+    @property
+    def held(self) -> bool:
+        """Whether the claim was held when last checked. `ownership.verify` checks again."""
+        return self.claim_status.claim.state is ClaimState.HELD
+
+    def now_ms(self) -> int:
+        """Return the bucket server's time, for object ages, or the local time before its first response."""
+        server_ms = self.bucket.store.now_ms()
+        return self.clock.now_ms() if server_ms is None else server_ms
+
+    def partition_failed(self, operation: Operation, error: BaseException, part: PartitionId) -> None:
+        """Record a failed attempt under the key *part*."""
+        view, row = self.views.get(part), self.catalog.partition(part)
+        topic = view.name.topic if view is not None else row.topic if row is not None else str(part.topic_id)
+        self.failures.failed(operation, error, part, topic=topic, partition=part.partition)
+
+    def notify_broker(self, part: PartitionId) -> None:
+        """Send the partition's current remote state to the broker."""
+        self.local.remote_changed(self.remote(part))
+
+    def remote(self, part: PartitionId) -> RemotePartition:
+        remote = self.catalog.remote_partition(part)
+        return replace(remote, lost=self.losses.ranges(part), rotten_head=self.corrupt_heads.get(part))

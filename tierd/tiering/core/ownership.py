@@ -1,0 +1,87 @@
+"""Fencing: the interface that decides whether this tierer may write to the bucket, and the state of its claim."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Protocol
+
+from tierd.base.ids import PartitionId
+from tierd.remote.metadata.heads import Head
+from tierd.remote.status.failures import Operation
+from tierd.remote.status.views import Claim, ClaimState
+from tierd.storage.view import PartitionView
+from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.startup.run_record import Run, pending_detail
+
+COMMIT_WITHIN_MS = 1_000
+"""A commit may rely on a successful ownership check that started this recently, which saves a LIST request."""
+
+UNCLAIMED = Claim(state=ClaimState.PENDING, epoch=0, detail="not opened yet")
+
+
+class Ownership(Protocol):
+    """Decides which partitions this tierer may write. Methods run on the event loop unless they say otherwise.
+
+    Own mode uses `BucketClaimOwnership` and watch mode uses `LeaderOwnership`.
+    """
+
+    async def verify(self, max_age_ms: int = 0) -> bool:
+        """Return whether the tierer may write now; False if it is fenced or the bucket is unreachable.
+
+        Call it before each batch of evictions, deletes, heads or topic files. A successful check that started less
+        than *max_age_ms* ago is reused.
+        """
+
+    def require_can_commit(self, part: PartitionId, epoch: int) -> None:
+        """Raise ClaimLost if an upload that started in *epoch* may no longer commit.
+
+        Call it in a thread, immediately before writing the manifest. Also raises RemoteUnavailable, and CorruptFile if
+        a newer claim is unreadable.
+        """
+
+    def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
+        """Return the head to write in place of *old*, given *new* from the catalog. Runs in a thread."""
+
+    def mark_fenced(self, part: PartitionId, detail: str) -> None:
+        """Record that a write to *part* found another owner."""
+
+    def owns(self, part: PartitionId) -> bool:
+        """Return whether this tierer is responsible for the partition's objects."""
+
+    def leader_epoch(self, part: PartitionId) -> int:
+        """Return the epoch under which the partition's segments, head and topic file are written."""
+
+    def is_log_reconciled(self, view: PartitionView) -> bool:
+        """Return whether the local log is known to continue the remote log. Until then the two may have diverged."""
+
+
+@dataclass(slots=True)
+class ClaimStatus:
+    """Whether the claim is pending, held or lost, and why. In watch mode, "held" means that the bucket is usable."""
+
+    failures: FailureTracker
+    on_change: Callable[[Claim], None]
+    claim: Claim = UNCLAIMED
+    run: Run | None = None
+    verify_error: str | None = None
+    """Why the last ownership check failed; None after a successful one."""
+    full_bucket_epoch: int | None = None
+    """While the claim is pending only because the bucket is full: the epoch of this catalog's previous run."""
+
+    @property
+    def why_not_owned(self) -> str:
+        """Why `Ownership.verify` has just returned False."""
+        return self.claim.detail or self.verify_error or "the bucket does not answer"
+
+    def update(self, claim: Claim) -> None:
+        if claim.state is not ClaimState.PENDING:
+            self.failures.succeeded(Operation.CLAIM)
+        if claim != self.claim:
+            self.claim = claim
+            self.on_change(claim)
+
+    def record_failure(self, url: str, error: BaseException, full_bucket_epoch: int | None = None) -> None:
+        """Record a failed attempt to claim or join the bucket. A pending claim shows *error* as its detail."""
+        self.full_bucket_epoch = full_bucket_epoch
+        self.failures.failed(Operation.CLAIM, error)
+        if self.claim.state is ClaimState.PENDING and self.run is not None:  # before that, `open` reports it
+            self.update(replace(self.claim, detail=pending_detail(url, error)))

@@ -1,0 +1,37 @@
+"""The tierer's snapshots of the local logs: closed segments, offsets and topic settings of each partition."""
+
+from collections.abc import Iterator, Mapping
+
+from tierd.base.ids import PartitionId
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.catalog import Catalog
+
+
+class PartitionViews(Mapping[PartitionId, PartitionView]):
+    """The latest view of each partition. The broker supplies them; in watch mode, they are built from Kafka's files."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._views: dict[PartitionId, PartitionView] = {}
+
+    def __getitem__(self, part: PartitionId) -> PartitionView:
+        return self._views[part]
+
+    def __iter__(self) -> Iterator[PartitionId]:
+        return iter(self._views)
+
+    def __len__(self) -> int:
+        return len(self._views)
+
+    def put(self, view: PartitionView) -> None:
+        self._views[view.id] = view
+
+    def remove(self, part: PartitionId) -> PartitionView | None:
+        return self._views.pop(part, None)
+
+    def name_of(self, part: PartitionId) -> str:
+        """Return "topic-partition" for messages. Falls back to the catalog, and then to the topic id."""
+        if (view := self._views.get(part)) is not None:
+            return str(view.name)
+        row = self._catalog.partition(part)
+        return str(part) if row is None else f"{row.topic}-{part.partition}"

@@ -1,0 +1,227 @@
+"""Decides which segments to upload, which to evict, and how far the log start offset may advance. Performs no I/O.
+
+The rules follow Kafka's. A segment's age is based on the earlier of its largest timestamp and its append time, so a
+timestamp in the future cannot prevent deletion.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from tierd.remote.status.views import ClaimState, Waiting, WaitReason
+from tierd.storage.retention import plan_local_retention, plan_total_retention
+from tierd.storage.view import PartitionView, SegmentView
+
+HUNG_MS = 10_000
+"""An upload is reported as hung once the bucket has not responded for this long."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UploadInputs:
+    claim: ClaimState
+    copied_to: int | None
+    loaded: bool
+    """Whether the partition's remote state is in the catalog. Nothing is uploaded before that."""
+    copying: int | None = None
+    """The base offset of the segment that is being uploaded. `copying_ms` is the time spent on it."""
+    copying_ms: int = 0
+    unresponsive_ms: int = 0
+    quota: str | None = None
+    """The name of the setting that is throttling uploads."""
+    retrying: str | None = None
+    """A description of the last failure and the next retry."""
+    expired_below: int = 0
+    """Segments below this offset have expired and are not uploaded."""
+    paused: str | None = None
+    """A description of the global pause, if there is one."""
+    now_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class UploadPlan:
+    """The segments to upload now, oldest first, and the reason why the one after them must wait."""
+
+    segments: tuple[SegmentView, ...]
+    waiting: Waiting | None
+
+
+def uncopied(view: PartitionView, copied_to: int | None) -> tuple[SegmentView, ...]:
+    """Return the closed segments that end above both the remote end offset and the log start offset, oldest first."""
+    start = max(copied_to or 0, view.log_start)
+    return tuple(segment for segment in view.closed if segment.next_base > start)
+
+
+def plan_uploads(view: PartitionView, inputs: UploadInputs) -> UploadPlan:
+    """Return the contiguous segments that can be uploaded now.
+
+    A segment must be closed and below the last stable offset and the recovery point, so that the bucket is never ahead
+    of the disk. Nothing is uploaded before the bucket is loaded and claimed, or while compaction replaces segments.
+    """
+    pending = uncopied(view, inputs.copied_to)
+    blocked = _blocked(view, inputs, pausing=bool(pending) or not inputs.loaded)
+    if blocked is not None:
+        return UploadPlan((), blocked)
+    ready: list[SegmentView] = []
+    for segment in pending:
+        waiting = (
+            _wait_for_expiry(segment, inputs)
+            or _wait_for_stability(view, segment)
+            or _wait_for_compaction(view, segment, inputs.now_ms)
+            or _wait_for_lag(view, segment, inputs.now_ms)
+        )
+        if waiting is not None:
+            return UploadPlan(tuple(ready), waiting)
+        ready.append(segment)
+    return UploadPlan(tuple(ready), _wait_for_roll(view, ready))
+
+
+def as_if_rolled(view: PartitionView, now_ms: int) -> PartitionView:
+    """Return *view* as it will be once its active segment is closed and flushed."""
+    if not view.active_bytes:
+        return view
+    active = SegmentView(
+        base=view.active_base,
+        next_base=view.log_end,
+        size_bytes=view.active_bytes,
+        largest_timestamp_ms=None,
+        append_ms=now_ms,
+    )
+    return replace(
+        view, closed=(*view.closed, active), active_base=view.log_end, active_bytes=0, recovery_point=view.log_end
+    )
+
+
+def plan_repairs(
+    view: PartitionView, inputs: UploadInputs, lost: Mapping[tuple[int, int], int]
+) -> tuple[tuple[SegmentView, ...], tuple[tuple[int, int], ...]]:
+    """Return the local segments that can replace *lost* ones, oldest first, and the ranges that have no replacement.
+
+    *lost* maps offset ranges to sizes. A replacement must have the same range, or it would overlap its neighbors. It
+    must not be smaller either: it would then lack records that the remains of the old copy may still have.
+    """
+    local = {
+        (segment.base, segment.next_base): segment
+        for segment in view.closed
+        if segment.size_bytes >= lost.get((segment.base, segment.next_base), 0)
+    }
+    unrepairable = tuple(span for span in sorted(lost) if span not in local)
+    if _blocked(view, inputs) is not None:
+        return (), unrepairable
+    repairs = (local[span] for span in sorted(lost) if span in local)
+    return tuple(segment for segment in repairs if _wait_for_stability(view, segment) is None), unrepairable
+
+
+def why_waiting(view: PartitionView, inputs: UploadInputs) -> Waiting | None:
+    """Return why the next segment is not in the bucket yet, or None if there is nothing to upload."""
+    plan = plan_uploads(view, inputs)
+    if not plan.segments:
+        return plan.waiting
+    segment = plan.segments[0]
+    if inputs.copying is not None:
+        progress = f"segment {inputs.copying} has been uploading for {inputs.copying_ms // 1000} s"
+        if inputs.unresponsive_ms >= HUNG_MS:
+            return Waiting(
+                WaitReason.HUNG, f"{progress}; the bucket has not responded for {inputs.unresponsive_ms // 1000} s"
+            )
+        if inputs.quota is not None:
+            return Waiting(WaitReason.QUOTA, f"{progress}, throttled by {inputs.quota}")
+        return Waiting(WaitReason.COPYING, progress)
+    if inputs.retrying is not None:
+        return Waiting(WaitReason.RETRYING, inputs.retrying)
+    return Waiting(WaitReason.COPYING, f"segment {segment.base} is next, {len(plan.segments)} in the queue")
+
+
+def _blocked(view: PartitionView, inputs: UploadInputs, *, pausing: bool = True) -> Waiting | None:
+    """Return what blocks all uploads of the partition. A pause is reported only with *pausing*."""
+    if not view.settings.remote_storage_enable:
+        return Waiting(WaitReason.UNTIERED, "remote.storage.enable=false")
+    if pausing and view.settings.remote_log_copy_disable:
+        return Waiting(WaitReason.PAUSED, "remote.log.copy.disable=true")
+    if pausing and inputs.paused is not None:
+        return Waiting(WaitReason.PAUSED, inputs.paused)
+    if view.cleaning:
+        return Waiting(WaitReason.CLEANING, "its closed segments are being compacted")
+    if inputs.claim is not ClaimState.HELD:
+        return Waiting(WaitReason.CLAIM, f"the claim on the bucket is {inputs.claim.value}")
+    if not inputs.loaded:
+        return Waiting(WaitReason.UNKNOWN, "the partition's remote state is not known yet")
+    return None
+
+
+def _wait_for_expiry(segment: SegmentView, inputs: UploadInputs) -> Waiting | None:
+    """Later segments also wait until the log start offset has advanced, so that uploads stay contiguous."""
+    if segment.next_base > inputs.expired_below:
+        return None
+    return Waiting(WaitReason.EXPIRED, f"segment {segment.base} has expired and will be deleted without being uploaded")
+
+
+def _wait_for_stability(view: PartitionView, segment: SegmentView) -> Waiting | None:
+    if segment.next_base > view.last_stable:
+        detail = view.pinned_by or f"the last stable offset is {view.last_stable}"
+        return Waiting(WaitReason.OPEN_TRANSACTION, f"segment {segment.base} ends at {segment.next_base}: {detail}")
+    if segment.next_base > view.recovery_point:
+        return Waiting(WaitReason.UNFLUSHED, f"segment {segment.base} is not flushed beyond {view.recovery_point}")
+    return None
+
+
+def _wait_for_compaction(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:
+    """A segment of a compacted topic waits for compaction, but no longer than the topic's limits allow."""
+    if not view.settings.compacted or segment.next_base <= (view.cleaned_to or 0):
+        return None
+    limits = (view.settings.max_compaction_lag_ms, view.settings.tierd_archive_max_age_ms)
+    limit_ms = min((limit for limit in limits if limit is not None), default=None)
+    if limit_ms is not None and now_ms - segment.append_ms >= limit_ms:
+        return None
+    until = "" if limit_ms is None else f", for at most {limit_ms} ms after its last append"
+    return Waiting(WaitReason.UNCLEANED, f"segment {segment.base} is waiting for compaction{until}")
+
+
+def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:
+    """Apply `tierd.copy.lag.ms`. An append time in the future is ignored, so a wrong clock cannot delay uploads."""
+    age_ms, lag_ms = now_ms - segment.append_ms, view.settings.tierd_copy_lag_ms
+    if not 0 <= age_ms < lag_ms:
+        return None
+    return Waiting(
+        WaitReason.LAG, f"tierd.copy.lag.ms delays segment {segment.base} for another {(lag_ms - age_ms) // 1000} s"
+    )
+
+
+def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView]) -> Waiting | None:
+    if ready or view.active_bytes == 0:
+        return None
+    return Waiting(WaitReason.ACTIVE, f"segment {view.active_base} is still active ({view.active_bytes} bytes)")
+
+
+def truncated_segments_end(view: PartitionView, remote: Iterable[SegmentView]) -> int:
+    """Return the end of the last local segment that is smaller than its remote copy, or else the local start offset.
+
+    A segment never shrinks after upload, so a smaller file means that the disk has lost records.
+    """
+    copies = {copy.base: copy for copy in remote}
+    end = view.local_start
+    for segment in view.closed:
+        offset, size_bytes = segment.base, 0
+        while offset < segment.next_base and offset in copies:
+            size_bytes += copies[offset].size_bytes
+            offset = copies[offset].next_base
+        if offset == segment.next_base and segment.size_bytes < size_bytes:
+            end = offset
+    return end
+
+
+def local_start_target(
+    view: PartitionView,
+    committed: Iterable[tuple[int, int]],
+    *,
+    now_ms: int,
+    everything: bool = False,
+    given_up: int = 0,
+) -> int:
+    """Return the local start offset after the evictions that local retention allows now."""
+    evictions, _ = plan_local_retention(view, committed, now_ms=now_ms, everything=everything, given_up=given_up)
+    return max(view.local_start, evictions[-1].segment.next_base if evictions else 0)
+
+
+def log_start_target(view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int) -> int:
+    """Return the log start offset after the deletions that total retention allows now."""
+    expired = plan_total_retention(view, remote, now_ms=now_ms)
+    return expired[-1].segment.next_base if expired else view.log_start

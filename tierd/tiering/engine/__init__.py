@@ -1,0 +1,1 @@
+"""Builds the tierer's components, connects them and schedules their periodic work."""

@@ -1,0 +1,225 @@
+"""The components that own mode, watch mode and import share: upload, retention, integrity and cleanup.
+
+Event loop thread only. A tierer object does not depend on the tierer process, so tests can drive it directly.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.errors import DiskFull
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.state_files import PAUSED, SET_ASIDE
+from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation
+from tierd.remote.status.views import RemoteStatus
+from tierd.remote.store_factory import Bucket
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.state.quarantine import Quarantine
+from tierd.tiering.admin.copy_and_evict import CopyAndEvictCommands
+from tierd.tiering.admin.key_rotation import KeyRotation
+from tierd.tiering.admin.status import partition_statuses, status_notes
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.lost_segments import LostSegments
+from tierd.tiering.core.bucket_probe import check_bucket_config
+from tierd.tiering.core.claim_ownership import BucketClaimOwnership
+from tierd.tiering.core.clock_guard import ClockGuard
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.ownership import Ownership
+from tierd.tiering.core.upload_pause import Pause, PauseResult, save_pause
+from tierd.tiering.engine.periodic_jobs import PeriodicJobs
+from tierd.tiering.gc.sweeper import Sweeper
+from tierd.tiering.integrity.checker import IntegrityChecker
+from tierd.tiering.integrity.gap_manager import GapManager
+from tierd.tiering.integrity.scheduled_verify import ScheduledVerifier
+from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.model.local_tier import LocalTier
+from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.retention.emergency_drop import EmergencyDropper
+from tierd.tiering.retention.full_bucket import SpaceReclaimer
+from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
+from tierd.tiering.retention.manager import RetentionManager
+from tierd.tiering.upload.scheduler import UploadScheduler
+
+log = logging.getLogger(__name__)
+
+_THREADS = 8
+
+
+class BaseTierer:
+    """Subclasses acquire write access to the bucket and supply the partition views, then call `schedule`."""
+
+    def __init__(
+        self,
+        options: TiererOptions,
+        clock: Clock,
+        bucket: Bucket,
+        catalog: Catalog,
+        local: LocalTier,
+        *,
+        disk: Disk | None = None,
+        forget: Callable[[Uuid], None] = lambda _: None,
+        fatal: Callable[[BaseException], None] | None = None,
+        ownership: Callable[[TiererContext], Ownership] = BucketClaimOwnership,
+    ) -> None:
+        catalog.use_prefix(bucket.keys)
+        self._threads = ThreadPoolExecutor(_THREADS, "bucket")
+        self.context = TiererContext(
+            options=options,
+            clock=clock,
+            bucket=bucket,
+            catalog=catalog,
+            local=local,
+            threads=self._threads,
+            clock_guard=ClockGuard(clock, options.clock_limit_ms, server_has_clock=bucket.url.startswith("s3:")),
+            losses=LostSegments(catalog),
+            create_ownership=ownership,
+            drop_cached=forget,
+        )
+        self._jobs = PeriodicJobs(lambda: self.context.stopping, fatal, self.context.failures)
+        self._disk = disk or PosixDisk()
+        quarantine = Quarantine(options.state_dir / SET_ASIDE, self._disk)
+        self.publisher = MetadataPublisher(self.context, quarantine, local.tombstone_written)
+        self.scheduler = UploadScheduler(
+            self.context, self.publisher.ensure_head_current, self._on_uploaded, self._on_expired_before_upload
+        )
+        self.disk_space = DiskSpaceMonitor(options.disk_evict_bytes, clock, self._disk.free_bytes)
+        self.integrity = IntegrityChecker(self.context, self.scheduler.wake)
+        self.retention = RetentionManager(self.context, self.publisher, self.integrity, self.disk_space.is_low)
+        self.reclaimer = SpaceReclaimer(self.context, self.retention, self.publisher)
+        self.dropper = EmergencyDropper(self.context, self.scheduler, self.retention, self._disk)
+        self.commands = CopyAndEvictCommands(self.context, self.scheduler, self.retention, self.publisher)
+        self.rotation = KeyRotation(self.context)
+        self.gaps = GapManager(self.context, self.scheduler, self.publisher)
+        self.sweeper = Sweeper(self.context, self.retention.blocking_reason)
+        self.verifier = ScheduledVerifier(self.context, self._disk, self.recheck_range)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._pause_lock = asyncio.Lock()
+        self.context.failures.add_source(self._retention_failures)
+
+    def schedule(self) -> None:
+        """Start the periodic jobs."""
+        options = self.context.options
+        self._jobs.start(
+            (self._verify_ownership, options.owner_interval_ms),
+            (self.publisher.tick, options.remote.head_interval_ms),
+            (self.retention.tick, options.retention_interval_ms),
+            (self.delete_expired, options.delete_interval_ms),
+            (self.retention.tick_if_low_on_space, options.disk_space_poll_ms),
+            (self.sweeper.tick, options.sweep_poll_ms),
+            (self.verifier.tick, options.verify_poll_ms),
+            (self.dropper.tick, options.disk_space_poll_ms),
+            (self._check_bucket_config, options.bucket_config_poll_ms),
+        )
+
+    def reconfigure(self, options: TiererOptions) -> None:
+        """Apply reloaded settings. *options* differ from the current ones only in settings that can change at run
+        time."""
+        self.context.options = options
+        self.disk_space.limit_bytes = options.disk_evict_bytes
+        self.dropper.limit_bytes = options.disk_drop_bytes
+
+    async def _verify_ownership(self) -> None:
+        """Detect a takeover even while there is nothing to upload, because the broker accepts writes until it is
+        fenced."""
+        await self.context.ownership.verify(self.context.options.owner_interval_ms // 2)
+
+    async def delete_expired(self) -> None:
+        await self.retention.deleter.tick()
+        await self.reclaimer.tick()
+
+    async def _check_bucket_config(self) -> None:
+        if self.context.held:
+            await check_bucket_config(self.context)
+
+    def _on_uploaded(self, part: PartitionId) -> None:
+        self._spawn(self.retention.after_upload(part))
+
+    def _on_expired_before_upload(self, part: PartitionId) -> None:
+        self._spawn(self.retention.apply_now(part))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        if task.cancelled():
+            return
+        if isinstance(error := task.exception(), DiskFull):
+            log.warning("a background task failed for lack of disk space; a scheduled job repeats it: %s", error)
+        elif isinstance(error, BUCKET_ERRORS):
+            log.warning("a background task failed; a scheduled job repeats it: %s", error)
+        else:
+            task.result()
+
+    def recheck_object(self, part: PartitionId, key: str) -> None:
+        """A read failed on the object *key*. Check it now; a consumer's retries wait for the periodic check."""
+        if self.integrity.suspect_object(part, key):
+            self._spawn(self.retention.apply_now(part))
+
+    def recheck_range(self, part: PartitionId, start: int, stop: int) -> int:
+        """Check the segments of offsets [start, stop), which were reported corrupt, and upload the bad ones again.
+
+        Returns the number of segments. The check runs in the background.
+        """
+        found = self.integrity.suspect_range(part, start, stop)
+        if found:
+            self._spawn(self.retention.apply_now(part))
+        return found
+
+    def _retention_failures(self) -> Iterator[Failure]:
+        if self.context.held and (suspended := self.retention.blocking_reason()) is not None:
+            yield Failure(operation=Operation.RETENTION, error=f"evictions and deletes are suspended: {suspended}")
+
+    async def pause(self, pause: Pause | None, *, dry: bool) -> PauseResult:
+        """Suspend all uploads, including those in progress, or resume them if *pause* is None.
+
+        With *dry*, only report the effect. Raises DiskFull or OSError.
+        """
+        context = self.context
+        tiered = [part for part, view in context.views.items() if view.settings.remote_storage_enable]
+        waiting = [segment for part in tiered for segment in self.scheduler.uncopied(part)]
+        size_bytes, in_progress = sum(segment.size_bytes for segment in waiting), self.scheduler.in_progress
+        async with (
+            self._pause_lock
+        ):  # keeps the pause file and the in-memory state consistent under concurrent requests
+            before = context.paused
+            after = before if before is not None and pause is not None else pause
+            if not dry and after != before:
+                path = context.options.state_dir / PAUSED
+                await context.blocking(lambda: save_pause(path, after, self._disk))
+                context.paused = after
+                self.scheduler.wake_all()
+        return PauseResult(before=before, after=after, segments=len(waiting), bytes=size_bytes, under_way=in_progress)
+
+    async def status(self) -> list[RemoteStatus]:
+        return await partition_statuses(self.context, self.scheduler, self.retention.blocking_reason())
+
+    def notes(self) -> list[str]:
+        """Return the `tierd status` messages about the bucket, the disks and the upload backlog."""
+        return status_notes(self.context, self.scheduler, self.disk_space, self.verifier.status_note())
+
+    async def close(self) -> None:
+        """Abandon uploads and close the store and the catalog. Idempotent.
+
+        The catalog rows of abandoned uploads record the objects that they have left in the bucket.
+        """
+        if self.context.stopping:
+            return
+        await self.publisher.flush_on_shutdown()
+        self.context.stopping = True
+        self._jobs.stop()
+        await self._on_stopping()
+        self.context.bucket.store.close()
+        await self.scheduler.close()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        self.context.catalog.close()
+
+    async def _on_stopping(self) -> None:
+        """A hook that `close` calls after the last metadata writes and before it closes the store."""

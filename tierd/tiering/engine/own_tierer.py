@@ -1,0 +1,224 @@
+"""The tierer of own mode: claims the bucket, then uploads the logs that the broker reports. Event loop thread only."""
+
+import logging
+from collections.abc import Iterator
+from functools import cached_property
+
+from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.errors import ObjectArchived, RequestRefused
+from tierd.remote.object_keys import Series
+from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation
+from tierd.remote.status.views import ClaimState
+from tierd.storage.view import LogSeed, PartitionView
+from tierd.tiering.catalog.catalog import ARCHIVE_ID
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.bucket_probe import report_capabilities
+from tierd.tiering.engine.base_tierer import BaseTierer
+from tierd.tiering.inventory.producer_state import build_seed, load_seed
+from tierd.tiering.metadata.group_and_acl_backups import BackupWriter, read_access_backup, read_groups_backup
+from tierd.tiering.model.options import OpenReport, OpenRequest, TopicState
+from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
+from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
+from tierd.tiering.startup.encryption_key_check import require_key_ids
+
+log = logging.getLogger(__name__)
+
+_FILE_OPERATIONS = {Series.GROUPS: Operation.GROUP_FILE, Series.ACCESS: Operation.ACCESS_FILE}
+
+
+class OwnTierer(BaseTierer):
+    """Call `open` once, then report changes. `tierd import` also uses this class, without a broker."""
+
+    _claim_acquirer: ClaimAcquirer | None = None
+
+    @cached_property
+    def _backup_writers(self) -> dict[Series, BackupWriter]:
+        return {series: BackupWriter(self.context.bucket, series, self.context.now_ms) for series in Series}
+
+    # --- startup ------------------------------------------------------------------------------------------------------
+    async def open(self, request: OpenRequest) -> OpenReport:
+        """Reconcile the catalog with the bucket and claim it.
+
+        Raises StartRefused. If the bucket is unreachable, returns with the claim pending.
+        """
+        context, options = self.context, self.context.options
+        context.failures.add_source(self._backup_failures)
+        require_key_ids(context.catalog, context.bucket.ring)
+        for topic in request.topics:
+            if not context.catalog.set_topic(topic) and topic.deleted_ms is not None:
+                context.local.tombstone_written(topic.topic_id)  # the previous run exited before it could report this
+        for view in request.views:
+            context.views.put(view)
+        reconciler = BucketReconciler(
+            context.bucket, context.catalog, context.clock, ResponseTimer(context.clock), options.settle_ms
+        )
+        self._claim_acquirer = ClaimAcquirer(
+            reconciler,
+            request,
+            silence_ms=options.startup_timeout_ms,
+            retry_ms=options.retry_ms,
+            blocking=context.blocking,
+            on_settled=self._on_claim_result,
+            on_error=lambda error, epoch: context.claim_status.record_failure(context.bucket.url, error, epoch),
+        )
+        try:
+            result = await self._claim_acquirer.acquire()
+        except (CorruptFile, RequestRefused) as error:
+            raise StartRefused(f"cannot read the archive metadata in {context.bucket.url}: {error}") from error
+        if result.reconciliation is not None:
+            require_key_ids(context.catalog, context.bucket.ring)  # again, for the segments just loaded from the bucket
+        context.claim_status.claim = result.claim  # without a notification, because the report contains the claim
+        self._on_claim_result(result)
+        if result.reconciliation is not None:  # repair what is possible before reporting offsets as lost
+            await self._repair_manifests(result.reconciliation)
+        rows = context.catalog.partitions()
+        known = recover_topics(context.catalog) if request.lost_host else context.catalog.topics()
+        topics = tuple(known) if result.reconciliation is not None else ()
+        pending = result.claim.state is not ClaimState.HELD
+        archive_id = context.catalog.get(ARCHIVE_ID)
+        return OpenReport(
+            claim=result.claim,
+            remotes={row.part: context.remote(row.part) for row in rows},
+            topics=topics,
+            waiting=result.run.waiting if pending else (),
+            diverged=result.reconciliation.diverged if result.reconciliation is not None else (),
+            archive_id=None if archive_id is None else Uuid.parse(archive_id),
+            claimed_ms=result.reconciliation.claimed_ms if result.reconciliation is not None else None,
+        )
+
+    def _on_claim_result(self, result: ClaimResult) -> None:
+        """Apply the result of a claim attempt, either at startup or when the bucket has become reachable."""
+        context = self.context
+        context.claim_status.run = result.run
+        for part in result.run.waiting if result.claim.state is ClaimState.HELD else ():
+            context.notify_broker(
+                part
+            )  # before the claim, on which the broker starts these logs at the remote end offset
+        context.claim_status.update(result.claim)
+        if result.claim.state is not ClaimState.HELD:
+            return
+        if result.reconciliation is not None and result.reconciliation.superseded:
+            due_ms = context.now_ms() + context.options.age_guard_ms
+            context.catalog.mark_delete_started(*result.reconciliation.superseded, due_ms=due_ms)
+        self._apply_topic_tombstones()
+        if result.reconciliation is not None:
+            context.corrupt_heads.update(result.reconciliation.corrupt_heads)
+            self._record_losses(result.reconciliation)
+        for topic in result.reconciliation.newer_topics if result.reconciliation is not None else ():
+            context.catalog.adopt_topic(topic)
+            self._drop_views(topic.topic_id)  # they have the old settings; the broker resends them
+            context.local.topic_is_newer(topic.topic_id, topic.config)
+        for view in context.views.values():
+            if view.settings.remote_storage_enable:
+                self._record_partition(view)
+        if context.bucket.url.startswith("s3:"):  # only S3 servers need to be probed
+            self._spawn(report_capabilities(self.context))
+        self.scheduler.wake_all()
+
+    async def _repair_manifests(self, reconciliation: Reconciliation) -> None:
+        for segment in reconciliation.faulty:
+            view = self.context.views.get(segment.row.remote.part)
+            if view is not None and await self.integrity.repair_manifest(view, segment.row, segment.why):
+                self.context.losses.clear(view.id, [segment.row])
+
+    def _record_losses(self, reconciliation: Reconciliation) -> None:
+        """Record the incomplete segments that the startup scan found. Superseded segments are not losses."""
+        losses = self.context.losses
+        for superseded in reconciliation.superseded:
+            losses.clear(superseded.remote.part, [superseded])
+        for segment in reconciliation.faulty:
+            part, segment_id = segment.row.remote.part, segment.row.remote.segment_id
+            if part in self.context.views:
+                losses.record_listing(part, self.context.views.name_of(part), [segment.row], {segment_id: segment.why})
+
+    def _apply_topic_tombstones(self) -> None:
+        """Delete the broker's topics that have a tombstone in the bucket. They exist if the registry is out of date."""
+        deleted = {topic.topic_id for topic in self.context.catalog.topics() if topic.deleted_ms is not None}
+        for topic_id in deleted & {part.topic_id for part in self.context.views}:
+            self._drop_views(topic_id)
+            self.context.local.tombstone_written(topic_id)
+
+    def _drop_views(self, topic_id: Uuid) -> None:
+        for part in [part for part in self.context.views if part.topic_id == topic_id]:
+            self.dropper.pending_deletes.changed(self.context.views.remove(part), None)
+            self.scheduler.forget(part)
+
+    async def _on_stopping(self) -> None:
+        if self._claim_acquirer is not None:
+            await self._claim_acquirer.close()
+
+    # --- changes reported by the broker -------------------------------------------------------------------------------
+    def partition_changed(self, view: PartitionView) -> None:
+        self.dropper.pending_deletes.changed(self.context.views.get(view.id), view)
+        self.context.views.put(view)
+        if view.settings.remote_storage_enable:
+            self._record_partition(view)
+        self.scheduler.wake(view.id)
+        if self.retention.detect_local_truncation(view):
+            self._spawn(self.retention.apply_now(view.id))
+
+    def _record_partition(self, view: PartitionView) -> None:
+        row = self.context.catalog.partition(view.id)
+        run = self.context.claim_status.run
+        if row is None and not self.context.held and run is not None and view.id in run.waiting:
+            return  # a row would imply that the catalog knows the remote end offset
+        delay_ms = view.settings.tierd_delete_delay_ms
+        if row is None or (row.topic, row.delete_delay_ms) != (view.name.topic, delay_ms):
+            self.context.catalog.ensure_partition(view.id, view.name.topic, delay_ms)
+        if view.log_start > (row.log_start or 0 if row else 0):
+            self.retention.record_log_start(view.id, view.log_start)
+
+    def topic_changed(self, topic: TopicState) -> None:
+        """Record a topic's state. For a deleted topic whose tombstone is already in the bucket, confirm that again."""
+        dirty = self.context.catalog.set_topic(topic)
+        if topic.deleted_ms is None:
+            return
+        self._drop_views(topic.topic_id)
+        if not dirty:
+            self.context.local.tombstone_written(topic.topic_id)
+
+    # --- requests from the broker -------------------------------------------------------------------------------------
+    async def publish_head(self, part: PartitionId) -> None:
+        """Write the partition's head now. Raises RemoteUnavailable if that is not possible yet."""
+        if not await self.context.ownership.verify() or not await self.publisher.write_heads([part]):
+            cause = (
+                self.context.claim.detail
+                or self.context.claim_status.verify_error
+                or self.publisher.last_error
+                or "try again"
+            )
+            raise RemoteUnavailable(f"cannot write the head of {self.context.views.name_of(part)}: {cause}")
+
+    async def write_backup(self, series: Series, raw: bytes) -> None:
+        """Write the next group offset or ACL backup. Raises RemoteUnavailable if that is not possible yet."""
+        if not await self.context.ownership.verify():
+            raise RemoteUnavailable(
+                f"cannot write to tierd/{series}/ in the bucket: {self.context.claim_status.why_not_owned}"
+            )
+        epoch = self.context.claim.epoch
+        try:
+            await self.context.blocking(lambda: self._backup_writers[series].write(raw, epoch))
+        except BUCKET_ERRORS as error:
+            self.context.failures.failed(_FILE_OPERATIONS[series], error)
+            raise
+        self.context.failures.succeeded(_FILE_OPERATIONS[series])
+
+    async def read_backup(self, series: Series) -> bytes | None:
+        """Return the newest group offset or ACL backup. Raises CorruptFile or RemoteUnavailable."""
+        newest = read_groups_backup if series is Series.GROUPS else read_access_backup
+        return await self.context.blocking(lambda: newest(self.context.bucket))
+
+    async def seed(self, part: PartitionId) -> LogSeed:
+        """Return the producer snapshot and leader epochs at the remote end offset. Raises RemoteUnavailable."""
+        segments = [row.remote for row in self.context.catalog.segments(part, CopyState.COPY_FINISHED)]
+        try:
+            return await self.context.blocking(lambda: load_seed(self.context.bucket, segments))
+        except ObjectArchived as error:
+            log.error("cannot restore the producer state; existing producers are treated as new ones: %s", error)
+            return build_seed((), segments)
+
+    def _backup_failures(self) -> Iterator[Failure]:
+        for files in self._backup_writers.values():
+            if files.delete_error is not None:
+                yield Failure(operation=Operation.DELETE, error=str(files.delete_error))

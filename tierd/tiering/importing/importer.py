@@ -1,0 +1,374 @@
+"""Runs an import: a tierer without a broker claims the bucket, and each partition is brought up to date.
+
+The claim, copier, catalog and metadata objects are those of a daemon. The claim names no topic, because an import
+appends nothing. A replacement has the range of the segment that it replaces and all of its records, so the archive is
+consistent wherever an import is interrupted.
+"""
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TypeVar
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import merge_spans, uncovered
+from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata.heads import Head
+from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.file_names import MAX_OFFSET
+from tierd.storage.recovery.directory_inspection import measure_segment, resolve_files
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.lost_segments import fetch_faults
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.claim_ownership import BucketClaimOwnership
+from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.importing.partition_plan import ArchivedLog, PartitionPlan, plan_partition, read_archived_log
+from tierd.tiering.importing.report import ImportReport
+from tierd.tiering.importing.source_logs import (
+    CLEANUP_POLICY,
+    Notice,
+    SourcePartition,
+    Sources,
+    SourceTopic,
+    group_by_topic,
+    read_log,
+)
+from tierd.tiering.importing.staging import Upload, Workspace
+from tierd.tiering.model.command_results import (
+    CommandProgress,
+    Outcome,
+    ProgressCallback,
+    outcome_of,
+    result_if_unclaimed,
+)
+from tierd.tiering.model.local_tier import ExternalLocalTier
+from tierd.tiering.model.options import OpenRequest, RunIdentity, TiererOptions, TopicState
+from tierd.tiering.retention import remote_deleter
+from tierd.tiering.startup.log_divergence import local_epochs
+
+Result = TypeVar("Result")
+
+_STAGING = "import-staging"
+_ATTEMPTS = 3
+_PROGRESS_S = 0.2
+
+
+@dataclass(slots=True)
+class _ImportOwnership(BucketClaimOwnership):
+    completed: dict[PartitionId, PartitionPlan] = field(default_factory=dict)
+
+    def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
+        """Unlike a daemon, an import can lower the log start and recover offsets that were recorded as lost."""
+        row, plan = self.context.catalog.partition(part), self.completed.get(part)
+        if row is not None and row.log_start is not None:
+            new = replace(new, log_start=row.log_start)
+        if plan is not None:
+            lost = (
+                span
+                for start, stop in merge_spans((*new.lost, *plan.lost))
+                for span in uncovered(plan.intact, start, stop)
+            )
+            new = replace(new, lost=tuple(lost))
+        return new
+
+
+async def run_import(
+    options: TiererOptions,
+    clock: Clock,
+    disk: Disk,
+    bucket: Bucket,
+    catalog: Catalog,
+    sources: Sources,
+    identity: RunIdentity,
+    on_progress: ProgressCallback,
+) -> ImportReport:
+    """Import *sources*, then close the bucket and the catalog. Raises StartRefused if the bucket has another owner, or
+    holds a different history of a partition."""
+    tierer = OwnTierer(options, clock, bucket, catalog, ExternalLocalTier(), disk=disk, ownership=_ImportOwnership)
+    importer = _Importer(tierer, disk, ImportReport(warnings=list(sources.warnings)))
+    progress = asyncio.ensure_future(importer.show_progress(on_progress))
+    try:
+        await importer.run(group_by_topic(sources.partitions), identity)
+    finally:
+        progress.cancel()
+        await tierer.close()
+        importer.close()
+    return importer.report
+
+
+class _Importer:
+    """Runs on the event loop; reads and uploads run in its threads."""
+
+    def __init__(self, tierer: OwnTierer, disk: Disk, report: ImportReport) -> None:
+        self.report = report
+        self._tierer = tierer
+        assert isinstance(tierer.context.ownership, _ImportOwnership)
+        self._ownership = tierer.context.ownership
+        self._state = tierer.context
+        self._catalog = tierer.context.catalog
+        self._disk = disk
+        self._staging = self._state.options.state_dir / _STAGING
+        self._threads = ThreadPoolExecutor(self._state.options.remote.copy_threads, "import")
+        self._pending: dict[PartitionId, list[Upload]] = {}
+        self._fatal_error: str | None = None
+        """Set when the bucket is unreachable or lost, so that the remaining partitions do not wait for it too."""
+
+    def close(self) -> None:
+        self._threads.shutdown(cancel_futures=True)
+        shutil.rmtree(self._staging, ignore_errors=True)
+
+    async def show_progress(self, show: ProgressCallback) -> None:
+        while True:
+            pending = [upload for uploads in self._pending.values() for upload in uploads]
+            done, done_bytes = self.report.segments, self.report.size_bytes
+            total_bytes = done_bytes + sum(upload.size_bytes for upload in pending)
+            show(CommandProgress(done, done + len(pending), self._tierer.scheduler.totals.bytes, total_bytes))
+            await asyncio.sleep(_PROGRESS_S)
+
+    async def run(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
+        shutil.rmtree(self._staging, ignore_errors=True)
+        self._staging.mkdir()
+        await self._claim(topics, identity)
+        if (refused := result_if_unclaimed(self._state.claim)) is not None:
+            detail = self._fatal_error or refused.detail
+            self.report.fail(refused.outcome, detail)
+            self.report.errors += (Notice(p.name, f"not imported: {detail}") for t in topics for p in t.partitions)
+            return
+        self._retire_superseded()
+        partitions: list[tuple[SourcePartition, PartitionId]] = []
+        for topic in topics:
+            if (topic_id := await self._guarded(topic.partitions, partial(self._register, topic))) is not None:
+                partitions += ((p, PartitionId(topic_id, p.name.partition)) for p in topic.partitions)
+        queue = iter(partitions)
+
+        async def work() -> None:
+            for partition, part in queue:
+                await self._guarded([partition], partial(self._import_partition, partition, part))
+
+        await asyncio.gather(*(work() for _ in range(self._state.options.remote.copy_threads)))
+        if await self._publish():
+            await self._delete_superseded()
+
+    async def _claim(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
+        """The tierer gets views without segments: it compares leader epochs with the archive, but copies nothing."""
+        views = []
+        for topic in topics:
+            try:
+                resolve = partial(topic.resolve_id, self._state.bucket, self._state.clock.now_ms(), dry_run=True)
+                topic_id = (await self._retried(resolve)).topic_id
+            except (CorruptFile, OSError):
+                continue  # reported when the topic is registered
+            except BUCKET_ERRORS as error:
+                self._fatal_error = str(error)
+                self.report.fail(outcome_of(error), str(error))
+                return
+            views += [
+                _view(partition, PartitionId(topic_id, partition.name.partition)) for partition in topic.partitions
+            ]
+        await self._tierer.open(
+            OpenRequest(
+                views=tuple(views),
+                topics=(),
+                local_epoch=max((entry.epoch for view in views for entry in local_epochs(view)), default=-1),
+                identity=identity,
+                recover=False,
+                claimed=None,
+                is_import=True,
+            )
+        )
+
+    def _retire_superseded(self) -> None:
+        """An import that was killed after it committed a replacement has left two segments with one range."""
+        for partition in self._catalog.partitions():
+            rows = self._catalog.segments(partition.part, CopyState.COPY_FINISHED)
+            rows.sort(key=lambda row: (row.remote.base, row.owner_epoch or 0))
+            if superseded := [old for old, new in pairwise(rows) if old.remote.base == new.remote.base]:
+                self._catalog.mark_delete_started(*superseded)
+
+    async def _register(self, topic: SourceTopic) -> Uuid:
+        """Record the topic's id and topic file. Settings that the bucket already has are kept."""
+        now_ms = self._state.clock.now_ms()
+        resolution = await self._retried(partial(topic.resolve_id, self._state.bucket, now_ms, dry_run=False))
+        self.report.warnings += topic.new_history_warning(resolution)
+        topic_id = resolution.topic_id
+        new = TopicState(topic=topic.name, topic_id=topic_id, partitions=0, config={}, created_ms=now_ms, adopted=True)
+        known, _ = self._catalog.topic(topic_id) or (new, True)
+        policy = topic.partitions[0].cleanup_policy
+        self._catalog.set_topic(
+            replace(
+                known,
+                partitions=max(known.partitions, *(partition.name.partition + 1 for partition in topic.partitions)),
+                config=known.config if policy is None else {**known.config, CLEANUP_POLICY: policy},
+            )
+        )
+        return topic_id
+
+    async def _import_partition(self, partition: SourcePartition, part: PartitionId) -> None:
+        """Start again if a running broker replaces a file, or if the copier finds damage within a segment."""
+        view = _view(partition, part)
+        self._state.views.put(view)
+        self._catalog.ensure_partition(part, partition.name.topic, partition.settings.tierd_delete_delay_ms)
+        deep = False
+        for attempt in range(1, _ATTEMPTS + 1):
+            try:
+                with TemporaryDirectory(dir=self._staging, ignore_cleanup_errors=True) as root:
+                    return await self._attempt(partition, view, Path(root), deep=deep)
+            except (CorruptFile, FileNotFoundError) as error:
+                if attempt == _ATTEMPTS:
+                    raise
+                deep |= isinstance(error, CorruptFile)
+            finally:
+                self._pending.pop(part, None)
+
+    async def _attempt(self, partition: SourcePartition, view: PartitionView, root: Path, *, deep: bool) -> None:
+        archived = await self._retried(partial(self._check_archived, view.id))
+        log = await self._blocking(partial(read_log, partition, deep_from=0 if deep else None))
+        workspace = Workspace(root, self._disk, log)
+        plan = await self._blocking(partial(plan_partition, partition, log, archived, workspace))
+        self._catalog.lower_log_start(view.id, plan.log_start)
+        self._catalog.set_log_start(view.id, plan.log_start)
+        pending = self._pending[view.id] = list(plan.uploads)
+        while pending:
+            await self._upload(replace(view, log_start=plan.log_start), pending[0], workspace)
+            del pending[0]
+        if plan.uploads:
+            await self._report_missing_objects(view.id, plan, archived)
+        if partition.cleanup_policy == "delete" and not plan.errors:
+            self._report_sparse_segments(view.id, plan)
+        self._ownership.completed[view.id] = replace(plan, uploads=[], intact=merge_spans(plan.intact))
+        self._catalog.mark_head_dirty(view.id)
+        self.report.add_plan(partition.name, log, plan)
+
+    def _check_archived(self, part: PartitionId) -> ArchivedLog:
+        archived, bucket = read_archived_log(self._catalog, part), self._state.bucket
+        return replace(archived, damaged=fetch_faults(bucket.store, bucket.keys, archived.segments))
+
+    async def _upload(self, view: PartitionView, upload: Upload, workspace: Workspace) -> None:
+        staged = await self._retried(partial(workspace.stage, upload, self._state.bucket))
+        if staged is None:
+            return
+        directory, segment = staged
+        replaced = set() if upload.replaces is None else {upload.replaces.remote.segment_id}
+        copy = partial(self._tierer.scheduler.runner.run, replace(view, directory=directory), segment, replaced)
+        self._state.losses.clear(view.id, await self._retried(copy))
+        self.report.segments += 1
+        self.report.size_bytes += segment.size_bytes
+        self.report.replaced += len(replaced)
+        # Only the head records a range without records, so it is written before any later segment.
+        if not segment.size_bytes and (error := await self._tierer.publisher.flush()) is not None:
+            raise error
+
+    async def _report_missing_objects(self, part: PartitionId, plan: PartitionPlan, before: ArchivedLog) -> None:
+        """The user may delete the source after a successful import, so list what the server has acknowledged."""
+        after = await self._retried(partial(self._check_archived, part))
+        for remote in (row.remote for row in after.segments):
+            if remote.segment_id in after.damaged and remote.segment_id not in before.damaged:
+                plan.errors.append(f"{remote.stem} is not intact after its upload; check the server and import again")
+
+    def _report_sparse_segments(self, part: PartitionId, plan: PartitionPlan) -> None:
+        for row in self._catalog.committed(part, plan.log_start, MAX_OFFSET):
+            start, stop = row.remote.base, row.remote.next_base
+            if row.records is not None and row.records < stop - start:
+                plan.errors.append(
+                    f"only {row.records} records exist at offsets {start} to {stop - 1}, and cleanup.policy=delete"
+                    " rules out compaction"
+                )
+
+    async def _publish(self) -> bool:
+        """Write the heads and topic files; False if that fails."""
+        for attempt in range(1, _ATTEMPTS + 1):
+            error = await self._tierer.publisher.flush()
+            if error is None:
+                return True
+            if is_permanent(error) or self._fatal_error or attempt == _ATTEMPTS:
+                break
+            await self._back_off(attempt)
+        refused = result_if_unclaimed(self._state.claim)
+        outcome = outcome_of(error) if refused is None else refused.outcome
+        self.report.fail(outcome, f"cannot write a partition head or topic file: {error}")
+        return False
+
+    async def _delete_superseded(self) -> None:
+        """No head refers to these objects, so a failure costs only space. The next import tries again."""
+        state, now_ms = self._state, self._state.now_ms()
+        rows = remote_deleter.due_deletes(self._catalog, now_ms)
+        delete = partial(
+            remote_deleter.delete_segments, state.bucket, self._catalog, state.refusals, rows, now_ms=now_ms
+        )
+        try:
+            failed = len(rows) - await self._blocking(delete)
+            reasons = [failure.error for failure in state.refusals.failures()] if failed else []
+        except TierdError as error:
+            reasons = [str(error)]
+        if reasons:
+            self.report.undeleted = f"superseded objects could not be deleted: {reasons[0]}"
+
+    async def _guarded(
+        self, partitions: Iterable[SourcePartition], work: Callable[[], Awaitable[Result]]
+    ) -> Result | None:
+        """Run *work*, and report a failure for each of *partitions*."""
+        reason = self._fatal_error
+        if reason is None:
+            try:
+                return await work()
+            except (TierdError, OSError) as error:
+                reason = str(error)
+                self.report.fail(Outcome.LOST if isinstance(error, ClaimLost) else outcome_of(error), reason)
+                if not await self._state.ownership.verify():
+                    self._fatal_error = reason
+        self.report.errors += (Notice(partition.name, f"not completely imported: {reason}") for partition in partitions)
+        return None
+
+    async def _retried(self, work: Callable[[], Result]) -> Result:
+        for attempt in range(1, _ATTEMPTS):
+            try:
+                return await self._blocking(work)
+            except TierdError as error:
+                if is_permanent(error) or self._fatal_error:
+                    raise
+            await self._back_off(attempt)
+        return await self._blocking(work)
+
+    async def _back_off(self, attempt: int) -> None:
+        options = self._state.options
+        await asyncio.sleep(min(options.retry_ms * attempt, options.remote.retry_max_ms) / 1000)
+
+    async def _blocking(self, work: Callable[[], Result]) -> Result:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+
+
+def _view(partition: SourcePartition, part: PartitionId) -> PartitionView:
+    """The partition without segments. It is marked as not tiered, so that the tierer records nothing about it."""
+    try:
+        files = resolve_files(partition.directory)
+        start, last = files.bases[0], files.bases[-1]
+        end = measure_segment(files.segment(last)).next_offset
+    except (IndexError, OSError):
+        start = end = 0
+    return PartitionView(
+        name=partition.name,
+        id=part,
+        directory=partition.directory,
+        settings=replace(partition.settings, remote_storage_enable=False),
+        log_start=0,
+        local_start=max(start, partition.log_start or 0),
+        log_end=end,
+        last_stable=end,
+        recovery_point=end,
+        leader_epoch=0,
+        closed=(),
+        active_base=end,
+        active_bytes=0,
+        active_append_ms=None,
+    )

@@ -1,0 +1,298 @@
+"""The partitions that an import reads, and the part of each that may be archived. Blocking; nothing is written.
+
+The topic ids under which an import archives its partitions. Blocking.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+from itertools import pairwise
+from pathlib import Path
+
+from tierd.base.errors import CorruptFile, StartRefused, UsageError
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS, Source, TopicDefaults
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.store_factory import Bucket
+from tierd.storage.errors import UnknownFormat
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import read_checkpoint
+from tierd.storage.fs.node_and_topic_ids import kafka_cluster_id, read_topic_id
+from tierd.storage.recovery.directory_inspection import (
+    Hole,
+    LogDirectoryListing,
+    PartitionContents,
+    ResolvedFiles,
+    SegmentExtent,
+    inspect_partition,
+    list_log_directory,
+    position_of,
+    resolve_files,
+)
+from tierd.storage.view import SegmentView
+from tierd.tiering.topic_ids.assignment import TopicIdResolution, resolve_topic_id
+
+CLEANUP_POLICY = "cleanup.policy"
+_LISTINGS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    name: TopicPartition
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourcePartition:
+    name: TopicPartition
+    directory: Path
+    kafka_topic_id: Uuid | None
+    cluster_id: str | None
+    settings: TopicSettings
+    cleanup_policy: str | None
+    """As the user configured it. Log directories do not record it."""
+    was_cleaned: bool
+    """Whether Kafka's log cleaner has processed the partition."""
+    log_start: int | None
+    safe_end: int | None
+    """The offset up to which the checkpoints show it as flushed and replicated; None if they do not list it."""
+    include_active: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    partitions: tuple[SourcePartition, ...]
+    warnings: tuple[Notice, ...]
+
+
+def find_sources(
+    log_dirs: Sequence[Path], patterns: Sequence[str], defaults: TopicDefaults, *, include_active: bool
+) -> Sources:
+    """List the partitions of the topics that match one of *patterns*, or of all topics.
+
+    Raises StartRefused if active segments are requested without a clean shutdown, Usage if a partition is in two
+    directories or nothing matches, CorruptFile if a checkpoint that limits the import is damaged, OSError.
+    """
+
+    def wanted(topic: str) -> bool:
+        return topic not in LOCAL_ONLY_TOPICS and (not patterns or any(fnmatchcase(topic, p) for p in patterns))
+
+    found: dict[TopicPartition, SourcePartition] = {}
+    ignored: list[Notice] = []
+    for log_dir in log_dirs:
+        listing = list_log_directory(log_dir)
+        if include_active and not (log_dir / file_names.CLEAN_SHUTDOWN).exists():
+            raise StartRefused(
+                f"{log_dir}: cannot import active segments: Kafka was not shut down cleanly ({file_names.CLEAN_SHUTDOWN} is"
+                " missing), so they may still change"
+            )
+        directories = {name: path for name, path in listing.partitions.items() if wanted(name.topic)}
+        for partition in _describe(log_dir, directories, defaults, include_active):
+            if (other := found.setdefault(partition.name, partition)) is not partition:
+                raise UsageError(
+                    f"{other.name} is in both {other.directory.parent} and {log_dir}; import one directory at a time"
+                )
+        ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
+    if not found:
+        raise UsageError(f"{', '.join(map(str, log_dirs))}: there is no partition to import")
+    warnings = [notice for notice in ignored if notice.name not in found]
+    for name in [name for name, partition in found.items() if not partition.settings.remote_storage_enable]:
+        warnings.append(Notice(name, "not imported because of remote.storage.enable=false"))
+        del found[name]
+    return Sources(tuple(found.values()), tuple(warnings))
+
+
+def _without_directory(log_dir: Path, listing: LogDirectoryListing) -> Iterator[Notice]:
+    """The partitions that have traces in *log_dir*, with the warning that applies if they have no regular directory."""
+    marked = {TopicPartition(mark.topic, mark.partition) for mark in listing.marked.values()}
+    for name, end in _optional_checkpoint(log_dir / file_names.RECOVERY_POINT_CHECKPOINT).items():
+        if end and name not in marked:
+            yield Notice(name, f"the partition is listed in the checkpoint of {log_dir}, but its directory is missing")
+    for path, mark in listing.marked.items():
+        if mark.mark is not file_names.DirectoryMark.DELETE:
+            name = TopicPartition(mark.topic, mark.partition)
+            yield Notice(name, f"{path} is not imported; rename it to {name} if it is the only copy")
+
+
+def _describe(
+    log_dir: Path, directories: Mapping[TopicPartition, Path], defaults: TopicDefaults, include_active: bool
+) -> Iterator[SourcePartition]:
+    # Partition directories that were copied out of a log directory have no checkpoints.
+    limits = [
+        read_checkpoint(log_dir / name) or {}
+        for name in (file_names.RECOVERY_POINT_CHECKPOINT, file_names.REPLICATION_CHECKPOINT)
+    ]
+    starts = _optional_checkpoint(log_dir / file_names.LOG_START_CHECKPOINT)
+    cleaned = _optional_checkpoint(log_dir / file_names.CLEANER_CHECKPOINT)
+    cluster_id = kafka_cluster_id(log_dir)
+    for name, directory in directories.items():
+        yield SourcePartition(
+            name=name,
+            directory=directory,
+            kafka_topic_id=read_topic_id(directory),
+            cluster_id=cluster_id,
+            settings=defaults.resolve(name.topic, adopted=True),
+            cleanup_policy=_configured_policy(defaults, name.topic),
+            was_cleaned=name in cleaned,
+            log_start=starts.get(name),
+            safe_end=min((limit[name] for limit in limits if name in limit), default=None),
+            include_active=include_active,
+        )
+
+
+def _optional_checkpoint(path: Path) -> Mapping[TopicPartition, int]:
+    """Without these checkpoints more is imported, never less, so a damaged one is ignored as it is by `serve`."""
+    try:
+        return read_checkpoint(path) or {}
+    except CorruptFile:
+        return {}
+
+
+def _configured_policy(defaults: TopicDefaults, topic: str) -> str | None:
+    setting = next(setting for setting in defaults.in_force(topic) if setting.name == CLEANUP_POLICY)
+    return None if setting.source is Source.BUILT_IN else setting.text
+
+
+@dataclass(frozen=True, slots=True)
+class SourceSegment:
+    """A segment with offsets [base, next_base). The range includes a following hole that compaction may have left."""
+
+    extent: SegmentExtent
+    next_base: int
+
+    @property
+    def base(self) -> int:
+        return self.extent.base
+
+    def byte_range(self, start: int, stop: int) -> tuple[int, int]:
+        """The positions of its batches with offsets in [start, stop). Raises CorruptFile, OSError."""
+        return position_of(self.extent, start), position_of(self.extent, stop)
+
+    def view(self) -> SegmentView:
+        return SegmentView(
+            base=self.base,
+            next_base=self.next_base,
+            size_bytes=self.extent.valid_bytes,
+            largest_timestamp_ms=self.extent.largest_timestamp_ms,
+            append_ms=self.extent.append_ms,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourceLog:
+    """The state of one partition directory at one moment."""
+
+    files: ResolvedFiles
+    start: int
+    """The log start offset."""
+    segments: tuple[SourceSegment, ...]
+    """The closed segments, and the active one if it was requested. They end before a segment of an unknown format."""
+    holes: tuple[Hole, ...]
+    active_bytes: int = 0
+    """The size of the active segment if it is excluded."""
+    errors: tuple[str, ...] = ()
+    """Data that cannot be read and whose offsets are unknown."""
+
+
+def read_log(partition: SourcePartition, *, deep_from: int | None = None) -> SourceLog:
+    """Segments with offsets from *deep_from* on are read completely, the others only at their end. Raises OSError."""
+    files, contents = _inspect(partition.directory, deep_from)
+    extents = contents.segments
+    lost_start = _lost_start(partition, files)
+    if not extents:
+        start = lost_start[0].start if lost_start else partition.log_start or 0
+        return SourceLog(files=files, start=start, segments=(), holes=lost_start)
+    start = lost_start[0].start if lost_start else max(partition.log_start or 0, extents[0].base)
+    last = extents[-1]
+    holes = [*lost_start, *(_apply_policy(partition, hole) for hole in contents.holes)]
+    lost_at = {hole.start for hole in holes if hole.evidence is not None}
+    segments = [
+        SourceSegment(extent, extent.next_offset if extent.next_offset in lost_at else following.base)
+        for extent, following in pairwise(extents)
+    ]
+    errors = []
+    if partition.include_active:
+        segments.append(SourceSegment(last, last.next_offset))
+        expected = max(last.indexed_to, partition.safe_end or 0)
+        if expected > last.next_offset:
+            evidence = f"{last.files.path()} ends before the offset that its indexes or the checkpoints record"
+            holes.append(Hole(last.next_offset, expected, str(last.damage or evidence)))
+        elif last.damage is not None:
+            errors.append(f"cannot read the records from offset {last.next_offset} on: {last.damage}")
+    if unknown := next((s for s in segments if isinstance(s.extent.damage, UnknownFormat)), None):
+        errors = [f"offsets from {unknown.base} on are not imported: {unknown.extent.damage}"]
+        segments = segments[: segments.index(unknown)]
+        holes = [hole for hole in holes if hole.stop <= unknown.base]
+    return SourceLog(
+        files=files,
+        start=start,
+        segments=tuple(segment for segment in segments if segment.next_base > segment.base),
+        holes=tuple(hole for hole in holes if hole.stop > start),
+        active_bytes=0 if partition.include_active else last.valid_bytes,
+        errors=tuple(errors),
+    )
+
+
+def _lost_start(partition: SourcePartition, files: ResolvedFiles) -> tuple[Hole, ...]:
+    """The offsets before the first `.log`, or of a directory without any, that are proven to be lost."""
+    log_start, first_index = partition.log_start or 0, min(files.vanished, default=None)
+    if not files.bases:  # Kafka always keeps an active segment
+        start = max(log_start, first_index or 0)
+        stop = max(partition.safe_end or 0, max(files.vanished, default=-1) + 1)
+        return (Hole(start, stop, f"{files.directory} has no .log file"),) if start < stop else ()
+    if first_index is None or max(log_start, first_index) >= files.bases[0]:
+        return ()
+    evidence = f"{files.segment(first_index).path()} is missing, but its index files exist"
+    return (Hole(max(log_start, first_index), files.bases[0], evidence),)
+
+
+def _inspect(directory: Path, deep_from: int | None) -> tuple[ResolvedFiles, PartitionContents]:
+    """A listing can miss a file that a running broker renames, so a hole is accepted only if it is listed twice."""
+    files = resolve_files(directory)
+    for _ in range(_LISTINGS):
+        contents = inspect_partition(files, deep_from=deep_from)
+        if not contents.holes or (again := resolve_files(directory)).bases == files.bases:
+            return files, contents
+        files = again
+    raise FileNotFoundError(f"the segments of {directory} keep changing")
+
+
+def _apply_policy(partition: SourcePartition, hole: Hole) -> Hole:
+    if hole.evidence is None and partition.cleanup_policy == "delete":
+        return replace(hole, evidence="no segment has them, and cleanup.policy=delete rules out compaction")
+    return hole
+
+
+@dataclass(frozen=True, slots=True)
+class SourceTopic:
+    name: str
+    kafka_topic_id: Uuid | None
+    partitions: Sequence[SourcePartition]
+
+    def resolve_id(self, bucket: Bucket, now_ms: int, *, dry_run: bool) -> TopicIdResolution:
+        """Raises RemoteUnavailable, CorruptFile, OSError."""
+        return resolve_topic_id(
+            bucket,
+            self.name,
+            {partition.name.partition: partition.directory for partition in self.partitions},
+            now_ms=now_ms,
+            cluster_id=self.partitions[0].cluster_id,
+            kafka_topic_id=self.kafka_topic_id,
+            dry_run=dry_run,
+        )
+
+    def new_history_warning(self, resolution: TopicIdResolution) -> list[Notice]:
+        if not resolution.is_new or resolution.reason is None:
+            return []
+        return [Notice(self.partitions[0].name, f"the topic is archived under a new id because {resolution.reason}")]
+
+
+def group_by_topic(partitions: Iterable[SourcePartition]) -> list[SourceTopic]:
+    """As in `serve`, a partition without an id takes that of the other partitions if they agree."""
+    by_name: dict[str, dict[Uuid | None, list[SourcePartition]]] = {}
+    for partition in partitions:
+        by_name.setdefault(partition.name.topic, {}).setdefault(partition.kafka_topic_id, []).append(partition)
+    for by_id in by_name.values():
+        if len(by_id) == 2 and (without_id := by_id.pop(None, None)):
+            next(iter(by_id.values())).extend(without_id)
+    return [SourceTopic(name, topic_id, group) for name, by_id in by_name.items() for topic_id, group in by_id.items()]

@@ -1,0 +1,1 @@
+"""Detects missing or corrupt segments in the bucket, repairs them, and manages the gaps that cannot be repaired."""

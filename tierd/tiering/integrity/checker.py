@@ -1,0 +1,149 @@
+"""Checks that committed segments are still intact in the bucket, and starts their repair if they are not.
+
+A check costs one LIST request. A missing manifest is rewritten from the catalog where possible. Any other fault is
+recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
+
+Rewrites a missing manifest from the catalog.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import ClaimLost
+from tierd.remote.segment.chunk_index import plain_chunks
+from tierd.remote.segment.manifest import encode_manifest
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.lost_segments import describe_missing, fetch_faults, find_faults, list_objects
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.integrity.content_check import ContentChecker
+from tierd.tiering.upload.segment_uploader import WriterIdentity, build_manifest, build_object_metadata
+
+log = logging.getLogger(__name__)
+
+
+class IntegrityChecker:
+    """Runs on the event loop; requests run in threads. The checks raise RemoteUnavailable."""
+
+    def __init__(self, context: TiererContext, schedule_upload: Callable[[PartitionId], None]) -> None:
+        self._context = context
+        self._schedule_upload = schedule_upload
+        self._suspects = ContentChecker(context)
+        self._reported_keys: set[str] = set()
+        self._checked_ms: dict[PartitionId, int] = {}
+        """Monotonic time of the last check of all segments of each partition."""
+
+    def suspect_object(self, part: PartitionId, key: str) -> bool:
+        """Record that a read found *key* missing or corrupt. Return True for the first report of this key.
+
+        The next `check_if_due` lists all objects of the partition and reads the whole segment.
+        """
+        self._suspects.add(part, key)
+        self._checked_ms.pop(part, None)
+        is_new = key not in self._reported_keys
+        self._reported_keys.add(key)
+        return is_new
+
+    def suspect_range(self, part: PartitionId, start: int, stop: int) -> int:
+        """Like `suspect_object`, for every segment that overlaps [start, stop). Return their number."""
+        self._checked_ms.pop(part, None)
+        return self._suspects.add_range(part, start, stop)
+
+    async def check_if_due(self, view: PartitionView) -> None:
+        """Check the whole partition after startup and then daily. Evictions never check remote-only segments."""
+        now_ms = self._context.clock.monotonic_ms()
+        checked_ms = self._checked_ms.get(view.id)
+        if checked_ms is None or now_ms - checked_ms >= DAY_MS:
+            await self.check_partition(view)
+            await self._suspects.check_suspects(view.id)
+            self._checked_ms[view.id] = now_ms
+
+    async def check_partition(self, view: PartitionView) -> None:
+        rows = self._context.catalog.segments(view.id, CopyState.COPY_FINISHED)
+        await self.check_segments(view, [row for row in rows if row.released_ms is None])
+
+    async def check_segments(self, view: PartitionView, rows: Sequence[CatalogSegment]) -> None:
+        """Check *rows*, which are in offset order. Rewrite missing manifests and record the other faults."""
+        if not rows:
+            return
+        context, stop = self._context, max(row.remote.next_base for row in rows)
+        listed = await context.blocking(lambda: list_objects(context.bucket.store, context.bucket.keys, rows))
+        found = find_faults(rows, listed)
+        local = [row for row in rows if row.remote.next_base > view.local_start and row.remote.segment_id not in found]
+        await self._suspects.check_new_etags(local, listed)
+        current_ids = context.catalog.ids_in(view.id, rows[0].remote.base, stop)
+        checked = [row for row in rows if row.remote.segment_id in current_ids]  # the others were replaced meanwhile
+        for row in checked:
+            if (fault := found.get(row.remote.segment_id)) and await self.repair_manifest(view, row, fault):
+                del found[row.remote.segment_id]
+        if context.losses.record_listing(view.id, str(view.name), checked, found):
+            context.notify_broker(view.id)
+
+    async def find_faults(self, part: PartitionId, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:
+        """Return the fault of each missing or corrupt segment. For dry runs: nothing is recorded or repaired."""
+        losses, bucket = self._context.losses, self._context.bucket
+        corrupt = {loss.segment_id: loss.why for loss in losses.of(part) if losses.is_corrupt(loss.segment_id)}
+        return corrupt | await self._context.blocking(lambda: fetch_faults(bucket.store, bucket.keys, rows))
+
+    async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: str) -> bool:
+        """Rewrite the segment's manifest if nothing else is wrong with it. Return whether it is intact now."""
+        context, is_corrupt = self._context, self._context.losses.is_corrupt(row.remote.segment_id)
+        if not context.held or is_corrupt or not lacks_only_manifest(row, fault, view):
+            return False
+        fields = {"partition": str(view.name), "base": row.remote.base}
+        try:
+            await context.blocking(lambda: rewrite_manifest(context, row))
+        except ClaimLost as lost:
+            context.ownership.mark_fenced(view.id, str(lost))
+            return False
+        except TierdError as error:
+            log.warning("cannot rewrite a missing manifest: %s", error, extra=fields)
+            return False
+        log.warning("rewrote a missing manifest from the catalog", extra=fields)
+        return True
+
+    def schedule_repairs(self, part: PartitionId) -> None:
+        """Have the partition's lost segments uploaded again, except those below the log start offset."""
+        if not self._context.losses.of(part):
+            return
+        rows = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
+        if self._context.losses.clear(part, [row for row in rows if row.released_ms is not None]):
+            self._context.notify_broker(part)
+        self._schedule_upload(part)
+
+
+def lacks_only_manifest(row: CatalogSegment, why: str, view: PartitionView) -> bool:
+    """Return whether *why*, the fault that a listing found, can and should be repaired by rewriting the manifest.
+
+    The segment must be neither compressed nor encrypted, because only the manifest had the chunk index and the wrapped
+    key. If the local segment is intact, it is uploaded again instead.
+    """
+    remote = row.remote
+    plain = remote.size_bytes and remote.stored_bytes is None and remote.key_id is None
+    if not plain or why != describe_missing(remote.manifest_key) or row.released_ms is not None:
+        return False
+    local_sizes = {(segment.base, segment.next_base): segment.size_bytes for segment in view.closed}
+    return local_sizes.get((remote.base, remote.next_base), 0) < remote.size_bytes
+
+
+def rewrite_manifest(context: TiererContext, row: CatalogSegment) -> None:
+    """Blocking. Raises PreconditionFailed if the manifest exists, ClaimLost, RemoteUnavailable, RequestRefused."""
+    remote, run = row.remote, context.claim_status.run
+    manifest = build_manifest(
+        remote, plain_chunks(remote.size_bytes), node_id=context.options.node_id, written_ms=context.clock.now_ms()
+    )
+    epoch = context.ownership.leader_epoch(remote.part)
+    owner = WriterIdentity(epoch=epoch, incarnation=None if run is None else run.incarnation)
+    raw = encode_manifest(manifest)
+    context.ownership.require_can_commit(remote.part, epoch)
+    store = context.bucket.store
+    store.put(
+        remote.manifest_key, raw, crc32c=crc32c(raw), metadata=build_object_metadata(row, owner), if_none_match=True
+    )
+    context.catalog.mark_copy_finished(replace(row, manifest_bytes=len(raw)))

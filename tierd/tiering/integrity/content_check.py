@@ -1,0 +1,121 @@
+"""Reads the full content of remote segments that are suspected to be corrupt, which a listing cannot detect.
+
+A corrupt segment is recorded as lost, like a missing one, and is uploaded again if the local file still exists.
+"""
+
+from collections.abc import Iterable
+from functools import partial
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.errors import NotFound, ObjectArchived
+from tierd.remote.object_keys import ObjectKind, SegmentName
+from tierd.remote.store import ObjectInfo
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.etag_check import DATA_KINDS, RecordedObject, find_difference, record_etag
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.catalog.segment_loader import to_head_entry
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.verify.findings import Verdict
+from tierd.tiering.verify.partition_check import SegmentToVerify
+from tierd.tiering.verify.segment_check import check_segment
+
+_RECHECK_MS = 3_600_000
+"""A segment that was found intact is not read again for this long, however often it is reported."""
+
+
+class ContentChecker:
+    """Runs on the event loop; the reads run in a thread."""
+
+    def __init__(self, context: TiererContext) -> None:
+        self._context = context
+        self._stems: dict[PartitionId, set[str]] = {}
+        self._verified_ms: dict[Uuid, int] = {}
+
+    def add_range(self, part: PartitionId, start: int, stop: int) -> int:
+        """Suspect every segment that overlaps [start, stop), and return their number."""
+        rows = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
+        found = [row.remote for row in rows if row.remote.base < stop and row.remote.next_base > start]
+        for remote in found:
+            self.add(part, remote.log_key)
+            self._verified_ms.pop(remote.segment_id, None)
+        return len(found)
+
+    def add(self, part: PartitionId, key: str) -> None:
+        """Suspect the segment to which the object *key* belongs."""
+        self._stems.setdefault(part, set()).add(key.rpartition(".")[0])
+
+    async def check_suspects(self, part: PartitionId) -> None:
+        """Read the partition's suspected segments, and its known corrupt ones again. Raises RemoteUnavailable."""
+        context, now_ms = self._context, self._context.clock.monotonic_ms()
+        stems = self._stems.get(part, set())
+        missing = {loss.segment_id for loss in context.losses.of(part)}
+        if not stems and not missing:
+            return
+        for row in context.catalog.segments(part, CopyState.COPY_FINISHED):
+            segment_id = row.remote.segment_id
+            if row.released_ms is not None or not row.remote.size_bytes:
+                continue
+            if not context.losses.is_corrupt(segment_id) and (
+                segment_id in missing or row.remote.stem not in stems or self._is_recently_verified(segment_id, now_ms)
+            ):
+                continue
+            why = await context.blocking(partial(find_corruption, context.bucket, row))
+            if why is None:
+                self._verified_ms[segment_id] = now_ms
+            if context.losses.record_content_check(part, context.views.name_of(part), row, why):
+                context.notify_broker(part)
+        self._stems.pop(part, None)
+
+    async def check_new_etags(self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> None:
+        """Check the content of those *rows* whose *listed* ETag is empty or not the recorded one.
+
+        Call it before local copies are evicted: a listing alone does not detect other content of the same size. A
+        different object is recorded as a loss. Raises RemoteUnavailable.
+        """
+        context = self._context
+        etags = {info.key: info.etag for info in listed}
+        for row in rows:
+            for kind in DATA_KINDS if row.remote.size_bytes else ():
+                recorded = RecordedObject.of(row.remote, kind)
+                if etags.get(recorded.key) == recorded.etag or context.losses.is_corrupt(row.remote.segment_id):
+                    continue
+                why = await context.blocking(partial(self._compare, row.remote, kind))
+                part = row.remote.part
+                if why is not None and context.losses.record_content_check(part, context.views.name_of(part), row, why):
+                    context.notify_broker(part)
+
+    def _compare(self, segment: RemoteSegment, kind: ObjectKind) -> str | None:
+        """Describe how the object differs from what was uploaded; record its ETag if it does not. Blocking."""
+        store, recorded = self._context.bucket.store, RecordedObject.of(segment, kind)
+        try:
+            info = store.head(recorded.key)
+            difference = find_difference(store, recorded, info)
+        except (NotFound, ObjectArchived) as error:
+            return str(error)
+        if difference is not None:
+            return f"{recorded.key} was replaced: {difference}"
+        if info.etag and info.etag != recorded.etag:
+            record_etag(self._context.catalog, segment, kind, info.etag)
+        return None
+
+    def _is_recently_verified(self, segment_id: Uuid, now_ms: int) -> bool:
+        seen_ms = self._verified_ms.get(segment_id)
+        return seen_ms is not None and now_ms - seen_ms < _RECHECK_MS
+
+
+def find_corruption(bucket: Bucket, row: CatalogSegment) -> str | None:
+    """Verify the whole segment and return its first fault, or None. Blocking. Raises RemoteUnavailable.
+
+    Data that appears corrupt is read twice, to rule out a transfer error.
+    """
+    remote = row.remote
+    name = SegmentName(remote.topic, remote.part.topic_id, remote.part.partition, remote.base, remote.segment_id)
+    try:
+        objects = {kind: bucket.store.head(remote.stem + kind) for kind in ObjectKind}
+    except NotFound as error:
+        return str(error)
+    seen = SegmentToVerify(name=name, stem=remote.stem, row=row, objects=objects, entry=to_head_entry(row))
+    findings = check_segment(bucket, seen, deep=True, crc_expected=False)
+    return next((finding.reason for finding in findings if finding.verdict is Verdict.FAILURE), None)

@@ -1,0 +1,232 @@
+"""Lists and accepts gaps (`tierd gaps`): offset ranges that should be in the bucket but cannot be read from it.
+
+An accepted gap is recorded in the partition's head, with the operator and the reason. Its segments are removed from the
+catalog so that they no longer block eviction. Their remaining objects stay in the bucket.
+"""
+
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import covers, uncovered
+from tierd.remote.metadata.heads import Gap, read_head
+from tierd.tiering.catalog.lost_segments import LostSegment
+from tierd.tiering.catalog.schema import CatalogPartition
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.metadata.publisher import MetadataPublisher, merge_gaps
+from tierd.tiering.upload.scheduler import UploadScheduler
+
+log = logging.getLogger(__name__)
+
+HOLE = "no segment has these offsets"
+
+
+@dataclass(frozen=True, slots=True)
+class MissingRange:
+    start: int
+    stop: int
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GapRow:
+    """One row of `tierd gaps list`."""
+
+    topic: str
+    partition: int
+    start: int
+    stop: int
+    accepted: bool
+    why: str
+    """The detected fault, or the reason that was given for accepting the gap."""
+    who: str = ""
+    accepted_ms: int | None = None
+
+
+def find_holes(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> list[MissingRange]:
+    return [MissingRange(*span, HOLE) for span in uncovered(ranges, start, stop)]
+
+
+def subtract_accepted(missing: Iterable[MissingRange], accepted: Sequence[Gap]) -> list[MissingRange]:
+    spans = [(gap.start, gap.stop) for gap in accepted]
+    found = (MissingRange(*span, lost.why) for lost in missing for span in uncovered(spans, lost.start, lost.stop))
+    return sorted(found, key=lambda lost: lost.start)
+
+
+def select_ranges(
+    missing: Sequence[MissingRange], start: int | None, stop: int | None, name: str
+) -> list[MissingRange]:
+    """Return the missing ranges in [start, stop), or all by default. Raise UsageError unless they match it exactly."""
+    found = [lost for lost in missing if (start is None or lost.stop > start) and (stop is None or lost.start < stop)]
+    if not found:
+        raise UsageError(f"{name}: no offsets in this range are known to be lost; see `tierd gaps list`")
+    first, last = found[0].start if start is None else start, found[-1].stop if stop is None else stop
+    intact = [] if start is None else find_holes([(lost.start, lost.stop) for lost in found], first, last)
+    if intact:
+        raise UsageError(f"{name}: offsets {intact[0].start} to {intact[0].stop - 1} are not lost")
+    cut = next((lost for lost in found if lost.start < first or lost.stop > last), None)
+    if cut is not None:
+        raise UsageError(f"{name}: offsets {cut.start} to {cut.stop - 1} form one gap; accept the whole range")
+    return found
+
+
+class GapManager:
+    """Runs on the event loop."""
+
+    def __init__(self, context: TiererContext, scheduler: UploadScheduler, publisher: MetadataPublisher) -> None:
+        self._context = context
+        self._scheduler = scheduler
+        self._publisher = publisher
+        publisher.on_gaps = self.apply_accepted
+
+    async def list_gaps(self) -> tuple[GapRow, ...]:
+        """Return accepted and unaccepted gaps. A corrupt head contributes none.
+
+        Raises RemoteUnavailable, unless offsets were dropped: during such an outage the catalog's records are returned.
+        """
+        rows: list[GapRow] = []
+        live, dropped_of = self._live(), self._context.catalog.dropped.of
+        has_dropped = any(dropped_of(row.part) for row in live)
+        unreachable = False
+        for row in live:
+            accepted: tuple[Gap, ...] = ()
+            try:
+                accepted = () if unreachable else await self._accepted(row)
+            except RemoteUnavailable:
+                if not has_dropped:
+                    raise
+                unreachable = True
+            accepted = merge_gaps(accepted or self._publisher.known_gaps(row.part), dropped_of(row.part))
+            rows += [accepted_row(row.topic, row.part.partition, gap) for gap in accepted]
+            rows += [
+                open_row(row.topic, row.part.partition, lost)
+                for lost in subtract_accepted(self._missing(row), accepted)
+            ]
+        return tuple(rows)
+
+    async def accept(
+        self, topic: str, partition: int, start: int | None, stop: int | None, *, who: str, why: str, dry: bool
+    ) -> tuple[GapRow, ...]:
+        """Accept the lost offsets in [start, stop), or all of the partition's, and return them.
+
+        Raise UsageError if the range is not lost or can be uploaded again. Raises RemoteUnavailable.
+        """
+        row = self._find(topic, partition)
+        name = f"{topic}-{partition}"
+        found = select_ranges(self._missing(row) + self._inside_segments(row, start, stop), start, stop, name)
+        repairable = next((lost for lost in found if self._comes_back(row.part, lost)), None)
+        if repairable is not None:
+            raise UsageError(
+                f"{name}: offsets {repairable.start} to {repairable.stop - 1} will be uploaded again from local disk"
+            )
+        now_ms = self._context.clock.now_ms()
+        gaps = tuple(Gap(start=lost.start, stop=lost.stop, reason=why, who=who, accepted_ms=now_ms) for lost in found)
+        if not dry:
+            await self._keep(row, gaps)
+        return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in gaps)
+
+    async def _keep(self, row: CatalogPartition, gaps: Sequence[Gap]) -> None:
+        """Write the gaps to the head. `apply_accepted` follows, after a crash with the next run's first head write."""
+        context = self._context
+        if not await context.ownership.verify() or not await self._publisher.write_gaps(row.part, gaps):
+            why = context.claim.detail or "the bucket is unreachable"
+            raise RemoteUnavailable(f"cannot write the head of {context.views.name_of(row.part)}: {why}")
+
+    def apply_accepted(self, part: PartitionId, gaps: Sequence[Gap]) -> None:
+        """Apply the *gaps* of the partition's head to the catalog, and remove the lost segments inside them."""
+        context = self._context
+        new = [gap for gap in gaps if not context.catalog.is_known_gap(part, gap.start, gap.stop)]
+        lost = {loss.segment_id for loss in context.losses.of(part) if _is_in(loss, gaps)}
+        if not new and not lost:
+            return
+        rows = context.catalog.segments(part, CopyState.COPY_FINISHED) if lost else []
+        inside = [row for row in rows if row.remote.segment_id in lost]
+        context.catalog.accept_gaps(part, [(gap.start, gap.stop) for gap in new], inside)
+        for row in inside:
+            context.drop_cached(row.remote.segment_id)
+        context.losses.clear(part, inside)
+        for gap in new:
+            fields = {"start": gap.start, "stop": gap.stop, "who": gap.who, "why": gap.reason}
+            log.warning("accepted a gap", extra={"partition": context.views.name_of(part), **fields})
+        context.notify_broker(part)
+        self._scheduler.wake(part)
+
+    def _missing(self, row: CatalogPartition) -> list[MissingRange]:
+        """Return the lost segments, and the holes between the log start offset and the end of the uploaded data."""
+        context = self._context
+        ranges = [(segment.base, segment.next_base) for segment in context.catalog.views(row.part)]
+        view = context.views.get(row.part)
+        starts = [start for start in (row.log_start, view.log_start if view else None) if start is not None]
+        log_start = max(starts or [min((first for first, _ in ranges), default=0)])
+        lost = [MissingRange(loss.base, loss.next_base, loss.why) for loss in context.losses.of(row.part)]
+        found = [*lost, *find_holes(ranges, log_start, row.copied_to or 0)]
+        return sorted((gap for gap in found if gap.stop > log_start), key=lambda gap: gap.start)
+
+    def _inside_segments(self, row: CatalogPartition, start: int | None, stop: int | None) -> list[MissingRange]:
+        """The range [start, stop), if intact segments span it and their record counts leave that many offsets empty.
+
+        The catalog does not know which offsets of a segment have no record, so the operator has to name them.
+        """
+        if start is None or stop is None or any(item.start < stop and start < item.stop for item in self._missing(row)):
+            return []
+        catalog = self._context.catalog
+        segments = catalog.committed(row.part, start, stop)
+        spans = [(item.remote.base, item.remote.next_base) for item in segments]
+        accepted = [*catalog.gaps.spans(row.part), (start, stop)]
+        for segment, span in zip(segments, spans, strict=True):
+            records = segment.records if segment.remote.size_bytes else 0
+            if records is None or records > sum(end - begin for begin, end in uncovered(accepted, *span)):
+                return []
+        return [MissingRange(start, stop, "no record has these offsets")] if covers(spans, start, stop) else []
+
+    def _comes_back(self, part: PartitionId, lost: MissingRange) -> bool:
+        repairs = self._scheduler.repairs(part) if part in self._context.views else ()
+        return any((segment.base, segment.next_base) == (lost.start, lost.stop) for segment in repairs)
+
+    def _live(self) -> list[CatalogPartition]:
+        deleted = {topic.topic_id for topic in self._context.catalog.topics() if topic.deleted_ms is not None}
+        return [row for row in self._context.catalog.partitions() if row.part.topic_id not in deleted]
+
+    def _find(self, topic: str, partition: int) -> CatalogPartition:
+        found = [row for row in self._live() if (row.topic, row.part.partition) == (topic, partition)]
+        if len(found) > 1:
+            found = [row for row in found if row.part in self._context.views]
+        if not found:
+            raise UsageError(f"{topic}-{partition}: no such partition in the bucket")
+        return found[0]
+
+    async def _accepted(self, row: CatalogPartition) -> tuple[Gap, ...]:
+        bucket = self._context.bucket
+
+        def read() -> tuple[Gap, ...]:
+            try:
+                head = read_head(bucket.store, bucket.keys, row.topic, row.part.topic_id, row.part.partition)
+            except CorruptFile:
+                return ()
+            return head.head.gaps if head is not None else ()
+
+        return await self._context.blocking(read)
+
+
+def _is_in(loss: LostSegment, gaps: Iterable[Gap]) -> bool:
+    return any(gap.start <= loss.base and loss.next_base <= gap.stop for gap in gaps)
+
+
+def accepted_row(topic: str, partition: int, gap: Gap) -> GapRow:
+    return GapRow(
+        topic=topic,
+        partition=partition,
+        start=gap.start,
+        stop=gap.stop,
+        accepted=True,
+        why=gap.reason,
+        who=gap.who,
+        accepted_ms=gap.accepted_ms,
+    )
+
+
+def open_row(topic: str, partition: int, lost: MissingRange) -> GapRow:
+    return GapRow(topic=topic, partition=partition, start=lost.start, stop=lost.stop, accepted=False, why=lost.why)

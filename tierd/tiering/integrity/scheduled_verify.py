@@ -1,0 +1,120 @@
+"""Runs `tierd verify` on a schedule: in a daily window and within a request budget, until the bucket is covered.
+
+Corrupt ranges are passed to the `IntegrityChecker`, which confirms them and has them uploaded again if possible.
+"""
+
+import logging
+from collections.abc import Callable
+
+from tierd.base.disk import Disk
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.ids import PartitionId
+from tierd.config.state_files import VERIFY_BY_CLOCK
+from tierd.config.verify_schedule import DayWindow, VerifySchedule, parse_window
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.verify import checkpoint as standing
+from tierd.tiering.verify.checkpoint import VerifyCheckpoint
+from tierd.tiering.verify.findings import Verdict
+from tierd.tiering.verify.local_state import read_local_state
+from tierd.tiering.verify.request_budget import Budget
+from tierd.tiering.verify.verifier import Verifier, VerifyReport
+
+log = logging.getLogger(__name__)
+
+_DONE_MS, _FOUND = "verified_ms", "verified_found"
+_THREADS = 1  # verification is not urgent
+
+
+class ScheduledVerifier:
+    """Runs on the event loop. The verification runs in a thread and never writes to the bucket."""
+
+    def __init__(self, context: TiererContext, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
+        self._context = context
+        self._disk = disk
+        self._suspect = suspect
+        self._file = context.options.state_dir / VERIFY_BY_CLOCK
+
+    async def tick(self) -> None:
+        """If a run is due, verify until the window closes. This does not require ownership of the bucket."""
+        settings, context = self._context.options.remote.verify, self._context
+        if settings.window is None or not self._is_due(settings):
+            return
+        window = parse_window(settings.window)
+        if not window.left_ms(context.clock.now_ms()):
+            return
+        try:
+            report = await context.blocking(lambda: self._verify(settings, window))
+        except CorruptFile as error:
+            log.warning("cannot read the verification checkpoint; the next run starts over: %s", error)
+            await context.blocking(lambda: self._disk.replace(self._file, self._file.with_suffix(".corrupt")))
+            return
+        except (TierdError, OSError) as error:  # bucket unreachable or disk full; the checkpoint is kept
+            log.warning("scheduled verification failed and will be retried: %s", error)
+            return
+        self._report(report)
+
+    def _is_due(self, settings: VerifySchedule) -> bool:
+        done_ms = self._context.catalog.get(_DONE_MS)
+        return done_ms is None or not 0 <= self._context.clock.now_ms() - int(done_ms) < settings.every_ms
+
+    def _verify(self, settings: VerifySchedule, window: DayWindow) -> VerifyReport:
+        context = self._context
+        fresh = VerifyCheckpoint(url=context.bucket.url, deep=settings.deep, percent=settings.sample_percent)
+        checkpoint = standing.starting_checkpoint(standing.load_checkpoint(self._file), fresh, anew=False)
+
+        def is_open() -> bool:
+            return not context.stopping and window.left_ms(context.clock.now_ms()) > 0
+
+        def save(current: VerifyCheckpoint) -> None:
+            standing.save_checkpoint(self._disk, self._file, current)
+
+        budget = Budget(settings.requests, settings.bytes, is_open)
+        return Verifier(
+            context.bucket,
+            context.clock,
+            checkpoint,
+            budget=budget,
+            threads=_THREADS,
+            keep=save,
+            report=lambda progress: None,
+            local=read_local_state(context.catalog, is_owner=context.node is None),
+        ).run()
+
+    def _report(self, report: VerifyReport) -> None:
+        corrupt = [
+            (PartitionId(partition.topic_id, partition.partition), found)
+            for partition in report.checkpoint.reports
+            for found in partition.ranges
+            if found.verdict is Verdict.FAILURE
+        ]
+        for part, found in corrupt:
+            log.error(
+                "offsets %d to %d are corrupt in the bucket: %s",
+                found.start,
+                found.stop - 1,
+                "; ".join(found.reasons),
+                extra={"partition": self._context.views.name_of(part)},
+            )
+            self._suspect(part, found.start, found.stop)
+        for problem in report.problems:
+            log.error("unreadable metadata object in the bucket: %s", problem)
+        for warning in report.warnings:
+            log.warning("verification: %s", warning)
+        if not report.complete:
+            return
+        context, checkpoint = self._context, report.checkpoint
+        failures = len(corrupt) + len(report.problems)
+        context.catalog.put(_DONE_MS, str(context.clock.now_ms()))
+        context.catalog.put(_FOUND, str(failures))
+        spent = {"requests": checkpoint.requests, "bytes": checkpoint.bytes}
+        fields = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
+        log.info("scheduled verification completed", extra=fields)
+
+    def status_note(self) -> str | None:
+        """Return a line for `tierd status` if the last complete run found problems."""
+        found = self._context.catalog.get(_FOUND)
+        if found in (None, "0"):
+            return None
+        return (
+            f"scheduled verification found {found} corrupt ranges or metadata objects; run `tierd verify` for details"
+        )

@@ -1,0 +1,1 @@
+"""Read-only bucket inventory: lists a bucket and derives its topics, partitions and authoritative segments."""

@@ -1,0 +1,313 @@
+"""Assigns unique names to the topics in a bucket, where several topic ids may share one name. No I/O.
+
+Scans a whole bucket without writing to it: archive id, claims, topic files, heads and segments. Blocking.
+
+Objects that have not changed since the previous scan are not read again.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span
+from tierd.config.topic_precedence import is_internal
+from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.remote.metadata.archive_id import check_archive, read_archive
+from tierd.remote.metadata.claims import CLAIM, OwnerClaim
+from tierd.remote.metadata.heads import Head, load_head
+from tierd.remote.metadata.topic_files import TOPIC, TopicFile
+from tierd.remote.object_keys import HeadKey, OwnerKey, TopicFileKey
+from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
+from tierd.remote.store import ObjectInfo
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import ARCHIVE_ID, Catalog
+from tierd.tiering.catalog.overlap_resolution import RunStart
+from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments
+from tierd.tiering.inventory.document_cache import DocumentCache
+from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
+
+
+@dataclass(frozen=True, slots=True)
+class NameCandidate:
+    topic: str
+    topic_id: Uuid
+    newest_ms: int
+    """The later of its creation time and its last append time."""
+
+
+def assign_names(topics: Iterable[NameCandidate]) -> dict[Uuid, str]:
+    """Give each name to the newest topic that had it, and name the others `<topic>.<id>`. Internal topics also get the
+    suffix, because the broker that serves the bucket needs those names for itself."""
+    names: dict[Uuid, str] = {}
+    taken: set[str] = set()
+    for candidate in sorted(topics, key=lambda candidate: (-candidate.newest_ms, candidate.topic_id)):
+        is_free = candidate.topic not in taken and not is_internal(candidate.topic)
+        names[candidate.topic_id] = candidate.topic if is_free else f"{candidate.topic}.{candidate.topic_id}"
+        taken.add(candidate.topic)
+    return names
+
+
+log = logging.getLogger(__name__)
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+_THREADS = 8
+
+
+@dataclass(slots=True)
+class _Topic:
+    topic: str
+    partitions: int = 0
+    file: TopicFile | None = None
+
+
+@dataclass(slots=True)
+class InventoryChanges:
+    """The changes for readers that scans have made, including scans that failed partway."""
+
+    removed: list[Uuid] = field(default_factory=list)
+    """The segments that are no longer visible."""
+    rearranged: set[PartitionId] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class BucketInventory:
+    """The known contents of a bucket, kept between scans. Only one scan may run at a time."""
+
+    bucket: Bucket
+    catalog: Catalog
+    deleted: tuple[TopicFile, ...] = ()
+    """The topic tombstones found by the last scan."""
+    deleted_with_objects: frozenset[PartitionId] = frozenset()
+    """The partitions of deleted topics that still have objects."""
+    heads: Mapping[PartitionId, Head] = field(default_factory=dict)
+    """The heads found by the last successful scan."""
+    _claims: DocumentCache[OwnerClaim] = field(init=False)
+    _files: DocumentCache[TopicFile] = field(init=False)
+    _heads: DocumentCache[Head] = field(init=False)
+    _partitions: dict[PartitionId, tuple[int, PartitionInventory]] = field(default_factory=dict)
+    """The result for each partition, with a hash of its inputs."""
+    _changes: InventoryChanges = field(default_factory=InventoryChanges)
+
+    def __post_init__(self) -> None:
+        store = self.bucket.store
+        self._claims = DocumentCache(lambda key: CLAIM.get(store, key)[0])
+        self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
+        self._heads = DocumentCache(
+            lambda key: load_head(store, self.bucket.keys, key, before=self._heads.last(key))[0]
+        )
+
+    def take_changes(self) -> InventoryChanges:
+        """Return and reset the accumulated changes. Do not call this during a scan."""
+        found, self._changes = self._changes, InventoryChanges()
+        return found
+
+    def scan(self, *, by_heads: bool = False) -> dict[Uuid, ArchivedTopic]:
+        """Scan the bucket and return all topics.
+
+        With *by_heads*, partitions with an unchanged head are not listed again, provided that every partition has a
+        head. Raises WrongBucket, RemoteUnavailable, DiskFull; the previous results then remain valid.
+        """
+        self._check_archive()
+        keys = self.bucket.keys
+        claims = [claim for _, claim in sorted(self._claims.refresh(self._listed(keys.owner_folder, OwnerKey)).items())]
+        files = self._files.refresh(self._listed(keys.topics_folder, TopicFileKey))
+        heads = self._heads.refresh(self._listed(keys.partitions_folder, HeadKey))
+        by_head = {
+            PartitionId(head.topic_id, head.partition): head
+            for key, head in heads.items()
+            if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
+        }
+        unchanged = self._unchanged(by_head) if by_heads else {}
+        by_part = self._segments(
+            [head for part, head in by_head.items() if part not in unchanged] if unchanged else None
+        )
+        own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
+        self.deleted = tuple(file for file in own if file.deleted_ms is not None)
+        deleted_ids = {file.topic_id for file in self.deleted}
+        self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
+        topics = _topics(own, by_head.values(), by_part)
+        if not topics and self.catalog.partitions():
+            raise RemoteUnavailable(
+                f"{self.bucket.url} no longer contains any topic; check that the storage is mounted"
+            )
+        parts = [(part, by_part.get(part, []), by_head.get(part)) for part in {*by_part, *by_head} - unchanged.keys()]
+        alive = [item for item in parts if item[0].topic_id in topics]
+        scanned = dict(self._map_in_threads(lambda item: (item[0], self._scan_partition(*item, claims)), alive))
+        scanned |= {part: item for part, item in unchanged.items() if part.topic_id in topics}
+        self.heads = by_head
+        self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
+        return _build_topics(topics, scanned)
+
+    def durable_ranges(self, part: PartitionId) -> tuple[Head | None, tuple[Span, ...]]:
+        """Return the partition's head and its `PartitionInventory.durable_ranges`. Thread-safe."""
+        entry = self._partitions.get(part)
+        return (None, ()) if entry is None else (entry[1].head, entry[1].durable_ranges)
+
+    def is_uploaded_past(self, part: PartitionId, start: int, stop: int) -> bool:
+        """Return whether the remote end offset is at or after the end of [start, stop). Thread-safe."""
+        entry = self._partitions.get(part)
+        return entry is not None and stop <= entry[1].view.log_end
+
+    @property
+    def has_owner(self) -> bool:
+        """Whether a scan has found an archive id, which means that tierd has initialized the bucket."""
+        return self.catalog.get(ARCHIVE_ID) is not None
+
+    @property
+    def unreadable(self) -> tuple[str, ...]:
+        """The keys of the claims, topic files and heads that failed to parse in the last scan."""
+        return (*self._claims.unreadable, *self._files.unreadable, *self._heads.unreadable)
+
+    @property
+    def error(self) -> str | None:
+        """A description of what the last scan could not read, or None."""
+        if missing := sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids):
+            return (
+                f"cannot read segments encrypted with {', '.join(missing)}: add the keys to remote.encryption.key.files"
+            )
+        if keys := self.unreadable:
+            return f"cannot parse {len(keys)} metadata objects (first: {keys[0]}); deleted records may be served"
+        return None
+
+    def _check_archive(self) -> None:
+        found, known = read_archive(self.bucket.store, self.bucket.keys), self.catalog.get(ARCHIVE_ID)
+        check_archive(found, None if known is None else Uuid.parse(known), self.bucket.url)
+        if found is not None and known is None:
+            self.catalog.put(ARCHIVE_ID, str(found.archive_id))
+
+    def _listed(self, folder: str, kind: type) -> list[ObjectInfo]:
+        keys = self.bucket.keys
+        return [info for info in self.bucket.store.list(folder) if isinstance(keys.parse(info.key), kind)]
+
+    def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, PartitionInventory]:
+        if self._partitions.keys() - heads.keys():
+            return {}
+        return {
+            part: inventory
+            for part, (_, inventory) in self._partitions.items()
+            if heads[part] is self.heads.get(part) and not inventory.is_provisional
+        }
+
+    def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[ListedSegment]]:
+        """List the segments of all topics, or *only* of the given partitions, by partition and offset."""
+        store, keys = self.bucket.store, self.bucket.keys
+        if only is None:
+            folders = [item for item in store.list_folders(keys.prefix) if keys.parse_topic_folder(item) is not None]
+        else:
+            folders = [keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
+        by_part: dict[PartitionId, list[ListedSegment]] = defaultdict(list)
+        for found in self._map_in_threads(lambda folder: list_segments(store, keys, folder), folders):
+            for item in found:
+                if item.part.partition < MAX_PARTITIONS:  # every lower partition number must be served too
+                    by_part[item.part].append(item)
+        return by_part
+
+    def _scan_partition(
+        self, part: PartitionId, listed: list[ListedSegment], head: Head | None, claims: Iterable[OwnerClaim]
+    ) -> PartitionInventory:
+        firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
+        runs = [RunStart(epoch, first) for epoch, first in firsts if first is not None]
+        objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
+        inputs_hash = hash((tuple(objects), tuple(runs), self._etag_of(head) or head))
+        before = self._partitions.get(part)
+        if before is not None and before[0] == inputs_hash and not before[1].is_provisional:
+            return before[1]
+        inventory = PartitionScanner(self.bucket, self.catalog).scan(part, listed, head, runs)
+        self._record_offsets(part, listed[0].name.topic if listed else head.topic if head else "", inventory.view)
+        self._partitions[part] = inputs_hash, inventory
+        self._changes.removed += inventory.removed
+        if inventory.rearranged:
+            self._changes.rearranged.add(part)
+        return inventory
+
+    def _record_offsets(self, part: PartitionId, topic: str, view: ArchivedPartition) -> None:
+        """Record the log start and end offsets in the catalog, for `tierd status` without a running daemon."""
+        row = self.catalog.partition(part)
+        if row is None:
+            self.catalog.ensure_partition(part, topic)
+        if view.log_start > (row.log_start or 0 if row else 0):
+            self.catalog.set_log_start(part, view.log_start)
+        if view.log_end > (row.copied_to or 0 if row else 0):
+            self.catalog.set_copied_to(part, view.log_end)
+
+    def _etag_of(self, head: Head | None) -> str | None:
+        if head is None:
+            return None
+        return self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
+
+    def _drop(self, parts: Iterable[PartitionId]) -> None:
+        """Remove partitions that are no longer in the bucket from the catalog."""
+        for part in parts:
+            rows = self.catalog.segments(part)
+            if rows:
+                self.catalog.mark_delete_started(*rows)
+                self.catalog.mark_delete_finished(*rows)
+            self.catalog.drop_partition(part)
+            self._partitions.pop(part, None)
+            self._changes.removed += [row.remote.segment_id for row in rows]
+            self._changes.rearranged.add(part)
+
+    def _map_in_threads(self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+        with ThreadPoolExecutor(_THREADS, "survey") as pool:
+            return list(pool.map(work, items))
+
+
+def _topics(
+    files: Iterable[TopicFile], heads: Iterable[Head], parts: Mapping[PartitionId, list[ListedSegment]]
+) -> dict[Uuid, _Topic]:
+    """Return the topics that are not deleted. The partition count is the highest that any source implies."""
+    found: dict[Uuid, _Topic] = {}
+    for head in heads:
+        topic = found.setdefault(head.topic_id, _Topic(head.topic))
+        topic.partitions = max(topic.partitions, head.partition + 1)
+    for part, segments in parts.items():
+        topic = found.setdefault(part.topic_id, _Topic(segments[0].name.topic))
+        topic.partitions = max(topic.partitions, part.partition + 1)
+    for file in files:
+        if file.deleted_ms is not None:
+            found.pop(file.topic_id, None)
+            continue
+        topic = found.setdefault(file.topic_id, _Topic(file.topic))
+        topic.file, topic.partitions = file, max(topic.partitions, min(file.partitions, MAX_PARTITIONS))
+    return found
+
+
+def _build_topics(
+    topics: Mapping[Uuid, _Topic], inventories: Mapping[PartitionId, PartitionInventory]
+) -> dict[Uuid, ArchivedTopic]:
+    newest: dict[Uuid, int] = defaultdict(int)
+    for part, item in inventories.items():
+        newest[part.topic_id] = max(newest[part.topic_id], item.newest_ms)
+    created = {topic_id: item.file.created_ms for topic_id, item in topics.items() if item.file is not None}
+    candidates = [
+        NameCandidate(item.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)))
+        for topic_id, item in topics.items()
+    ]
+    names = assign_names(candidates)
+    return {
+        topic_id: ArchivedTopic(
+            name=names[topic_id],
+            topic_id=topic_id,
+            created_ms=created.get(topic_id, newest[topic_id]),
+            config={} if item.file is None else dict(item.file.config),
+            partitions=tuple(
+                _partition_view(PartitionId(topic_id, number), inventories) for number in range(item.partitions)
+            ),
+        )
+        for topic_id, item in topics.items()
+    }
+
+
+def _partition_view(part: PartitionId, inventories: Mapping[PartitionId, PartitionInventory]) -> ArchivedPartition:
+    """Return the partition's view, which is empty if nothing was ever uploaded."""
+    if part in inventories:
+        return inventories[part].view
+    empty = RemotePartition(id=part, start=None, copied_to=None, log_start=None, size_bytes=0, leader_epoch=None)
+    return ArchivedPartition(remote=empty, log_start=0, readable_to=0, log_end=0, epochs=())

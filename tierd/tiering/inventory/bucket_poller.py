@@ -1,0 +1,176 @@
+"""Rescans the bucket periodically and queues topic changes until the broker polls for them. Event loop thread only."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+
+from tierd.base.errors import StartRefused, TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.log_output import FailureLogThrottle
+from tierd.remote.features.bucket_config import lifecycle_warnings, read_bucket_config
+from tierd.remote.status.views import ArchivedTopic
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+
+log = logging.getLogger(__name__)
+
+_DAY_S = 86_400
+_MAX_TOPICS_PER_REPLY = 50
+"""Limits the size of a reply, so that applying it does not block the broker's event loop for long."""
+
+
+@dataclass(slots=True)
+class PendingTopicChanges:
+    """The changes that have not been sent to the broker yet."""
+
+    changed: dict[Uuid, ArchivedTopic] = field(default_factory=dict)
+    renamed: set[Uuid] = field(default_factory=set)
+    removed: set[Uuid] = field(default_factory=set)
+
+    def pop_batch(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...]]:
+        """Remove and return the next batch. It has all removals and renames, because another topic may take the
+        name."""
+        renamed = [topic_id for topic_id in self.changed if topic_id in self.renamed]
+        others = [topic_id for topic_id in self.changed if topic_id not in self.renamed]
+        topics = tuple(self.changed.pop(topic_id) for topic_id in (*renamed, *others[:_MAX_TOPICS_PER_REPLY]))
+        gone = tuple(self.removed)
+        self.renamed.clear()
+        self.removed.clear()
+        return topics, gone
+
+
+class BucketPoller:
+    """Call `open` or `initial_scan` once, then `run` until it is cancelled."""
+
+    def __init__(
+        self,
+        survey: BucketInventory,
+        interval_ms: int,
+        *,
+        forget: Callable[[Uuid], None],
+        rearranged: Callable[[PartitionId], None],
+    ) -> None:
+        """*forget* receives each segment that is no longer readable, *rearranged* each partition whose segments
+        changed."""
+        self._inventory = survey
+        self._interval_s = interval_ms / 1000
+        self._forget = forget
+        self._rearranged = rearranged
+        self._topics: dict[Uuid, ArchivedTopic] = {}
+        self._pending = PendingTopicChanges()
+        self._error: str | None = None
+        self._reported_error: str | None = None
+        self._config_warnings: tuple[str, ...] = ()
+        self._has_changes = asyncio.Event()
+        self._log_throttle = FailureLogThrottle()
+
+    @property
+    def bucket(self) -> Bucket:
+        return self._inventory.bucket
+
+    @property
+    def owners(self) -> dict[str, int]:
+        """For each partition name, the id of the Kafka broker from which it was last archived."""
+        return {
+            f"{self._topics[part.topic_id].name}-{part.partition}": head.node
+            for part, head in self._inventory.heads.items()
+            if head.node is not None and part.topic_id in self._topics
+        }
+
+    async def open(self) -> tuple[ArchivedTopic, ...]:
+        """Scan the bucket and return all topics.
+
+        Raises StartRefused if nothing was ever archived there, RemoteUnavailable or DiskFull.
+        """
+        await self._scan()
+        if not self._topics and not self._inventory.has_owner:
+            raise StartRefused(f"{self._inventory.bucket.url} contains no archived topics; check --remote")
+        self._pending = PendingTopicChanges()
+        self._has_changes.clear()
+        self._set_error(self._inventory.error)
+        return tuple(self._topics.values())
+
+    async def initial_scan(self) -> None:
+        """Like `open`, but accept an empty bucket, and queue all topics as changes instead of returning them."""
+        await self._scan()
+        self._set_error(self._inventory.error)
+
+    async def run(self, *, by_heads: bool = False) -> None:
+        """Rescan at the configured interval. Only unexpected errors are raised.
+
+        With *by_heads*, a scan relies on the partition heads to find changes, and lists all objects only once a day.
+        """
+        scans_per_day = max(1, round(_DAY_S / self._interval_s))
+        for scans in count():
+            if scans % scans_per_day == 0:
+                await asyncio.to_thread(self.log_config_warnings)
+            await asyncio.sleep(self._interval_s)
+            try:
+                await self._scan(by_heads=by_heads and (scans + 1) % scans_per_day > 0)
+            except TierdError as error:
+                self._on_scan_failed(error)
+            else:
+                self._log_throttle.well("scan")
+                self._set_error(self._inventory.error)
+
+    def log_config_warnings(self) -> None:
+        """Log bucket settings, such as lifecycle rules, that make objects unavailable to readers. Blocking."""
+        bucket = self._inventory.bucket
+        try:
+            config = read_bucket_config(bucket.store)
+        except TierdError as error:
+            log.info("cannot read the bucket's configuration: %s", error)
+            return
+        warnings = () if config is None else tuple(lifecycle_warnings(config, bucket.keys.prefix))
+        for warning in warnings:
+            if warning not in self._config_warnings:
+                log.warning("bucket: %s", warning)
+        self._config_warnings = warnings
+
+    async def wait_for_changes(self) -> tuple[tuple[ArchivedTopic, ...], tuple[Uuid, ...], str | None]:
+        """Wait for a change. Return the changed topics, the ids of removed topics, and the current error, if any."""
+        await self._has_changes.wait()
+        self._reported_error = self._error
+        topics, gone = self._pending.pop_batch()
+        if not self._pending.changed:
+            self._has_changes.clear()
+        return topics, gone, self._error
+
+    async def _scan(self, *, by_heads: bool = False) -> None:
+        try:
+            topics = await asyncio.to_thread(self._inventory.scan, by_heads=by_heads)
+        finally:
+            changes = self._inventory.take_changes()
+            for segment_id in changes.removed:
+                self._forget(segment_id)
+            for part in changes.rearranged:
+                self._rearranged(part)
+        self._queue_changes(topics)
+
+    def _queue_changes(self, topics: dict[Uuid, ArchivedTopic]) -> None:
+        for topic_id, topic in topics.items():
+            before = self._topics.get(topic_id)
+            if before != topic:
+                self._pending.changed[topic_id] = topic
+                self._pending.removed.discard(topic_id)
+            if before is not None and before.name != topic.name:
+                self._pending.renamed.add(topic_id)
+        for topic_id in self._topics.keys() - topics.keys():
+            self._pending.changed.pop(topic_id, None)
+            self._pending.removed.add(topic_id)
+        self._topics = topics
+        if self._pending.changed or self._pending.removed:
+            self._has_changes.set()
+
+    def _on_scan_failed(self, error: TierdError) -> None:
+        times = self._log_throttle.failed("scan")
+        if times is not None:
+            log.warning("cannot scan the bucket", extra={"times": times, "why": str(error)})
+        self._set_error(f"cannot scan the bucket, so recent changes are not visible: {error}")
+
+    def _set_error(self, error: str | None) -> None:
+        self._error = error
+        if error != self._reported_error:
+            self._has_changes.set()

@@ -1,0 +1,54 @@
+"""A cache of the bucket's small metadata objects, each of which is read again only if its ETag changes. Blocking."""
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
+
+from tierd.base.errors import CorruptFile
+from tierd.remote.errors import NotFound
+from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
+from tierd.remote.store import ObjectInfo
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class DocumentCache(Generic[T]):
+    """Parsed objects of one kind, by key. If *read* raises CorruptFile, the previous value is kept."""
+
+    read: Callable[[str], T | None]
+    unreadable: tuple[str, ...] = ()
+    """The keys that failed to parse in the last refresh. Every refresh retries them."""
+    _entries: dict[str, tuple[str | None, T | None]] = field(default_factory=dict)
+    """The ETag and value of each object. The ETag is None if the object failed to parse."""
+
+    def refresh(self, listed: Iterable[ObjectInfo]) -> dict[str, T]:
+        """Return the values of the *listed* objects, and forget all others. Raises RemoteUnavailable."""
+        current: dict[str, tuple[str | None, T | None]] = {}
+        for info in listed:
+            cached = self._entries.get(info.key)
+            is_unchanged = cached is not None and cached[0] == info.etag != ""  # an empty ETag proves nothing
+            current[info.key] = cached if cached is not None and is_unchanged else self._load(info)
+        self._entries, self.unreadable = current, tuple(key for key, (etag, _) in current.items() if etag is None)
+        return {key: value for key, (_, value) in current.items() if value is not None}
+
+    def last(self, key: str) -> T | None:
+        """Return the most recently read value of *key*."""
+        return self._entries.get(key, ("", None))[1]
+
+    def etag(self, key: str) -> str | None:
+        found = self._entries.get(key)
+        return None if found is None else found[0]
+
+    def _load(self, info: ObjectInfo) -> tuple[str | None, T | None]:
+        try:
+            return info.etag, retry_if_corrupt(lambda: self.read(info.key))
+        except NotFound:
+            return info.etag, None
+        except CorruptFile as error:
+            if info.key not in self.unreadable:
+                log.error("cannot parse a metadata object: %s", error)
+            return None, self.last(info.key)

@@ -1,0 +1,263 @@
+"""Derives a partition's catalog rows and client-visible offsets from the listing of its objects. Blocking."""
+
+import json
+import logging
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import PendingGap, Span, merge_spans, uncovered
+from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Head
+from tierd.remote.object_keys import ObjectKind, SegmentName
+from tierd.remote.segment.manifest import EpochStart, parse_manifest
+from tierd.remote.status.views import ArchivedPartition, RemotePartition
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
+from tierd.storage.view import LogSeed
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.lost_segments import describe_fault
+from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, RunStart, resolve_overlaps
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.catalog.segment_loader import ListedSegment, load_row, row_from_head
+from tierd.tiering.inventory.epoch_history import (
+    epochs_from_manifests,
+    is_within_epochs,
+    missing_ranges,
+    newest_segment,
+    without_contained,
+)
+from tierd.tiering.inventory.producer_state import load_seed
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionInventory:
+    view: ArchivedPartition
+    newest_ms: int
+    """The append time of the newest segment, or 0."""
+    removed: tuple[Uuid, ...] = ()
+    """The segments that are no longer visible to readers."""
+    rearranged: bool = False
+    """Whether the visible segments changed other than by appending."""
+    durable_ranges: tuple[tuple[int, int], ...] = ()
+    """Ascending offset ranges that no writer will change: below the log start, or in intact segments of the head."""
+    head: Head | None = None
+    is_provisional: bool = False
+    """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogHistory:
+    """The leader epochs and transaction state at the end of the newest segment."""
+
+    epochs: tuple[EpochStart, ...] = ()
+    open_from: int | None = None
+    """The first offset of the oldest open transaction, or None."""
+    is_provisional: bool = False
+    """Whether the segment cannot be read yet, because its encryption key is missing or it is in Glacier."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionScanner:
+    """Scans one partition and updates the catalog. Usable from any thread."""
+
+    bucket: Bucket
+    catalog: Catalog
+
+    def scan(
+        self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, runs: Sequence[RunStart]
+    ) -> PartitionInventory:
+        """*listed* has the partition's segments, and *runs* comes from the claims. Raises RemoteUnavailable."""
+        known = {row.remote.segment_id: row for row in self.catalog.segments(part)}
+        rows = self._rows(listed, head, known)
+        authoritative, history = self._select_authoritative(part, rows, head, runs)
+        removed, rearranged = self._update_catalog(part, rows, authoritative, known)
+        broken = [found for found in listed if found.name.segment_id not in rows]
+        end = self._end(broken, authoritative, head)
+        view = _build_view(part, authoritative, history, head, end)
+        if head is not None and head.node is not None:
+            view = replace(view, awaited=tuple(self._awaited(view.remote.lost, authoritative, head)))
+        return PartitionInventory(
+            view,
+            max((row.remote.append_ms for row in authoritative), default=0),
+            removed,
+            rearranged,
+            () if head is None else _durable_ranges(authoritative, head),
+            head,
+            history.is_provisional or any(found.committed for found in broken),
+        )
+
+    def _awaited(
+        self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], head: Head
+    ) -> Iterator[PendingGap]:
+        accepted = [(gap.start, gap.stop) for gap in head.gaps]
+        for start, stop in (span for hole in lost for span in uncovered(accepted, *hole)):
+            try:
+                open_from = _open_from(
+                    load_seed(self.bucket, [row.remote for row in authoritative if row.remote.base < start])
+                )
+            except (KeyMissing, ObjectArchived):
+                open_from = None  # clients cannot read that segment either
+            yield PendingGap(start, stop, start if open_from is None else open_from)
+
+    def _rows(
+        self, listed: Sequence[ListedSegment], head: Head | None, known: dict[Uuid, CatalogSegment]
+    ) -> dict[Uuid, CatalogSegment]:
+        """Return rows for the complete segments, and for the empty ranges that only the head records."""
+        named = {entry.segment_id: entry for entry in head.entries} if head else {}
+        sizes = {info.key: info.size for found in listed for info in found.objects.values()}
+        rows = {}
+        for found in listed:
+            segment_id = found.name.segment_id
+            row = known.get(segment_id)
+            # If the head no longer lists a segment, read its manifest to learn which claim epoch uploaded it.
+            left_out = head is not None and row is not None and row.owner_epoch is None and segment_id not in named
+            if row is None or left_out or describe_fault(row, sizes) is not None or self._is_rewritten(row, found):
+                row = load_row(self.bucket.store, self.bucket.keys, found, named)
+            if row is not None:
+                rows[segment_id] = row
+        if head is not None:
+            rows |= {
+                entry.segment_id: self._row_from_head(head, entry) for entry in named.values() if not entry.size_bytes
+            }
+        return rows
+
+    def _is_rewritten(self, row: CatalogSegment, found: ListedSegment) -> bool:
+        """Return whether the objects were rewritten, as by a bucket copy, or may have a new encryption key."""
+        log_info, indexes = found.objects[ObjectKind.LOG], found.objects[ObjectKind.INDEXES]
+        if row.remote.key_id is not None and row.remote.key_id not in self.bucket.ring.ids:
+            return True
+        if row.remote.log_crc is not None and row.remote.indexes_crc is not None:
+            return False  # the reader compares the checksums before it accepts a new ETag
+        return (row.remote.log_etag or "", row.remote.indexes_etag or "") != (log_info.etag, indexes.etag)
+
+    def _row_from_head(self, head: Head, entry: HeadEntry) -> CatalogSegment:
+        name = SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id)
+        return row_from_head(self.bucket.keys, name, entry)
+
+    def _select_authoritative(
+        self, part: PartitionId, rows: dict[Uuid, CatalogSegment], head: Head | None, runs: Sequence[RunStart]
+    ) -> tuple[list[CatalogSegment], LogHistory]:
+        """Return the authoritative segments and their history, by heads and claims or else by leader epochs."""
+        if head is None and not runs:
+            last = newest_segment(rows.values())
+            history = LogHistory() if last is None else self._history(part, list(rows.values()), last)
+            return without_contained(row for row in rows.values() if is_within_epochs(row, history.epochs)), history
+        entries = head.entries if head else ()
+        # A segment in the head keeps its range even if its objects are missing: no other segment replaces it.
+        missing = [self._row_from_head(head, entry) for entry in entries if head and entry.segment_id not in rows]
+        lineage = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
+        chosen = resolve_overlaps([*rows.values(), *missing], lineage).authoritative
+        authoritative = [row for row in chosen if row.remote.segment_id in rows]
+        last = newest_segment(row for row in authoritative if row.remote.size_bytes)
+        return authoritative, LogHistory() if last is None else self._history(part, authoritative, last)
+
+    def _history(self, part: PartitionId, rows: Sequence[CatalogSegment], last: CatalogSegment) -> LogHistory:
+        """Return the history that *last* records. It never changes, so the catalog caches it."""
+        key, segment_id = f"epochs/{part}", str(last.remote.segment_id)
+        cached = json.loads(self.catalog.get(key) or "{}")
+        if cached.get("segment") == segment_id and "open_from" in cached:
+            return LogHistory(tuple(EpochStart(epoch, start) for epoch, start in cached["epochs"]), cached["open_from"])
+        others = sorted((row.remote for row in rows if row is not last), key=lambda segment: segment.base)
+        try:
+            seed = load_seed(self.bucket, [*others, last.remote])
+        except (KeyMissing, ObjectArchived) as error:
+            log.warning(
+                "cannot read the partition's leader epoch checkpoint; using the epochs in its manifests: %s", error
+            )
+            return LogHistory(epochs_from_manifests(rows), is_provisional=True)
+        found = [(entry.epoch, entry.start_offset) for entry in parse_epochs(seed.leader_epochs)]
+        open_from = _open_from(seed)
+        self.catalog.put(key, json.dumps({"segment": segment_id, "epochs": found, "open_from": open_from}))
+        return LogHistory(tuple(EpochStart(epoch, start) for epoch, start in found), open_from)
+
+    def _update_catalog(
+        self,
+        part: PartitionId,
+        rows: dict[Uuid, CatalogSegment],
+        authoritative: Sequence[CatalogSegment],
+        known: dict[Uuid, CatalogSegment],
+    ) -> tuple[tuple[Uuid, ...], bool]:
+        """Update the catalog so that readers see *authoritative* and none of the other *rows*."""
+        wanted = {row.remote.segment_id for row in authoritative}
+        visible = {key: row for key, row in known.items() if row.state is CopyState.COPY_FINISHED}
+        hidden = [row for key, row in known.items() if key not in visible and (key in wanted or key not in rows)]
+        withdrawn = [row for key, row in visible.items() if key not in wanted]
+        rewritten = [row for row in authoritative if _differs(row, visible.get(row.remote.segment_id))]
+        superseded = [row for key, row in rows.items() if key not in wanted and key not in known]
+        if withdrawn or superseded:
+            self.catalog.mark_delete_started(*withdrawn, *superseded)
+        obsolete = [*hidden, *(row for row in withdrawn if row.remote.segment_id not in rows)]
+        if obsolete:
+            self.catalog.mark_delete_finished(*obsolete)
+        new = [row for row in authoritative if row.remote.segment_id not in visible]
+        if new or rewritten:
+            self.catalog.mark_copy_finished(*new, *rewritten)
+        end = max((row.remote.next_base for row in visible.values()), default=0)
+        is_inserted = any(row.remote.base < end for row in new)
+        return tuple(row.remote.segment_id for row in (*withdrawn, *rewritten)), bool(withdrawn) or is_inserted
+
+    def _end(self, broken: Sequence[ListedSegment], authoritative: Sequence[CatalogSegment], head: Head | None) -> int:
+        """Return the remote end offset: the end of the last segment ever committed, even if its data is missing."""
+        end = authoritative[-1].remote.next_base if authoritative else 0
+        if head is not None:
+            return max(end, head.copied_to or 0, head.log_start)
+        for found in broken:
+            if ObjectKind.MANIFEST in found.objects and found.name.base >= end:
+                end = max(end, self._end_of(found))
+        return end
+
+    def _end_of(self, found: ListedSegment) -> int:
+        key = self.bucket.keys.segment(found.name, ObjectKind.MANIFEST)
+        try:
+            return parse_manifest(self.bucket.store.get(key), key).next_base
+        except (NotFound, CorruptFile) as error:
+            log.warning("cannot read a manifest: %s", error)
+            return 0
+
+
+def _open_from(seed: LogSeed) -> int | None:
+    return next((first for first, _ in open_transactions(parse_snapshot(seed.snapshot))), None)
+
+
+def _durable_ranges(authoritative: Sequence[CatalogSegment], head: Head) -> tuple[tuple[int, int], ...]:
+    named = {entry.segment_id for entry in head.entries}
+    complete = [(row.remote.base, row.remote.next_base) for row in authoritative if row.remote.segment_id in named]
+    return tuple(merge_spans([(0, head.released_to), *complete]))
+
+
+def _differs(row: CatalogSegment, seen: CatalogSegment | None) -> bool:
+    return seen is not None and (seen.remote, seen.manifest_bytes) != (row.remote, row.manifest_bytes)
+
+
+def _build_view(
+    part: PartitionId, authoritative: Sequence[CatalogSegment], history: LogHistory, head: Head | None, end: int
+) -> ArchivedPartition:
+    epochs = history.epochs
+    first = authoritative[0].remote.base if authoritative else end
+    log_start = first if head is None else head.log_start
+    live = [row.remote for row in authoritative if row.remote.next_base > log_start]
+    remote = RemotePartition(
+        id=part,
+        start=live[0].base if live else None,
+        copied_to=end if authoritative or end else None,
+        log_start=log_start,
+        size_bytes=sum(segment.size_bytes for segment in live),
+        leader_epoch=epochs[-1].epoch if epochs else None,
+        lost=tuple(missing_ranges(authoritative, log_start, end)),
+    )
+    readable_to = max(live[-1].next_base, log_start) if live else log_start
+    return ArchivedPartition(
+        remote=remote,
+        log_start=log_start,
+        readable_to=readable_to,
+        log_end=end,
+        epochs=epochs,
+        open_from=history.open_from,
+    )

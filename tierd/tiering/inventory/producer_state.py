@@ -1,0 +1,99 @@
+"""Restores the seed (producer state and leader epochs) from the bucket, for a log that restarts at the remote end."""
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from tierd.base.errors import CorruptFile
+from tierd.remote.errors import NotFound, ObjectArchived, RequestRefused
+from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
+from tierd.remote.segment.chunk_decoder import create_chunk_decoder
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs, parse_epochs
+from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
+from tierd.storage.state.producer_state import ProducerStateManager
+from tierd.storage.view import LogSeed
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.inventory.remote_batches import remote_batches, replay_producers
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_MAX_REPLAYED_SEGMENTS = 3
+"""The maximum number of segments to replay when their producer snapshots are lost."""
+
+
+def load_seed(bucket: Bucket, segments: Sequence[RemoteSegment]) -> LogSeed:
+    """Return the state at the end of *segments*, which are all committed segments of a partition, ascending.
+
+    If the last snapshot is missing or corrupt, replay the batches since an earlier one. Blocking. Raises
+    RemoteUnavailable (including KeyMissing) and ObjectArchived.
+    """
+    with_objects = [segment for segment in segments if segment.size_bytes]
+    entries: list[ProducerEntry] = []
+    since: list[RemoteSegment] = []
+    for segment in reversed(with_objects[-_MAX_REPLAYED_SEGMENTS:]):
+        seed = _unless_lost(partial(read_seed, bucket, segment))
+        if seed is not None and not since:
+            return seed
+        if seed is not None:
+            entries = parse_snapshot(seed.snapshot)
+            break
+        since.insert(0, segment)
+    for segment in since:
+        entries = _unless_lost(partial(retry_if_corrupt, partial(_replay_segment, bucket, segment, entries))) or entries
+    return build_seed(entries, with_objects)
+
+
+def build_seed(producers: Iterable[ProducerEntry], segments: Sequence[RemoteSegment]) -> LogSeed:
+    """Build a seed from *producers* and the leader epochs in the segments' manifests."""
+    starts: dict[int, int] = {}
+    for segment in segments:
+        for entry in segment.epochs:
+            starts.setdefault(entry.epoch, entry.start)
+    epochs = [EpochEntry(epoch, start) for epoch, start in sorted(starts.items())]
+    return LogSeed(snapshot=encode_snapshot(list(producers)), leader_epochs=encode_epochs(epochs))
+
+
+def _unless_lost(read: Callable[[], T]) -> T | None:
+    try:
+        return read()
+    except ObjectArchived:
+        raise
+    except (NotFound, RequestRefused, CorruptFile) as error:
+        log.error("cannot restore producer state from a remote segment: %s", error)
+        return None
+
+
+def _replay_segment(bucket: Bucket, segment: RemoteSegment, before: Iterable[ProducerEntry]) -> list[ProducerEntry]:
+    return replay_producers(ProducerStateManager.from_entries(before, 0), remote_batches(bucket, segment)).entries()
+
+
+def read_seed(bucket: Bucket, last: RemoteSegment) -> LogSeed:
+    """Read the seed in the `.indexes` object of *last*. Raises CorruptFile, KeyMissing and the store's errors."""
+    return retry_if_corrupt(partial(_read_once, bucket, last))
+
+
+def _read_once(bucket: Bucket, last: RemoteSegment) -> LogSeed:
+    snapshot, epochs = last.layout.producer_snapshot, last.layout.leader_epoch
+    raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
+    if len(raw) != epochs.stop - snapshot.start:
+        raise CorruptFile(
+            last.indexes_key, snapshot.start + len(raw), f"object is truncated; expected at least {epochs.stop} bytes"
+        )
+    found = LogSeed(snapshot=raw[: snapshot.length], leader_epochs=raw[epochs.start - snapshot.start :])
+    if last.key_id is not None:
+        key = last.manifest_key
+        unseal = create_chunk_decoder(
+            parse_manifest(bucket.store.get(key), key), bucket.ring, key
+        ).transform.restore_index
+        found = LogSeed(
+            snapshot=unseal(found.snapshot, last.indexes_key, snapshot.start),
+            leader_epochs=unseal(found.leader_epochs, last.indexes_key, epochs.start),
+        )
+    parse_snapshot(found.snapshot, last.indexes_key)
+    parse_epochs(found.leader_epochs, last.indexes_key)
+    return found

@@ -1,0 +1,41 @@
+"""Iterates over the record batches of a local or remote segment. Blocking."""
+
+from collections.abc import Iterable, Iterator
+
+from tierd.remote.segment.chunk_decoder import create_chunk_decoder
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.segment_scan import WINDOW_BYTES, SegmentScan
+from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.verify.content_check import ForwardReader
+from tierd.tiering.verify.listing import read_manifest
+from tierd.tiering.verify.segment_check import LogStream
+
+Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
+"""Tuples of position, header and bytes. The bytes are empty for a batch larger than the scan window, unless it is a
+control batch or lacks its max timestamp."""
+
+
+def iter_batches(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
+    """Raise CorruptFile at the first invalid or truncated batch."""
+    for position, header in scan:
+        with_bytes = header.size_bytes <= WINDOW_BYTES or header.control or header.lacks_max_timestamp
+        yield position, header, scan.batch(header) if with_bytes else b""
+    scan.require_whole()
+
+
+def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | None = None) -> Batches:
+    """Stream the segment, or its first *size_bytes*. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable."""
+    if not segment.size_bytes:
+        return ()
+    manifest, _ = read_manifest(bucket, segment.stem)
+    stream = LogStream(bucket, segment.stem, create_chunk_decoder(manifest, bucket.ring, segment.manifest_key))
+    size = segment.size_bytes if size_bytes is None else size_bytes
+    return iter_batches(SegmentScan(ForwardReader(stream.pieces()).read, size, segment.base, segment.stem))
+
+
+def replay_producers(producers: ProducerStateManager, batches: Batches) -> ProducerStateManager:
+    for _, header, batch in batches:
+        apply_batch(producers, header, batch, 0)
+    return producers

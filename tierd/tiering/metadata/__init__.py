@@ -1,0 +1,1 @@
+"""Writes the bucket's metadata objects: partition heads, topic files, and backups of group offsets and ACLs."""

@@ -1,0 +1,134 @@
+"""Writes, prunes and reads the backups of committed group offsets and of ACLs and quotas. Blocking.
+
+Each series keeps its newest files, plus one file for each recent hour by the bucket's clock.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.remote import crc
+from tierd.remote.errors import NotFound
+from tierd.remote.metadata.acl_quota_files import parse_access
+from tierd.remote.metadata.group_offset_files import parse_groups
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import NumberedKey, Series
+from tierd.remote.status.failures import BUCKET_ERRORS
+from tierd.remote.store_factory import Bucket
+
+log = logging.getLogger(__name__)
+
+KEEP_NEWEST, KEEP_HOURS = 10, 48
+_HOUR_MS = 3_600_000
+_PRUNE_BATCH = 20
+"""Obsolete files are deleted once there are this many."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class BackupFile:
+    """Ordered from oldest to newest."""
+
+    epoch: int
+    sequence: int
+    written_ms: int
+
+
+def select_obsolete(files: Iterable[BackupFile], now_ms: int) -> list[BackupFile]:
+    newest_first = sorted(files, reverse=True)
+    kept, hours = set(newest_first[:KEEP_NEWEST]), set[int]()
+    for file in newest_first:
+        hour = file.written_ms // _HOUR_MS
+        if hour not in hours and now_ms - file.written_ms <= KEEP_HOURS * _HOUR_MS:
+            hours.add(hour)
+            kept.add(file)
+    return [file for file in newest_first if file not in kept]
+
+
+class BackupWriter:
+    """Writes one series of backups. Not thread-safe."""
+
+    def __init__(self, bucket: Bucket, series: Series, now_ms: Callable[[], int]) -> None:
+        self._bucket = bucket
+        self._series = series
+        self._now_ms = now_ms
+        self._known: list[BackupFile] | None = None
+        self.delete_error: TierdError | None = None
+        """Why the last attempt to delete old files failed; None if it succeeded."""
+
+    def write(self, raw: bytes, epoch: int) -> None:
+        """Write the next file of *epoch* and prune old ones. The caller must have just verified ownership.
+
+        Raises PreconditionFailed, RemoteUnavailable.
+        """
+        if self._known is None:
+            self._known = list_files(self._bucket, self._series)
+        known = self._known
+        sequence = max((file.sequence for file in known if file.epoch == epoch), default=-1) + 1
+        key = self._bucket.keys.numbered(self._series, epoch, sequence)
+        try:
+            self._bucket.store.put(key, raw, crc32c=crc.crc32c(raw), if_none_match=True)
+        except BUCKET_ERRORS:
+            self._known = None  # the write may have taken effect, so list again before reusing this sequence number
+            raise
+        known.append(BackupFile(epoch, sequence, self._now_ms()))
+        obsolete = select_obsolete(known, self._now_ms())
+        if len(obsolete) >= _PRUNE_BATCH:
+            try:
+                self._delete(obsolete)
+            except BUCKET_ERRORS as error:  # the new file is stored; the next write retries the delete
+                log.warning("cannot delete old backups: %s", error, extra={"of": self._series})
+                self.delete_error = error
+            else:
+                self.delete_error = None
+
+    def _delete(self, obsolete: Sequence[BackupFile]) -> None:
+        keys = [self._bucket.keys.numbered(self._series, file.epoch, file.sequence) for file in obsolete]
+        refused = [outcome for outcome in self._bucket.store.delete(keys) if outcome.refused is not None]
+        if refused:
+            log.warning(
+                "the bucket refused to delete old backups: %s",
+                refused[0].refused,
+                extra={"of": self._series, "files": len(refused)},
+            )
+        self._known = [file for file in self._known or () if file not in obsolete]
+
+
+def list_files(bucket: Bucket, series: Series) -> list[BackupFile]:
+    """List the files of a series, oldest first."""
+    listed = ((bucket.keys.parse(info.key), info) for info in bucket.store.list(bucket.keys.numbered_folder(series)))
+    return sorted(
+        BackupFile(key.epoch, key.sequence, info.modified_ms) for key, info in listed if type(key) is NumberedKey
+    )
+
+
+def read_groups_backup(bucket: Bucket) -> bytes | None:
+    """Return the newest valid backup of group offsets, or None. Raises NewerFormat, RemoteUnavailable."""
+    for file in reversed(list_files(bucket, Series.GROUPS)):
+        key = bucket.keys.numbered(Series.GROUPS, file.epoch, file.sequence)
+        try:
+            raw = bucket.store.get(key)
+            parse_groups(raw, key)
+        except NotFound:
+            continue
+        except NewerFormat:
+            raise
+        except CorruptFile as error:
+            log.error("a backup of group offsets is corrupt; trying an older one: %s", error)
+        else:
+            return raw
+    return None
+
+
+def read_access_backup(bucket: Bucket) -> bytes | None:
+    """Return the newest backup of ACLs and quotas, or None. Raises CorruptFile, NewerFormat, RemoteUnavailable.
+
+    There is no fallback to an older backup, which could grant access that has since been revoked.
+    """
+    files = list_files(bucket, Series.ACCESS)
+    if not files:
+        return None
+    key = bucket.keys.numbered(Series.ACCESS, files[-1].epoch, files[-1].sequence)
+    raw = bucket.store.get(key)
+    parse_access(raw, key)
+    return raw

@@ -1,0 +1,1 @@
+"""Value types and interfaces that the tierer shares with its callers."""

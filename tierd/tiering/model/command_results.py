@@ -1,0 +1,107 @@
+"""The outcome, progress and result types of admin commands such as `copy`, `evict`, `sweep` and `keys rotate`."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import PartitionId
+from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.views import Claim, ClaimState, Waiting
+
+
+class Outcome(StrEnum):
+    DONE = "done"
+    PINNED = "pinned"
+    """Some segments cannot be uploaded for now, for example because of an open transaction or a pause."""
+    UNAVAILABLE = "unavailable"
+    """The bucket is unreachable, or the claim is still pending."""
+    LOST = "lost"
+    """Fenced: another instance has claimed the bucket."""
+    TIMEOUT = "timeout"
+    FAILED = "failed"
+    """For example, a local segment is corrupt or unreadable, or the local clock is wrong."""
+
+
+@dataclass(frozen=True, slots=True)
+class CommandProgress:
+    segments_done: int
+    segments: int
+    bytes_done: int
+    bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class UnfinishedPartition:
+    """A partition for which the command left work undone, and the reason."""
+
+    part: PartitionId
+    topic: str
+    copied_to: int | None
+    waiting: Waiting
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedRow:
+    """The segments of a partition, covering offsets [start, stop), that a dry run would act on."""
+
+    part: PartitionId
+    topic: str
+    start: int
+    stop: int
+    segments: int
+    bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyUsage:
+    """An encryption key and the amount of data that is encrypted with it."""
+
+    key_id: str
+    file: str | None
+    """None if the key is not in the key ring."""
+    active: bool
+    """New segments are encrypted with this key."""
+    segments: int
+    bytes: int
+    """The total size of the segments' `.log` objects."""
+    complete: bool = True
+    """False if the catalog may lack segments of the bucket: `segments` is then only a lower bound."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommandResult:
+    outcome: Outcome
+    detail: str = ""
+    segments: int = 0
+    """The segments processed while the command ran, including those processed in the background."""
+    bytes: int = 0
+    left: tuple[UnfinishedPartition, ...] = ()
+    planned: tuple[PlannedRow, ...] = ()
+    """Set by a dry run, in which `segments` and `bytes` are the totals of these rows."""
+    failures: tuple[Failure, ...] = ()
+    """Set by `copy --wait`: all archiving failures at its end, including those that do not affect the outcome."""
+
+
+ProgressCallback = Callable[[CommandProgress], None]
+
+
+def outcome_of(error: BaseException | None) -> Outcome:
+    return Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
+
+
+def with_failures(result: CommandResult, failures: Sequence[Failure]) -> CommandResult:
+    """Add *failures* to the result of `copy --wait`, which is not DONE while any partition is unarchived."""
+    result = replace(result, failures=(*result.failures, *failures))
+    unarchived = next((failure for failure in failures if failure.operation is Operation.ARCHIVE), None)
+    if unarchived is None or result.outcome is not Outcome.DONE:
+        return result
+    return replace(result, outcome=Outcome.PINNED, detail=str(unarchived))
+
+
+def result_if_unclaimed(claim: Claim) -> CommandResult | None:
+    """Return the result for a command that cannot run because the claim is not held, or None if it is held."""
+    if claim.state is ClaimState.HELD:
+        return None
+    outcome = Outcome.LOST if claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
+    return CommandResult(outcome=outcome, detail=claim.detail)

@@ -1,0 +1,57 @@
+"""The interface through which the tierer changes the local log, which the broker process owns.
+
+The LocalTier for logs that Kafka owns.
+"""
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.status.views import Claim, RemotePartition
+
+
+class LocalTier(Protocol):
+    """Each call is idempotent and returns only when its effect is durable."""
+
+    async def evict(self, part: PartitionId, local_start: int) -> int:
+        """Persist a higher local start offset and delete the closed segments below it. Return the resulting offset."""
+
+    async def move_log_start(self, part: PartitionId, log_start: int) -> int:
+        """Persist a higher log start offset and delete the local segments below it. Return the resulting offset.
+
+        The offset is unchanged if the tierer's view of the local-only segments is stale. The view is then sent again.
+        """
+
+    def remote_changed(self, remote: RemotePartition) -> None:
+        """Report that a segment was committed to the bucket or deleted from it."""
+
+    def claim_changed(self, claim: Claim) -> None:
+        """Report a new claim state. Once it is lost, the broker rejects Produce requests and keeps its local files."""
+
+    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
+        """Apply the bucket's *config*, which is newer than that of a registry restored from a backup."""
+
+    def tombstone_written(self, topic_id: Uuid) -> None:
+        """Report that the topic's deletion is recorded in the bucket, so the registry may forget its id.
+
+        A tombstone is final: if a registry restored from a backup still has the topic, it is deleted now.
+        """
+
+
+class ExternalLocalTier:
+    """A LocalTier for logs that Kafka owns, in watch mode and during an import. It never changes them."""
+
+    async def evict(self, part: PartitionId, local_start: int) -> int:
+        return 0
+
+    async def move_log_start(self, part: PartitionId, log_start: int) -> int:
+        """The archive has its own log start offset, which only the catalog and the head record."""
+        return log_start
+
+    def remote_changed(self, remote: RemotePartition) -> None: ...
+
+    def claim_changed(self, claim: Claim) -> None: ...
+
+    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str]) -> None: ...
+
+    def tombstone_written(self, topic_id: Uuid) -> None: ...

@@ -1,0 +1,121 @@
+"""The tierer's configuration, and the request and report that it exchanges with the broker at startup."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.model import RemoteSettings
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.metadata.claims import ClaimHolder
+from tierd.remote.status.views import Claim, RemotePartition
+from tierd.storage.view import PartitionView
+from tierd.tiering.model.watch_options import WatchOptions
+
+OWNER_CHECK_INTERVAL_MS = 10_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TiererOptions:
+    """Sent over the socket pair before the first request, so that secrets never appear in argv or the environment."""
+
+    remote: RemoteSettings
+    """The `[remote]` section. Its URL is always set."""
+    state_dir: Path
+    node_id: int = 1
+    lock_wait_ms: int = 30_000
+    """How long to wait for a previous tierer process to release its lock."""
+    startup_timeout_ms: int = 10_000
+    """If the bucket does not respond for this long, startup continues with a pending claim."""
+    owner_interval_ms: int = OWNER_CHECK_INTERVAL_MS
+    """How often ownership is verified while the tierer is otherwise idle."""
+    retention_interval_ms: int = 60_000
+    delete_interval_ms: int = 60_000
+    retry_ms: int = 1_000
+    """The initial backoff after a failed upload. It doubles up to `remote.retry_max_ms`."""
+    age_guard_ms: int = 86_400_000
+    """The minimum age at which orphaned or superseded objects are deleted."""
+    sweep_poll_ms: int = 3_600_000
+    verify_poll_ms: int = 60_000
+    bucket_config_poll_ms: int = DAY_MS
+    disk_evict_bytes: int | None = None
+    """Below this much free space, uploaded segments are evicted without waiting for local retention."""
+    disk_drop_bytes: int | None = None
+    """Below this much free space, even segments that were never uploaded are deleted and recorded as gaps."""
+    disk_space_poll_ms: int = 5_000
+    topics: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
+    """Topic settings in watch mode. In own mode the broker sends them with each partition."""
+    watch: WatchOptions | None = None
+    clock_limit_ms: int = 300_000
+    """Evictions and deletes are suspended while the local clock and the bucket's clock differ by more than this."""
+
+    @property
+    def settle_ms(self) -> int:
+        """The longest time after which a request can still take effect, assuming that every retry timed out."""
+        return 10 * self.remote.request_timeout_ms
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunIdentity:
+    """Identifies this run in its claim (remote/LAYOUT.md, "One writer")."""
+
+    holder: ClaimHolder
+    host: str
+    incarnation: Uuid
+    """Random for each start of the daemon. A restart of the tierer process alone keeps it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TopicState:
+    """A topic as recorded in the registry or in the bucket's topic file."""
+
+    topic: str
+    topic_id: Uuid
+    partitions: int
+    config: dict[str, str]
+    created_ms: int
+    deleted_ms: int | None = None
+    adopted: bool | None = None
+    """Whether it was adopted from a Kafka log directory, so that retention defaults to unlimited. None if unknown."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OpenRequest:
+    views: tuple[PartitionView, ...]
+    topics: tuple[TopicState, ...]
+    local_epoch: int
+    """The largest leader epoch in any local checkpoint, or -1."""
+    identity: RunIdentity
+    recover: bool
+    claimed: Claim | None
+    """This run's claim if only the tierer process is restarting; None when the daemon starts."""
+    registry_epoch: int | None = None
+    """The epoch of the last run that the registry recorded. None if the registry is new, possibly after a loss."""
+    archive_id: Uuid | None = None
+    """The archive id in the registry, which is needed if the catalog was lost."""
+    offline: tuple[PartitionId, ...] = ()
+    """Partitions in offline data directories. This run appends nothing to them."""
+    lost_host: bool = False
+    """Recovery without local data (`--recover`). The bucket must be reachable."""
+    is_import: bool = False
+    """This run never appends. Its claim records no first appends, so it supersedes no records of older epochs."""
+    only_if_owner_idle: bool = False
+    """Take over only if the current owner has not written to the bucket recently."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OpenReport:
+    """What the broker needs before it starts serving partitions."""
+
+    claim: Claim
+    remotes: dict[PartitionId, RemotePartition]
+    topics: tuple[TopicState, ...]
+    """The bucket's topics, including deleted ones. Empty while the claim is pending."""
+    waiting: tuple[PartitionId, ...] = ()
+    """Partitions that must reject appends until the claim is held, because the bucket may be ahead of the disk."""
+    diverged: tuple[PartitionId, ...] = ()
+    """After a takeover: partitions whose local log diverged and must be reset to the remote end offset."""
+    archive_id: Uuid | None = None
+    """None until the bucket has responded."""
+    claimed_ms: int | None = None
+    """The time of the latest earlier claim, by its holder's clock. None if there is none or it is unknown."""

@@ -1,0 +1,153 @@
+"""The batch positions within an extent. The table is built once, during validation, and used by every read. No I/O."""
+
+import struct
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from crc32c import crc32c
+
+from tierd.storage.format.batch_header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader
+from tierd.storage.format.batch_stream import BatchStream
+
+_FRONT = struct.Struct(">qiibIhi")
+"""The batch header from base offset to last offset delta (storage/FORMAT.md). Unpacking dominates a scan of small
+batches, and `parse_header` would be five times slower."""
+
+
+class BatchRange(NamedTuple):
+    """A run of complete batches within an extent."""
+
+    position: int
+    """Relative to the start of the extent."""
+    length: int
+    next_offset: int
+    """The offset after the last batch."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchTable:
+    """The batches of an extent. There is at least one, and all have passed their CRC check."""
+
+    bases: "array[int]"
+    nexts: "array[int]"
+    """The offset after each batch."""
+    stops: "array[int]"
+    """The end position of each batch, relative to the start of the extent."""
+
+    @property
+    def first_offset(self) -> int:
+        return self.bases[0]
+
+    @property
+    def next_offset(self) -> int:
+        return self.nexts[-1]
+
+    @property
+    def length(self) -> int:
+        return self.stops[-1]
+
+    @property
+    def memory_bytes(self) -> int:
+        return sys.getsizeof(self.bases) + sys.getsizeof(self.nexts) + sys.getsizeof(self.stops) + 128
+
+    def __len__(self) -> int:
+        return len(self.bases)
+
+    def position(self, number: int) -> int:
+        """Return the start of batch *number*, relative to the start of the extent."""
+        return self.stops[number - 1] if number else 0
+
+    def batch(self, number: int) -> BatchRange:
+        position = self.position(number)
+        return BatchRange(position, self.stops[number] - position, self.nexts[number])
+
+    def base_offset(self, number: int) -> int:
+        return self.bases[number]
+
+    def find(self, offset: int) -> int | None:
+        """Return the number of the first batch with last offset >= *offset*, or None."""
+        number = bisect_right(self.nexts, offset)
+        return number if number < len(self.nexts) else None
+
+    def select(self, number: int, max_bytes: int, stop: int, *, whole_first: bool) -> BatchRange | None:
+        """Return the batches from *number* on that fit into *max_bytes* and start before offset *stop*, or None. With
+        *whole_first*, the first batch is included regardless of its size."""
+        position = self.position(number)
+        end = bisect_right(self.stops, position + max_bytes)
+        if whole_first:
+            end = max(end, number + 1)
+        end = min(end, bisect_left(self.bases, stop))
+        if end <= number:
+            return None
+        return BatchRange(position, self.stops[end - 1] - position, self.nexts[end - 1])
+
+
+class BatchTableBuilder:
+    """Validates a stream of batches, which starts at byte *at* of object *where*, and builds their table."""
+
+    def __init__(self, where: str, at: int, *, floor: int, ceiling: int) -> None:
+        """Offsets must ascend within [floor, ceiling). They are checked because the CRC does not cover them."""
+        self._at = at
+        self._floor = floor
+        self._ceiling = ceiling
+        self._bases, self._nexts, self._stops = array("q"), array("q"), array("q")
+        self._stop = 0
+        """The end position of the last complete batch."""
+        self._stream = BatchStream(where, ceiling)
+
+    def feed(self, piece: memoryview) -> None:
+        """Raises CorruptFile for a CRC mismatch, a malformed batch, or offsets that are out of order."""
+        at = 0
+        while at < len(piece):
+            if not self._stream.in_batch:
+                at = self._add_complete_batches(piece, at)
+            taken, header = self._stream.feed(piece[at:], self._at + self._stop, self._floor)
+            at += taken
+            if header is not None:
+                self._add(header)
+
+    def pass_through(self, piece: bytes) -> bytes:
+        self.feed(memoryview(piece))
+        return piece
+
+    def table(self) -> BatchTable | None:
+        """Return the table of the complete batches so far. A partial last batch is for the caller to detect."""
+        return BatchTable(self._bases, self._nexts, self._stops) if self._bases else None
+
+    def _add_complete_batches(self, piece: memoryview, at: int) -> int:
+        """Fast path: add the complete v2 batches in *piece* from *at* on, and return where they end. Anything else,
+        including errors, is left to the stream."""
+        size, floor, ceiling, here = len(piece), self._floor, self._ceiling, self._stop - at
+        bases, nexts, stops = self._bases, self._nexts, self._stops
+        while at + HEADER_BYTES <= size:
+            base, length, _, magic, crc, _, delta = _FRONT.unpack_from(piece, at)
+            stop, after = at + LENGTH_END + length, base + delta + 1
+            if magic != MAGIC or not floor <= base < after <= ceiling or length < HEADER_BYTES - LENGTH_END:
+                break
+            if stop > size or crc32c(piece[at + CRC_START : stop]) != crc:
+                break
+            floor = after
+            bases.append(base)
+            nexts.append(after)
+            stops.append(here + stop)
+            at = stop
+        self._floor, self._stop = floor, here + at
+        return at
+
+    def _add(self, header: BatchHeader) -> None:
+        self._floor = header.next_offset
+        self._stop += header.size_bytes
+        self._bases.append(header.base_offset)
+        self._nexts.append(self._floor)
+        self._stops.append(self._stop)
+
+
+def build_batch_table(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:
+    """Validate the complete batches in *data*, which starts at byte *at* of object *where*. Return None if there is
+    none. The caller detects a partial last batch through `length`. Raises CorruptFile."""
+    builder = BatchTableBuilder(where, at, floor=floor, ceiling=ceiling)
+    builder.feed(data)
+    return builder.table()

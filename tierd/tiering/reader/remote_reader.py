@@ -1,0 +1,337 @@
+"""Serves fetches and timestamp lookups from the bucket, as complete batches in cache files. Implements RemoteReads."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.store import ObjectStore
+from tierd.remote.wrappers.rate_limits import RequestPriority, set_thread_priority
+from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice, TimestampOffset
+from tierd.tiering.catalog.etag_check import EtagRecorder
+from tierd.tiering.catalog.remote_segment import RemoteSegment, SegmentSource
+from tierd.tiering.reader.aborted_transactions import TxnIndexLocator, collect_aborted
+from tierd.tiering.reader.batch_table import BatchTable
+from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
+from tierd.tiering.reader.download_permits import DownloadPermits
+from tierd.tiering.reader.extent_pool import ExtentPool
+from tierd.tiering.reader.extent_slots import ExtentName, Slot
+from tierd.tiering.reader.index_cache import RemoteIndexCache, is_index_name
+from tierd.tiering.reader.options import ReaderOptions
+from tierd.tiering.reader.range_fetcher import RangeFetcher, SegmentGone
+from tierd.tiering.reader.read_ahead import (
+    MAX_PLANNED_SEGMENTS,
+    FetchExtent,
+    ReadAheadSize,
+    ReadStream,
+    ReadStreams,
+    SegmentState,
+    plan_read_ahead,
+    size_read_ahead,
+    smallest_range,
+    window_bytes,
+)
+from tierd.tiering.reader.timestamp_lookup import TimestampLookup
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _ReadStart:
+    segment: RemoteSegment
+    slot: Slot
+    table: BatchTable
+    number: int
+
+
+@dataclass(slots=True)
+class _Response:
+    """The batches collected for a response, in acquired cache files, and the position after them."""
+
+    segment: RemoteSegment
+    position: int = 0
+    next_offset: int = 0
+    length: int = 0
+    spans: list[FileSpan] = field(default_factory=list)
+    files: list[CacheFile] = field(default_factory=list)
+
+
+class RemoteReader:
+    """The tierer's RemoteReads. Event loop only; requests and validation run in its own thread pool."""
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        source: SegmentSource,
+        directory: Path,
+        clock: Clock,
+        options: ReaderOptions | None = None,
+        ring: KeyRing = NO_KEYS,
+        passes: Callable[[PartitionId, int, int], bool] = lambda *_: False,
+    ) -> None:
+        """Use *directory* exclusively as the cache, and reuse the files of an earlier run. *passes* returns whether
+        reads may skip the offsets [start, stop) that no segment has."""
+        self._is_skippable_gap = passes
+        self._options = options = options or ReaderOptions()
+        self._source = source
+        self._clock = clock
+        self._threads = ThreadPoolExecutor(
+            options.threads + 2, "tierd-read", set_thread_priority, (RequestPriority.CLIENT,)
+        )
+        self._cache = DiskCache(directory, options.cache_bytes, options.open_files, self._threads)
+        etags = source if isinstance(source, EtagRecorder) else None
+        fetcher = RangeFetcher(store, self._cache, options.range_bytes, ring, clock, etags)
+        self._indexes = RemoteIndexCache(
+            fetcher,
+            self._cache,
+            self._threads,
+            memory_bytes=options.index_bytes,
+            whole_bytes=options.whole_indexes_bytes,
+            needless_bytes=options.stretch_bytes // 2,
+        )
+        permits = DownloadPermits(options.memory_bytes, options.threads)
+        self._pool = ExtentPool(
+            self._cache,
+            fetcher,
+            self._indexes,
+            permits,
+            self._threads,
+            table_bytes=options.table_bytes,
+            stretch_bytes=options.stretch_bytes,
+        )
+        self._times = TimestampLookup(
+            source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes
+        )
+        self._txn_segments = TxnIndexLocator(source, passes)
+        self._streams = ReadStreams(options.streams)
+        self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
+        self._load_existing_files()
+
+    async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
+        """See `RemoteTier.read`. Also raises DiskFull if the cache's disk is full.
+
+        `aborted` covers only the remote indexes; the local log adds the transactions whose marker is local. The call
+        waits for the first extent only, and includes further extents if they are already cached.
+        """
+        stream = self._streams.at(part, offset)
+        if stream is not None:
+            stream.history = stream.history.after_request(self._clock.monotonic_ms() - stream.used_ms)
+        await self._cache.wait_for_descriptor()
+        while True:
+            found = await self._find(part, offset, stop, stream)
+            if found is None:
+                return EMPTY_SLICE
+            response = self._gather(found, max_bytes, stop)
+            if response.spans:
+                break
+            if found.slot.file is not None:
+                return EMPTY_SLICE  # otherwise the cache file was deleted externally: download it again
+        try:
+            self._advance_stream(part, offset, stop, stream, response)
+            aborted: tuple[AbortedTxn, ...] = ()
+            if committed:
+                aborted = await collect_aborted(
+                    found.segment, offset, response.next_offset, self._txn_segments, self._source, self._indexes
+                )
+        except BaseException:
+            self._release(response.files)
+            raise
+        return LogSlice(
+            tuple(response.spans),
+            response.length,
+            aborted,
+            response.next_offset,
+            lambda: self._release(response.files),
+        )
+
+    async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
+        """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
+        return await self._times.first_at(part, timestamp_ms, start, stop)
+
+    async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
+        """Return the earliest record with the largest timestamp in [start, stop)."""
+        return await self._times.largest(part, start, stop)
+
+    def forget(self, segment_id: Uuid) -> None:
+        """Drop the cached data of a segment that is being deleted. Files in use stay readable."""
+        self._streams.forget(segment_id)
+        self._times.forget(segment_id)
+        self._pool.forget(segment_id)
+        self._indexes.forget(segment_id)
+
+    def rearranged(self, part: PartitionId) -> None:
+        """Invalidate cached metadata after the partition's segments changed other than by appending."""
+        self._txn_segments.forget(part)
+
+    async def close(self) -> None:
+        """Cancel downloads, and keep the cache for the next run. Close the store first."""
+        for task in self._index_loads.values():
+            task.cancel()
+        await asyncio.gather(*self._index_loads.values(), return_exceptions=True)
+        await self._pool.close()
+        await self._indexes.close()
+        await asyncio.to_thread(self._threads.shutdown)
+
+    async def _find(self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None) -> _ReadStart | None:
+        """Find the first batch with last offset >= *offset* in a segment that starts before *stop*."""
+        options = self._options
+        want_bytes = options.first_bytes if stream is None else smallest_range(options.range_bytes)
+        segment: RemoteSegment | None
+        if stream is not None and stream.segment.base <= offset < stream.segment.next_base:
+            segment, begin = stream.segment, stream.position  # `forget` removes the streams of deleted segments
+        else:
+            segment, begin = self._segment_at(part, offset), 0
+        while segment is not None and segment.base < stop:
+            offset = max(offset, segment.base)
+            try:
+                located = await self._pool.locate(segment, offset, want_bytes, begin) if segment.size_bytes else None
+            except SegmentGone:
+                if self._source.covering(part, segment.base) == segment:
+                    raise
+            else:
+                if located is not None:
+                    return _ReadStart(segment, *located)
+                offset = segment.next_base
+            segment, begin = self._segment_at(part, offset), 0
+        return None
+
+    def _segment_at(self, part: PartitionId, offset: int) -> RemoteSegment | None:
+        """Return the segment with *offset*, or None past the end. A gap is skipped if allowed, else CorruptFile."""
+        segment = self._source.covering(part, offset)
+        if segment is None and (segment := self._source.next_after(part, offset)) is not None:
+            if self._options.pass_gaps or self._is_skippable_gap(part, offset, segment.base):
+                return segment
+            raise CorruptFile(
+                segment.log_key,
+                0,
+                f"offsets [{offset}, {segment.base}) before this segment are missing from the bucket",
+            )
+        return segment
+
+    def _gather(self, found: _ReadStart, max_bytes: int, stop: int) -> _Response:
+        """Collect cached batches from *found* on. This never awaits, so nothing is evicted meanwhile."""
+        response = _Response(found.segment)
+        slot: Slot | None = found.slot
+        table: BatchTable | None = found.table
+        number = found.number
+        while slot is not None and table is not None and slot.file is not None:
+            first = not response.spans
+            limit = min(stop, response.segment.next_base)
+            cut = table.select(number, max_bytes - response.length, limit, whole_first=first)
+            if cut is None:
+                break
+            file = slot.file
+            if (fd := self._cache.acquire_if_exists(file)) is None:
+                break
+            response.spans.append(FileSpan(fd, cut.position, cut.length))
+            response.files.append(file)
+            response.length += cut.length
+            response.position = slot.start + cut.position + cut.length
+            response.next_offset = cut.next_offset
+            if response.position < slot.stop or len(response.spans) == self._options.spans:
+                break
+            slot, number = self._slot_after(response), 0
+            table = None if slot is None else self._pool.cached_table(slot)
+        return response
+
+    def _slot_after(self, response: _Response) -> Slot | None:
+        """Return the slot that follows *response*, advancing *response* to the next segment if necessary."""
+        if not self._cache.free_descriptors():
+            return None
+        if response.position >= response.segment.size_bytes:
+            after = self._next_nonempty(response.segment)
+            if after is None:
+                return None
+            response.segment, response.position = after, 0
+        return self._pool.slots(response.segment.segment_id).at(response.position)
+
+    def _next_nonempty(self, segment: RemoteSegment) -> RemoteSegment | None:
+        """Return the next non-empty segment, or None at the end of the log or at a gap."""
+        while (after := self._source.next_after(segment.part, segment.next_base)) is not None:
+            if after.base != segment.next_base:
+                return None
+            if after.size_bytes:
+                return after
+            segment = after
+        return None
+
+    def _advance_stream(
+        self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None, response: _Response
+    ) -> None:
+        """Record the reader's next position, and read ahead if it is sequential. A reader that has reached *stop*
+        continues in the local log, so its share of the cache is released."""
+        if response.next_offset >= stop:
+            self._streams.remove(part, offset)
+            return
+        now_ms = self._clock.monotonic_ms()
+        if stream is None:
+            stream = ReadStream(response.segment, response.position, used_ms=now_ms)
+        else:
+            stream.segment, stream.position = response.segment, response.position
+            stream.sequential, stream.used_ms = True, now_ms
+        stream.history = stream.history.after_response(response.length)
+        self._streams.advance(part, offset, response.next_offset, stream)
+        if stream.sequential and stream.is_plan_due():
+            self._read_ahead(stream, stop)
+
+    def _read_ahead_size(self, stream: ReadStream) -> ReadAheadSize:
+        options = self._options
+        full_bytes = options.read_ahead * options.range_bytes
+        active = self._streams.count_active(self._clock.monotonic_ms())
+        return size_read_ahead(
+            stream.history, window_bytes(full_bytes, options.cache_bytes, active), options.range_bytes
+        )
+
+    def _read_ahead(self, stream: ReadStream, stop: int) -> None:
+        size = self._read_ahead_size(stream)
+        stream.planned = stream.segment.base, stream.position, size.step_bytes
+        chain = islice(self._chain(stream.segment, stop), MAX_PLANNED_SEGMENTS)
+        for step in plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes):
+            if isinstance(step, FetchExtent):
+                self._pool.start(step.segment, step.extent, urgent=False)
+            elif step.segment.segment_id not in self._index_loads:
+                task = asyncio.create_task(self._load_index_and_read_ahead(step.segment, stream, stop))
+                self._index_loads[step.segment.segment_id] = task
+
+    async def _load_index_and_read_ahead(self, segment: RemoteSegment, stream: ReadStream, stop: int) -> None:
+        try:
+            await self._indexes.boundaries(segment)
+        except TierdError as error:
+            log.debug(
+                "read-ahead skipped: cannot load the offset index",
+                extra={"object": segment.indexes_key, "error": str(error)},
+            )
+            return
+        finally:
+            del self._index_loads[segment.segment_id]
+        self._read_ahead(stream, stop)
+
+    def _chain(self, segment: RemoteSegment | None, stop: int) -> Iterator[SegmentState]:
+        while segment is not None and segment.base < stop:
+            slots = self._pool.slots(segment.segment_id)
+            yield SegmentState(segment, self._indexes.cached_boundaries(segment), slots.map)
+            segment = self._next_nonempty(segment)
+
+    def _release(self, files: list[CacheFile]) -> None:
+        for file in files:
+            self._cache.release(file)
+
+    def _load_existing_files(self) -> None:
+        """Register the cache files of an earlier run, and delete the unusable ones."""
+        for name, size_bytes in self._cache.existing_files():
+            extent = ExtentName.parse(name)
+            if extent is not None:
+                is_usable = self._pool.restore(extent, size_bytes)
+            else:
+                is_usable = is_index_name(name)
+                if is_usable:
+                    self._cache.add(name, size_bytes)
+            if not is_usable:
+                self._cache.path(name).unlink()

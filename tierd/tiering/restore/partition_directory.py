@@ -1,0 +1,216 @@
+"""Finds the offsets without a record in restored segments, by the same rules as `tierd verify`. Blocking.
+
+Assembles a restored partition directory and reports its missing offsets.
+
+The directory has a `-delete` suffix until it is complete. Kafka and tierd remove such directories at startup, so no
+broker serves a partial restore.
+"""
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from uuid import UUID
+
+from tierd.base.disk import Disk, write_atomically
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.remote.metadata.heads import Gap
+from tierd.storage.format import file_names
+from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.format.file_names import (
+    LEADER_EPOCH_CHECKPOINT,
+    PARTITION_METADATA,
+    DirectoryMark,
+    Mark,
+    Suffix,
+    log_file,
+    marked_directory,
+    parse_segment_file,
+    partition_directory,
+    segment_file,
+)
+from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.storage.format.segment_scan import scan_segment
+from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
+from tierd.storage.recovery.leftover_files import read_end_offset
+from tierd.storage.segment.aborted_transactions import abort_open_transactions
+from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
+from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
+from tierd.tiering.integrity.gap_manager import find_holes
+from tierd.tiering.restore.plan import PartitionPlan
+from tierd.tiering.restore.segment_prefix import SegmentPrefix
+from tierd.tiering.verify.findings import Finding, Verdict
+from tierd.tiering.verify.missing_offsets import Coverage, check_coverage, indexed_offsets
+from tierd.tiering.verify.partition_check import LOST_IN_SOURCE
+
+
+def find_missing_offsets(directory: Path, plan: PartitionPlan) -> Iterator[Finding]:
+    """Scan the segments in *directory* whose record count is too low or unknown. Raises OSError. The restored files are
+    read, not the bucket, so that a resumed restore also covers the segments of earlier runs."""
+    for prefix in plan.prefixes:
+        if prefix.segment.segment_id not in plan.complete and (directory / file_names.log_file(prefix.base)).exists():
+            yield from check_coverage(_measure(directory, prefix), plan.evidence, prefix.segment.segment_id)
+    if (emptied := plan.emptied) is not None:
+        yield from check_coverage(Coverage(emptied.base, emptied.stop), plan.evidence, emptied.segment.segment_id)
+
+
+def _measure(directory: Path, prefix: SegmentPrefix) -> Coverage:
+    base, coverage = prefix.base, Coverage(prefix.base, prefix.stop)
+    path = directory / file_names.log_file(base)
+    size_bytes = path.stat().st_size
+    with path.open("rb", buffering=0) as file:
+        for _, header in scan_segment(file.fileno(), size_bytes, base, str(path)):
+            coverage.add(header)
+    with suppress(FileNotFoundError, CorruptFile):  # an unusable index proves nothing
+        offsets = OffsetEntries.from_bytes((directory / file_names.index_file(base)).read_bytes(), base, "", size_bytes)
+        times = TimeEntries.from_bytes((directory / file_names.time_index_file(base)).read_bytes(), base, "", None)
+        coverage.indexed += indexed_offsets(offsets, times)
+    return coverage
+
+
+@dataclass(frozen=True, slots=True)
+class LostRange:
+    """Offsets [start, stop) that are missing from the bucket."""
+
+    start: int
+    stop: int
+    reason: str
+    accepted: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoredPartition:
+    """The result for one partition, which has offsets [log_start, log_end)."""
+
+    plan: PartitionPlan
+    topic_id: Uuid
+    log_start: int
+    log_end: int
+    size_bytes: int
+    """The total size of its `.log` files."""
+    lost: tuple[LostRange, ...]
+    warnings: tuple[Finding, ...] = ()
+    """Offsets without a record that compaction removed or could have removed."""
+
+
+def staging_path(root: Path, name: TopicPartition, topic_id: Uuid) -> Path:
+    """Return the temporary directory of a partition. It is the same in every run of one restore."""
+    digest = hashlib.sha256(str(PartitionId(topic_id, name.partition)).encode()).digest()
+    return root / marked_directory(name, UUID(bytes=digest[:16]), DirectoryMark.DELETE)
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionDirectory:
+    """A partition that is being restored into the data directory *root*."""
+
+    root: Path
+    plan: PartitionPlan
+    topic_id: Uuid
+    failed: dict[int, str] = field(default_factory=dict)
+    """The error of each segment that could not be restored, by base offset."""
+
+    @property
+    def final(self) -> Path:
+        return self.root / partition_directory(self.plan.name)
+
+    @property
+    def path(self) -> Path:
+        return staging_path(self.root, self.plan.name, self.topic_id)
+
+    def finish(self, disk: Disk) -> None:
+        """Write the remaining files and durably rename the directory to its final name. Raises DiskFull, OSError."""
+        ends = [item.stop for item in self.plan.prefixes if item.base not in self.failed]
+        bases = [item.base for item in self.plan.prefixes if item.base not in self.failed]
+        if not bases or _end(self.path, bases[-1]) != self.plan.log_end:
+            # Add an empty active segment, so that the offsets of lost or compacted records are not reused.
+            bases.append(self.plan.log_end)
+            for suffix in (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.LOG):
+                disk.write_new(self.path / segment_file(self.plan.log_end, suffix), b"")
+        self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
+        for base, stop, following in zip(bases, ends, bases[1:], strict=False):
+            if stop < following:
+                self._abort_open_transactions(disk, base, stop, following)
+        lineage = LeaderEpochCache(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
+        lineage.cut_start(max(self.plan.log_start, bases[0]))
+        lineage.save()
+        disk.write_new(self.path / PARTITION_METADATA, encode_partition_metadata(self.topic_id))
+        disk.fsync_file(self.path / PARTITION_METADATA)
+        disk.fsync_dir(self.path)
+        disk.replace(self.path, self.final)
+        disk.fsync_dir(self.root)
+
+    def _abort_open_transactions(self, disk: Disk, base: int, stop: int, following: int) -> None:
+        """Mark the transactions that are open at the gap [stop, following) as aborted, in segment *base*."""
+        snapshot, index = (
+            self.path / segment_file(stop, Suffix.SNAPSHOT),
+            self.path / segment_file(base, Suffix.TXN_INDEX),
+        )
+        aborted = (
+            abort_open_transactions(snapshot.read_bytes(), stop, str(snapshot))[: following - stop]
+            if snapshot.exists()
+            else []
+        )
+        if aborted:
+            existing = parse_txn_index(index.read_bytes(), str(index)) if index.exists() else []
+            write_atomically(
+                disk, index, encode_txn_index([*(entry for entry in existing if entry.marker_offset < stop), *aborted])
+            )
+
+    def _remove_stale_files(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
+        """Delete temporary files, and segments from an earlier run that are no longer in the plan."""
+        for path in self.path.iterdir():
+            file = parse_segment_file(path.name)
+            if path.name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA):
+                continue
+            wanted = ends if file is not None and file.suffix is Suffix.SNAPSHOT else bases
+            if file is None or file.mark is not Mark.NONE or file.offset not in wanted:
+                disk.unlink(path)
+
+    def result(self, accepted: Sequence[Gap], missing: Sequence[Finding] = ()) -> RestoredPartition:
+        """Describe the finished directory. *missing* has the offsets without a record inside its segments."""
+        spans = [(gap.start, gap.stop) for gap in accepted]
+        inside = [
+            LostRange(finding.start, finding.stop, finding.reason, not find_holes(spans, finding.start, finding.stop))
+            for finding in missing
+            if finding.verdict is Verdict.FAILURE
+        ]
+        sizes = _log_sizes(self.final)
+        last = max(sizes)
+        end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
+        return RestoredPartition(
+            plan=self.plan,
+            topic_id=self.topic_id,
+            log_start=min(start, end),
+            log_end=end,
+            size_bytes=sum(sizes.values()),
+            lost=tuple(sorted([*self._lost(sizes, end, accepted), *inside], key=lambda lost: lost.start)),
+            warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
+        )
+
+    def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[LostRange]:
+        found, at = [], self.plan.log_start
+        restored = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
+        restored += filter(None, [self.plan.emptied])
+        spans = [(gap.start, gap.stop) for gap in accepted]
+        for base, next_base in [*((prefix.base, prefix.stop) for prefix in restored), (end, end)]:
+            if at < base:
+                reasons = [error for where, error in sorted(self.failed.items()) if at <= where < base]
+                is_accepted = not find_holes(spans, at, base)
+                found.append(LostRange(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
+            at = max(at, next_base)
+        return [
+            *found,
+            *(LostRange(*span, LOST_IN_SOURCE, not find_holes(spans, *span)) for span in self.plan.lost_end),
+        ]
+
+
+def _log_sizes(folder: Path) -> dict[int, int]:
+    files = ((parse_segment_file(path.name), path) for path in folder.iterdir())
+    return {file.offset: path.stat().st_size for file, path in files if file is not None and file.suffix is Suffix.LOG}
+
+
+def _end(folder: Path, base: int) -> int:
+    path = folder / log_file(base)
+    return read_end_offset(path, base) if path.stat().st_size else base

@@ -1,0 +1,368 @@
+"""Scans one segment for the position of a cut and for the transactions in it.
+
+Finds the end offset ("cut") of each partition in a point-in-time restore. Blocking.
+
+A cut starts at the requested time or offset and moves back until it splits no transaction. The segment that contains
+the cut is always read. Other segments are read only if they may hold part of a split transaction: later ones may have
+the marker of a transaction that another partition keeps, and earlier ones may have records of the same producer.
+"""
+
+import logging
+import threading
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.ids import PartitionId
+from tierd.remote.errors import NotFound
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.storage.log.hidden_timestamps import decode_max_timestamp
+from tierd.tiering.inventory.remote_batches import Batches, remote_batches
+from tierd.tiering.reader.timestamp_lookup import remote_checks
+from tierd.tiering.restore.plan import PartitionPlan
+from tierd.tiering.restore.restorer import RestoreProgress
+from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before, snapshot_at_end
+from tierd.tiering.restore.transaction_boundaries import SPREAD_MS, Transaction, find_consistent_cuts
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CutTarget:
+    """The requested end of a restored log, before open transactions are considered. At most one field is set."""
+
+    until_ms: int | None = None
+    """End before the first batch whose largest timestamp is at least this."""
+    offset: int | None = None
+    """End at this offset, or at the start of the batch that contains it."""
+
+    def is_reached_by(self, header: BatchHeader) -> bool:
+        if self.offset is not None:
+            return header.next_offset > self.offset
+        return self.until_ms is not None and header.max_timestamp_ms >= self.until_ms
+
+    def cut_offset(self, header: BatchHeader) -> int:
+        """Return the cut, given the first batch that reaches the target."""
+        return header.base_offset if self.offset is None else min(self.offset, header.base_offset)
+
+
+@dataclass(slots=True)
+class CutScan:
+    """Scans one segment for the position of a cut and for the transactions in it."""
+
+    bound: CutTarget
+    cut: int | None = None
+    positions: dict[int, int] = field(default_factory=dict)
+    """The byte position of each offset at which the log may have to end."""
+    ended: list[Transaction] = field(default_factory=list)
+    """In log order."""
+    open: dict[int, Transaction] = field(default_factory=dict)
+    """The transactions that are still open, by producer id."""
+    has_hidden_timestamps: bool = False
+    """Whether a batch header lacked the max timestamp of its records."""
+
+    def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "CutScan":
+        """Scan *batches*, starting from the producer state *producers*. Raises whatever *batches* raises."""
+        for entry in producers:
+            if entry.txn_first_offset is not None:
+                self.open[entry.producer_id] = Transaction(
+                    producer_id=entry.producer_id,
+                    epoch=entry.epoch,
+                    open_ms=entry.timestamp_ms,
+                    first=entry.txn_first_offset,
+                    stop=None,
+                )
+        for position, stored, batch in batches:
+            header = self._with_max_timestamp(stored, batch)
+            if self.cut is None and self.bound.is_reached_by(header):
+                self.cut = self.bound.cut_offset(header)
+                self.positions[self.cut] = position
+            if header.control:
+                self._end(header, batch)
+            elif header.transactional and header.count and header.producer_id not in self.open:
+                self._begin(position, header)
+        return self
+
+    @property
+    def transactions(self) -> Mapping[tuple[int, int], Transaction]:
+        """All transactions, by producer id and first offset."""
+        return {(txn.producer_id, txn.first): txn for txn in (*self.open.values(), *self.ended)}
+
+    def _with_max_timestamp(self, header: BatchHeader, batch: bytes | memoryview) -> BatchHeader:
+        """Take the timestamp from the records if the header lacks it, or if the header alone would decide the cut."""
+        decides = self.cut is None and self.bound.until_ms is not None and self.bound.is_reached_by(header)
+        if not header.lacks_max_timestamp and not (decides and header.count and len(batch)):
+            return header
+        corrected = replace(header, max_timestamp_ms=decode_max_timestamp(header, batch))
+        self.has_hidden_timestamps |= corrected.max_timestamp_ms > header.max_timestamp_ms
+        return corrected
+
+    def _begin(self, position: int, header: BatchHeader) -> None:
+        self.positions[header.base_offset] = position
+        self.open[header.producer_id] = Transaction(
+            producer_id=header.producer_id,
+            epoch=header.producer_epoch,
+            open_ms=header.max_timestamp_ms,
+            began_ms=None if header.delete_horizon else min(header.base_timestamp_ms, header.max_timestamp_ms),
+            first=header.base_offset,
+            stop=None,
+        )
+
+    def _end(self, header: BatchHeader, batch: bytes | memoryview) -> None:
+        try:
+            kind, _ = parse_control(next(iter_records(batch, header)))
+        except (CorruptFile, StopIteration):
+            return  # an unreadable control batch ends no transaction, as elsewhere in tierd
+        if kind not in (ControlType.ABORT, ControlType.COMMIT) or header.producer_id not in self.open:
+            return
+        began = self.open.pop(header.producer_id)
+        epoch, time_ms = header.producer_epoch, header.max_timestamp_ms
+        self.ended.append(replace(began, stop=header.next_offset, ended_epoch=epoch, ended_ms=time_ms))
+
+
+log = logging.getLogger(__name__)
+
+_NO_TARGET = CutTarget()
+
+
+class CutPointUnreadable(TierdError): ...
+
+
+@dataclass(slots=True)
+class _PartitionState:
+    plan: PartitionPlan
+    bound: CutTarget
+    cut: int
+    requested: int
+    """The cut according to the target alone, before transactions are considered."""
+    scans: dict[int, CutScan] = field(default_factory=dict)
+    """By index in `prefixes`."""
+    snapshots: dict[int, list[ProducerEntry]] = field(default_factory=dict)
+    """The producer state at the end of each segment, by index."""
+    hanging: dict[tuple[int, int], Transaction] = field(default_factory=dict)
+    """The transactions that are open at the remote end offset, if the cut is after the last segment."""
+
+    @property
+    def pieces(self) -> Sequence[SegmentPrefix]:
+        return self.plan.prefixes
+
+    @property
+    def cut_index(self) -> int:
+        """The index of the first segment with offsets at or after the cut."""
+        return next((i for i, prefix in enumerate(self.pieces) if prefix.stop > self.cut), len(self.pieces))
+
+    @property
+    def pending(self) -> list[int]:
+        """The unread segments that follow a scan which ended with open transactions."""
+        return [i + 1 for i, scan in self.scans.items() if scan.open and self._next_is_unknown(i)]
+
+    def _next_is_unknown(self, at: int) -> bool:
+        return at + 1 < len(self.pieces) and at + 1 not in self.scans
+
+    def transactions(self) -> list[Transaction]:
+        """Return all known transactions. Those whose end is in a `pending` segment appear as open."""
+        found = dict(self.hanging)
+        for at, scan in sorted(self.scans.items()):
+            found |= scan.transactions
+            if at + 1 in self.scans:
+                after = self.scans[at + 1].transactions
+                for key, txn in scan.transactions.items():
+                    if txn.stop is None and key not in after:  # its marker is in the gap between the segments
+                        found[key] = replace(txn, stop=self.pieces[at + 1].base, ended_ms=txn.open_ms)
+        return list(found.values())
+
+
+@dataclass(slots=True)
+class CutPointFinder:
+    """Computes consistent cuts for all partitions of a restore. Call `run` once."""
+
+    bucket: Bucket
+    threads: int
+    report: Callable[[RestoreProgress], None] = lambda _: None
+    """Receives the number and size of the segments read so far."""
+    _partitions: dict[PartitionId, _PartitionState] = field(default_factory=dict)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _read: int = 0
+    _bytes: int = 0
+
+    def run(
+        self, plans: Iterable[PartitionPlan], bounds: Mapping[PartitionId, CutTarget], *, settled: bool = False
+    ) -> list[PartitionPlan]:
+        """Return *plans* truncated according to *bounds*. A partition without a target keeps its end.
+
+        With *settled*, the targets are the results of an earlier run and are not moved back. Raises CutPointUnreadable,
+        KeyMissing, RemoteUnavailable.
+        """
+        self._partitions = {
+            plan.source: _PartitionState(plan, bounds.get(plan.source, _NO_TARGET), plan.log_end, plan.log_end)
+            for plan in plans
+        }
+        with ThreadPoolExecutor(self.threads, "cut") as pool:
+            self._run_all(pool, self._find_initial_cut, [(state,) for state in self._partitions.values()])
+            while not settled:
+                while needed := self._needed(pool):
+                    self._run_all(pool, self._scan, needed)
+                settled = self._lower()
+        return [_truncated_plan(state) for state in self._partitions.values()]
+
+    def _lower(self) -> bool:
+        """Move the cuts back to transaction boundaries. Return True if none moved."""
+        before = {part: state.cut for part, state in self._partitions.items()}
+        cuts = find_consistent_cuts(before, {part: state.transactions() for part, state in self._partitions.items()})
+        for part, cut in cuts.items():
+            self._partitions[part].cut = cut
+        return cuts == before
+
+    @staticmethod
+    def _run_all(pool: ThreadPoolExecutor, work: Callable[..., None], calls: Sequence[tuple[object, ...]]) -> None:
+        for done in [pool.submit(work, *call) for call in calls]:
+            done.result()
+
+    def _find_initial_cut(self, state: _PartitionState) -> None:
+        found = self._find_cut(state, _suspects(state))
+        if state.bound.until_ms is not None and any(scan.has_hidden_timestamps for scan in state.scans.values()):
+            # the manifests' timestamps are unreliable
+            found = self._find_cut(state, {prefix.base for prefix in state.pieces})
+        if found is not None:
+            state.cut = state.requested = found
+            return
+        if state.bound.offset is not None:
+            state.cut = state.requested = min(state.bound.offset, state.plan.log_end)
+        if state.cut_index == len(state.pieces) and state.pieces:
+            scan = CutScan(_NO_TARGET).run(self._snapshot(state, len(state.pieces) - 1), ())
+            state.hanging = dict(scan.transactions)
+
+    def _find_cut(self, state: _PartitionState, suspects: Container[int]) -> int | None:
+        """Scan the segments that may reach the target, and those whose base offset is in *suspects*, until one does."""
+        for at, prefix in enumerate(state.pieces):
+            may_reach = _may_reach(prefix, state.bound)
+            if not may_reach and prefix.base not in suspects:
+                continue
+            if state.bound.offset is not None and prefix.base >= state.bound.offset:
+                break
+            if at not in state.scans:
+                self._scan(state, at, may_reach)
+            if state.scans[at].cut is not None or state.bound.offset is not None:
+                return state.scans[at].cut
+        return None
+
+    def _scan(self, state: _PartitionState, at: int, required: bool) -> None:
+        """Scan one segment. An unreadable one is an error if it is *required*, that is, if it may contain the cut.
+        Other unreadable segments will not be restored, so they do not affect the cut."""
+        prefix, producers = state.pieces[at], list[ProducerEntry]()
+        try:
+            producers = producers_before(self.bucket, state.pieces, at).entries()
+            state.scans[at] = CutScan(state.bound).run(
+                producers, remote_batches(self.bucket, prefix.segment, prefix.size_bytes)
+            )
+        except (NotFound, CorruptFile) as error:
+            if required:
+                message = (
+                    f"cannot find the restore point of {state.plan.name}: the segment is missing or corrupt: {error}"
+                )
+                raise CutPointUnreadable(
+                    f"{message}; restore the whole partition, or choose another restore point"
+                ) from error
+            state.scans[at] = CutScan(_NO_TARGET).run(producers, ())
+        with self._lock:
+            self._read += 1
+            self._bytes += prefix.size_bytes
+            self.report(
+                RestoreProgress(
+                    self._read, self._read, self._bytes, self._bytes, f"finding the restore point of {state.plan.name}"
+                )
+            )
+
+    def _snapshot(self, state: _PartitionState, at: int) -> list[ProducerEntry]:
+        """Return the producer state at the end of a segment, or an empty list if it is unreadable."""
+        if at not in state.snapshots:
+            try:
+                state.snapshots[at] = snapshot_at_end(self.bucket, state.pieces[at].segment)
+            except (NotFound, CorruptFile) as error:
+                log.warning("cannot read a segment's producer snapshot: %s", error)
+                state.snapshots[at] = []
+        return state.snapshots[at]
+
+    def _needed(self, pool: ThreadPoolExecutor) -> list[tuple[_PartitionState, int, bool]]:
+        """Return the `_scan` arguments for the segments that must still be read to know all relevant transactions."""
+        split = self._split_transactions()
+        alone = len(self._partitions) == 1
+
+        def needed_indexes(state: _PartitionState) -> set[int]:
+            found = {state.cut_index, *state.pending} if state.cut < state.plan.log_end else set(state.pending)
+            if not alone:
+                found |= {*self._needed_after_cut(state), *self._needed_before_cut(state, split)}
+            return {at for at in found if at < len(state.pieces) and at not in state.scans}
+
+        logs = list(self._partitions.values())
+        return [
+            (state, at, state.pieces[at].base < state.cut < state.pieces[at].stop)
+            for state, found in zip(logs, pool.map(needed_indexes, logs), strict=True)
+            for at in sorted(found)
+        ]
+
+    def _needed_after_cut(self, state: _PartitionState) -> list[int]:
+        """Return the next segment after the cut that may end a transaction which another partition keeps."""
+        if state.cut >= state.plan.log_end:
+            return []
+        for at in range(state.cut_index, len(state.pieces)):
+            scan = state.scans.get(at)
+            if scan is None and self._has_transactions(state, at):
+                return [at]
+            if scan is not None and state.bound.until_ms is not None:
+                last_ms = max((txn.ended_ms for txn in scan.ended), default=-1)
+                if last_ms >= state.bound.until_ms + SPREAD_MS:
+                    return []
+        return []
+
+    def _has_transactions(self, state: _PartitionState, at: int) -> bool:
+        if state.pieces[at].segment.layout.transaction is not None:
+            return True
+        known = [*self._snapshot(state, at), *(self._snapshot(state, at - 1) if at else ())]
+        return any(entry.coordinator_epoch is not None or entry.txn_first_offset is not None for entry in known)
+
+    def _split_transactions(self) -> dict[int, int]:
+        """Return, by producer id, the earliest end time of a transaction that is cut off in any partition."""
+        found: dict[int, int] = {}
+        for state in self._partitions.values():
+            for txn in state.transactions():
+                if txn.is_cut_at(state.cut):
+                    time_ms = txn.open_ms if txn.stop is None else txn.ended_ms
+                    found[txn.producer_id] = min(time_ms, found.get(txn.producer_id, time_ms))
+        return found
+
+    def _needed_before_cut(self, state: _PartitionState, split: Mapping[int, int]) -> Iterable[int]:
+        """Yield the segments before the cut that may hold part of a transaction that is cut off elsewhere."""
+        for at, prefix in enumerate(state.pieces[: state.cut_index + 1]):
+            latest_ms = prefix.segment.largest_timestamp_ms
+            if at in state.scans or latest_ms is None:
+                continue
+            producers = {producer_id for producer_id, since_ms in split.items() if latest_ms >= since_ms - SPREAD_MS}
+            if producers and any(entry.producer_id in producers for entry in self._snapshot(state, at)):
+                yield at
+
+
+def _suspects(state: _PartitionState) -> set[int]:
+    """Return the base offsets of the segments that may have timestamps which their manifests lack."""
+    until_ms = state.bound.until_ms
+    if until_ms is None:
+        return set()
+    # A restore has no deadline, so it does not rule out segments by their append time.
+    return set(remote_checks((replace(prefix.segment, append_ms=until_ms) for prefix in state.pieces), until_ms))
+
+
+def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
+    if bound.offset is not None:
+        return prefix.stop > bound.offset
+    latest_ms = prefix.segment.largest_timestamp_ms
+    return bound.until_ms is not None and latest_ms is not None and latest_ms >= bound.until_ms
+
+
+def _truncated_plan(state: _PartitionState) -> PartitionPlan:
+    if state.cut >= state.plan.log_end:
+        return state.plan
+    places = {offset: position for scan in state.scans.values() for offset, position in scan.positions.items()}
+    return state.plan.cut_at(state.cut, places.get(state.cut), torn=state.cut < state.requested)

@@ -1,0 +1,183 @@
+"""Truncates a downloaded segment and its indexes.
+
+Downloads and validates a segment, and recreates its local files. The `.log` file is renamed last. Blocking.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from tierd.base.disk import Disk
+from tierd.base.errors import CorruptFile
+from tierd.remote.crc import crc32c
+from tierd.remote.segment.chunk_decoder import create_chunk_decoder
+from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.remote.segment.manifest import Manifest
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.file_names import TMP, Suffix, log_file, segment_file
+from tierd.storage.format.segment_scan import SegmentScan, pread
+from tierd.storage.format.snapshot_file import encode_snapshot
+from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
+from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
+from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.inventory.remote_batches import iter_batches
+from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before
+from tierd.tiering.verify.content_check import check_content
+from tierd.tiering.verify.findings import Verdict
+from tierd.tiering.verify.listing import read_manifest
+from tierd.tiering.verify.segment_check import LogStream, describe_crc_mismatch, expected_segment, index_files
+
+
+def truncate_segment(
+    disk: Disk, path: Path, prefix: SegmentPrefix, files: IndexFiles, producers: ProducerStateManager
+) -> dict[Suffix, bytes]:
+    """Durably truncate the validated segment at *path* to *prefix*, and return the contents of its other files.
+    *producers* is the producer state at the start of the segment. Raises CorruptFile, DiskFull, OSError."""
+    position, latest_ms, latest_offset = 0, -1, prefix.base
+    with path.open("rb", buffering=0) as reader:
+        scan = SegmentScan(pread(reader.fileno()), path.stat().st_size, prefix.base, str(path))
+        for _, header, batch in iter_batches(scan):
+            if header.next_offset > prefix.stop:
+                break
+            apply_batch(producers, header, batch, 0)
+            position = scan.good_bytes
+            if header.max_timestamp_ms > latest_ms:
+                latest_ms, latest_offset = header.max_timestamp_ms, header.last_offset
+    file = disk.open(path)
+    try:
+        file.truncate(position)
+        file.fsync()
+    finally:
+        file.close()
+    contents = {
+        Suffix.INDEX: _truncated_offset_index(files, prefix, position).to_bytes(),
+        Suffix.TIME_INDEX: _truncated_time_index(files, prefix, latest_ms, latest_offset).to_bytes(),
+        Suffix.SNAPSHOT: encode_snapshot(producers.entries()),
+    }
+    aborted = [entry for entry in parse_txn_index(files.transaction or b"") if entry.marker_offset < prefix.stop]
+    return contents | ({Suffix.TXN_INDEX: encode_txn_index(aborted)} if aborted else {})
+
+
+def _truncated_offset_index(files: IndexFiles, prefix: SegmentPrefix, position: int) -> OffsetEntries:
+    segment = prefix.segment
+    entries = OffsetEntries.from_bytes(files.offset, segment.base, segment.indexes_key, segment.size_bytes)
+    count = bisect_left(entries.positions, position)
+    del entries.positions[count:], entries.relatives[count:]
+    return entries
+
+
+def _truncated_time_index(files: IndexFiles, prefix: SegmentPrefix, latest_ms: int, latest_offset: int) -> TimeEntries:
+    """Truncate the time index. Its last entry is the largest timestamp, as after a segment roll."""
+    segment = prefix.segment
+    entries = TimeEntries.from_bytes(files.timestamp, segment.base, segment.indexes_key, segment.next_base)
+    count = bisect_left(entries.offsets, prefix.stop)
+    del entries.offsets[count:], entries.timestamps[count:]
+    if latest_ms > (-1 if entries.last is None else entries.last[0]):
+        entries.add(latest_ms, latest_offset)
+    return entries
+
+
+def is_restored(folder: Path, prefix: SegmentPrefix) -> bool:
+    """Return whether an earlier run restored the segment. The `.log` gets its name only when that is complete."""
+    path = folder / log_file(prefix.base)
+    return path.exists() and path.stat().st_size == prefix.size_bytes
+
+
+def fetch_segment(
+    bucket: Bucket, disk: Disk, folder: Path, prefixes: Sequence[SegmentPrefix], at: int, report: Callable[[int], None]
+) -> None:
+    """Durably create the files of `prefixes[at]` in *folder*. *report* receives the size of each downloaded piece.
+
+    Raises NotFound or CorruptFile if the segment is incomplete; KeyMissing, RemoteUnavailable, DiskFull, OSError.
+    """
+    prefix = prefixes[at]
+    segment = prefix.segment
+    if not segment.size_bytes:
+        _install_files(disk, folder, prefix, {Suffix.INDEX: b"", Suffix.TIME_INDEX: b"", Suffix.LOG: b""})
+        return
+    manifest, extras = read_manifest(bucket, segment.stem)
+    _check_manifest(segment, manifest)
+    body = create_chunk_decoder(manifest, bucket.ring, segment.manifest_key)
+    raw = bucket.store.get(segment.indexes_key)
+    _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
+    files = index_files(raw, manifest, body, segment.indexes_key)
+    stream = LogStream(bucket, segment.stem, body)
+    path = folder / (log_file(segment.base) + TMP)
+    findings = check_content(
+        expected_segment(segment.stem, manifest), _write_through(disk, path, stream.pieces(), report), files
+    )
+    for finding in findings:
+        if finding.verdict is Verdict.FAILURE:
+            raise CorruptFile(segment.stem, 0, finding.reason)
+    _check_crc(stream.key, stream.crc, segment.log_crc, extras.log_crc)
+    if prefix.is_whole:
+        _install_files(disk, folder, prefix, _contents(files))
+    else:
+        _install_files(
+            disk, folder, prefix, truncate_segment(disk, path, prefix, files, producers_before(bucket, prefixes, at))
+        )
+
+
+def _check_manifest(segment: RemoteSegment, manifest: Manifest) -> None:
+    found = (manifest.segment_id, manifest.base, manifest.next_base, manifest.size_bytes)
+    expected = (segment.segment_id, segment.base, segment.next_base, segment.size_bytes)
+    if found != expected:
+        raise CorruptFile(
+            segment.manifest_key, 0, f"the manifest describes another segment: found {found}, expected {expected}"
+        )
+
+
+def _check_crc(key: str, actual: int, *recorded: int | None) -> None:
+    """Compare *actual* with the first of the *recorded* checksums that is not None."""
+    expected = next((crc for crc in recorded if crc is not None), None)
+    if expected is not None and actual != expected:
+        raise CorruptFile(key, 0, describe_crc_mismatch(key, actual, expected))
+
+
+def _write_through(
+    disk: Disk, path: Path, pieces: Iterator[bytes | bytearray], report: Callable[[int], None]
+) -> Iterator[bytes | bytearray]:
+    """Write each piece to *path* and yield it. The file is synced after the last piece."""
+    disk.write_new(path, b"")
+    file = disk.open(path)
+    try:
+        at = 0
+        for piece in pieces:
+            file.pwrite(piece, at)
+            at += len(piece)
+            report(len(piece))
+            yield piece
+        file.fsync()
+    finally:
+        file.close()
+
+
+def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
+    contents = {Suffix.INDEX: files.offset, Suffix.TIME_INDEX: files.timestamp}
+    if files.transaction:
+        contents[Suffix.TXN_INDEX] = files.transaction
+    if files.producer_snapshot:  # old versions of Aiven's plugin stored none
+        contents[Suffix.SNAPSHOT] = files.producer_snapshot
+    return contents
+
+
+def _install_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: dict[Suffix, bytes]) -> None:
+    """Write *contents* and rename all files into place. The `.log` is last; it may be written already."""
+    names = {suffix: _name(prefix, suffix) for suffix in (*contents, Suffix.LOG)}
+    for suffix, raw in contents.items():
+        disk.write_new(folder / (names[suffix] + TMP), raw)
+        disk.fsync_file(folder / (names[suffix] + TMP))
+    if prefix.segment.append_ms > 0:  # retention uses the mtime for records without timestamps
+        disk.set_mtime(folder / (names[Suffix.LOG] + TMP), prefix.segment.append_ms)
+    for suffix in names:
+        if suffix is not Suffix.LOG:
+            disk.replace(folder / (names[suffix] + TMP), folder / names[suffix])
+    disk.fsync_dir(folder)  # after a power failure, a `.log` with its final name must have its indexes
+    disk.replace(folder / (names[Suffix.LOG] + TMP), folder / names[Suffix.LOG])
+    disk.fsync_dir(folder)
+
+
+def _name(prefix: SegmentPrefix, suffix: Suffix) -> str:
+    """A producer snapshot is named after the end offset, and other files after the base offset."""
+    return segment_file(prefix.stop if suffix is Suffix.SNAPSHOT else prefix.base, suffix)

@@ -1,0 +1,107 @@
+"""Lets retention free space in a bucket that rejects all writes because it is full.
+
+Normally a partition's head records the new log start before any segment is deleted, and a start claims the bucket
+before it deletes anything. Both need a write. While the bucket is full, segments are deleted without them if
+
+- the log start on disk has passed the segment and `tierd.delete.delay.ms` has elapsed,
+- the bucket's newest claim is this run's, or that of the previous run with this catalog, and
+- the bucket still records the partition's end offset afterwards, so that a recovery cannot reuse offsets.
+
+Until the head is written again, readers of the bucket alone see the deleted offsets as missing.
+"""
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.remote.errors import BucketFull, ClaimLost
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.status.failures import Operation
+from tierd.remote.status.views import ClaimState
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.retention import remote_deleter
+from tierd.tiering.retention.manager import RetentionManager
+
+log = logging.getLogger(__name__)
+
+
+class SpaceReclaimer:
+    """Event loop thread only."""
+
+    def __init__(self, context: TiererContext, retention: RetentionManager, publisher: MetadataPublisher) -> None:
+        self._context = context
+        self._retention = retention
+        self._publisher = publisher
+
+    async def tick(self) -> None:
+        """Delete expired segments if the bucket is full. Raises the errors of the ownership check."""
+        context, epoch = self._context, self._owner_epoch()
+        if epoch is None or context.clock_guard.blocking_reason(context.bucket.store.now_ms()) is not None:
+            return
+        for part in list(context.views):
+            try:
+                await self._reclaim(part, epoch)
+            except ClaimLost:
+                return  # the regular ownership check, or the pending claim, finds the other owner as well
+            except TierdError as error:
+                name = context.views.name_of(part)
+                log.warning("cannot free space in the bucket: %s", error, extra={"partition": name})
+                context.partition_failed(Operation.DELETE, error, part)
+
+    def _owner_epoch(self) -> int | None:
+        """The epoch that must still be the bucket's newest. None unless the bucket is known to be full."""
+        context = self._context
+        if context.node is not None:
+            return None  # in watch mode, the conditional write of the head is the only fencing
+        if context.claim.state is ClaimState.PENDING:
+            return context.claim_status.full_bucket_epoch
+        return context.claim.epoch if context.held and isinstance(self._publisher.last_error, BucketFull) else None
+
+    async def _reclaim(self, part: PartitionId, epoch: int) -> None:
+        context, view = self._context, self._context.views.get(part)
+        if view is None or not view.settings.remote_storage_enable or context.stopping:
+            return
+        if not context.held:  # regular retention is suspended
+            await self._retention.move_log_start(view)
+        now_ms = context.now_ms()
+        expired = [row for row in self._retention.deleter.deletable(part, now_ms) if row.remote.size_bytes]
+        interrupted = [
+            row
+            for row in context.catalog.segments(part, CopyState.DELETE_STARTED)
+            if row.released_ms is not None and (row.due_ms is None or row.due_ms <= now_ms)
+        ]
+        if not expired and not interrupted:
+            return
+        for row in expired:
+            context.drop_cached(row.remote.segment_id)
+        deleted = await context.blocking(partial(self._delete, part, epoch, expired, interrupted))
+        context.failures.succeeded(Operation.DELETE, part)
+        if deleted:
+            fields = {"partition": str(view.name), "segments": deleted}
+            log.warning("the bucket is full: deleted expired segments before updating the head", extra=fields)
+            context.notify_broker(part)
+
+    def _delete(
+        self, part: PartitionId, epoch: int, expired: Sequence[CatalogSegment], interrupted: Sequence[CatalogSegment]
+    ) -> int:
+        """Blocking. Returns the number of deleted segments."""
+        context, bucket = self._context, self._context.bucket
+        if expired and not self._end_offset_survives(part, expired[-1]):
+            expired = expired[:-1]
+        claims.check_not_fenced(bucket.store, bucket.keys, epoch)
+        rows = [*interrupted, *expired]
+        return remote_deleter.delete_segments(bucket, context.catalog, context.refusals, rows, now_ms=context.now_ms())
+
+    def _end_offset_survives(self, part: PartitionId, segment: CatalogSegment) -> bool:
+        """Whether a later segment or the head still proves that the log extends at least to the end of *segment*."""
+        bucket, remote = self._context.bucket, segment.remote
+        if any(later.size_bytes and later.base >= remote.next_base for later in self._context.catalog.views(part)):
+            return True
+        stored = read_head(bucket.store, bucket.keys, remote.topic, part.topic_id, part.partition)
+        return stored is not None and (stored.head.copied_to or 0) >= remote.next_base

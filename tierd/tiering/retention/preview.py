@@ -1,0 +1,277 @@
+"""The retention preview of `tierd retention --dry-run`: which segments will be deleted from which tier, when and why.
+
+It uses the same functions as real retention, changes nothing, and works with or without a running daemon.
+
+Builds retention previews from the catalog, with or without a running daemon.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_settings import DAY_MS
+from tierd.storage.retention import (
+    RetainedSegment,
+    RetentionRule,
+    SegmentRemoval,
+    plan_local_retention,
+    plan_total_retention,
+)
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+
+LOCAL, REMOTE = "local", "remote"
+DELETED_TOPIC = "topic deleted"
+FAILED_COPY = "failed copy"
+"""The upload was never committed, or another copy of its range superseded it."""
+MAX_PARTITION_ROWS = 1_000
+"""Limits the listed rows only. The totals include all rows."""
+MAX_TOTAL_ROWS = 20_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PreviewRow:
+    """The deletion of one segment from one tier."""
+
+    tier: str
+    start: int
+    stop: int  # exclusive
+    bytes: int
+    """Locally, the size of the `.log` file. In the bucket, the size of all of the segment's objects."""
+    rule: str
+    """A retention rule, DELETED_TOPIC or FAILED_COPY."""
+    at_ms: int | None
+    """Wall clock time from which the next retention run deletes it. None if only the bucket's owner can know."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetentionPreview:
+    """The preview of one partition."""
+
+    part: PartitionId
+    topic: str
+    log_start: int | None
+    log_start_then: int | None
+    log_bytes: int
+    """The bytes that expire from the log, counted once even if both tiers have them."""
+    rows: tuple[PreviewRow, ...] = ()
+    more: int = 0
+    """The number of omitted rows."""
+    local_bytes: int = 0
+    remote_bytes: int = 0
+    staying: RetainedSegment | None = None
+    future_segments: int = 0
+    """Segments with a timestamp in the future. They expire by their last append time instead."""
+    future_ms: int | None = None
+    """The latest of these timestamps."""
+
+    def document(self) -> dict[str, Any]:
+        """Return the partition's entry in `tierd retention --json`."""
+        staying = self.staying
+        return {
+            "topic": self.topic,
+            "topic_id": str(self.part.topic_id),
+            "partition": self.part.partition,
+            "log_start": self.log_start,
+            "log_start_then": self.log_start_then,
+            "log_bytes": self.log_bytes,
+            "local_bytes": self.local_bytes,
+            "remote_bytes": self.remote_bytes,
+            "rows": [asdict(row) for row in self.rows],
+            "more": self.more,
+            "future_segments": self.future_segments,
+            "future_ms": self.future_ms,
+            "stays": None
+            if staying is None
+            else {
+                "start": staying.segment.base,
+                "stop": staying.segment.next_base,
+                "bytes": staying.segment.size_bytes,
+                "due_ms": staying.due_ms,
+                "rule": staying.rule,
+                "copied": staying.copied,
+            },
+        }
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the oldest local segment is past local retention but cannot be evicted because it is not uploaded."""
+        return self.staying is not None and self.staying.due_ms is not None and not self.staying.copied
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.rows or self.is_stuck or self.future_segments)
+
+    @property
+    def without_rows(self) -> "RetentionPreview":
+        return replace(self, rows=(), more=self.more + len(self.rows))
+
+
+def build_preview(
+    view: PartitionView,
+    expiring: Sequence[SegmentRemoval],
+    local: tuple[Sequence[SegmentRemoval], RetainedSegment | None],
+    remote: Sequence[CatalogSegment],
+    *,
+    delay_ms: int,
+    now_ms: int,
+) -> RetentionPreview:
+    """Build a preview from the results of total retention (*expiring*) and local retention (*local*).
+
+    *remote* has the affected rows and those already released. Released objects stay for *delay_ms*.
+    """
+    evicted, staying = local
+    rows = [*(_local_row(deletion) for deletion in evicted), *_remote_rows(view.log_start, expiring, remote, delay_ms)]
+    next_log_start = expiring[-1].segment.next_base if expiring else view.log_start
+    future = _future_timestamps([*view.closed, *(row.remote.view for row in remote)], now_ms)
+    return _with_rows(
+        rows,
+        RetentionPreview(
+            part=view.id,
+            topic=view.name.topic,
+            log_start=view.log_start,
+            log_start_then=next_log_start,
+            log_bytes=sum(deletion.segment.size_bytes for deletion in expiring),
+            staying=staying,
+            future_segments=len(future),
+            future_ms=max(future.values(), default=None),
+        ),
+    )
+
+
+def _future_timestamps(segments: Iterable[SegmentView], now_ms: int) -> dict[int, int]:
+    """Return the largest timestamps that are in the future, by base offset."""
+    found = {segment.base: segment.largest_timestamp_ms for segment in segments}
+    return {base: at_ms for base, at_ms in found.items() if at_ms is not None and at_ms > now_ms}
+
+
+def preview_untiered(
+    view: PartitionView, expiring: Sequence[SegmentRemoval], *, now_ms: int, within_ms: int
+) -> RetentionPreview:
+    """Preview a partition that is not tiered, so that local retention settings do not apply."""
+    local, _ = plan_local_retention(view, (), now_ms=now_ms, until_ms=now_ms + within_ms, leaving=expiring)
+    return build_preview(view, expiring, (local, None), (), delay_ms=0, now_ms=now_ms)
+
+
+def build_released_preview(
+    part: PartitionId, topic: str, remote: Iterable[CatalogSegment], *, delay_ms: int, deleted: bool
+) -> RetentionPreview:
+    rows = list(_remote_rows(0, (), remote, delay_ms, released=DELETED_TOPIC if deleted else RetentionRule.LOG_START))
+    return _with_rows(rows, RetentionPreview(part=part, topic=topic, log_start=None, log_start_then=None, log_bytes=0))
+
+
+def _with_rows(rows: Sequence[PreviewRow], preview: RetentionPreview) -> RetentionPreview:
+    by_tier = {tier: sum(row.bytes for row in rows if row.tier == tier) for tier in (LOCAL, REMOTE)}
+    return replace(
+        preview,
+        rows=tuple(rows[:MAX_PARTITION_ROWS]),
+        more=max(0, len(rows) - MAX_PARTITION_ROWS),
+        local_bytes=by_tier[LOCAL],
+        remote_bytes=by_tier[REMOTE],
+    )
+
+
+def _local_row(deletion: SegmentRemoval) -> PreviewRow:
+    segment = deletion.segment
+    return PreviewRow(
+        tier=LOCAL,
+        start=segment.base,
+        stop=segment.next_base,
+        bytes=segment.size_bytes,
+        rule=deletion.rule,
+        at_ms=deletion.at_ms,
+    )
+
+
+def _remote_rows(
+    log_start: int,
+    expiring: Sequence[SegmentRemoval],
+    remote: Iterable[CatalogSegment],
+    delay_ms: int,
+    *,
+    released: str = RetentionRule.LOG_START,
+) -> Iterator[PreviewRow]:
+    remaining = iter(expiring)
+    current = next(remaining, None)
+    for row in sorted(remote, key=lambda candidate: candidate.remote.next_base):
+        while current is not None and current.segment.next_base < row.remote.next_base:
+            current = next(remaining, None)
+        if row.state is CopyState.DELETE_STARTED:
+            yield _remote_row(row, FAILED_COPY if row.released_ms is None else released, row.due_ms or row.released_ms)
+        elif row.state is not CopyState.COPY_FINISHED:
+            continue
+        elif row.released_ms is not None:
+            yield _remote_row(row, released, row.released_ms + delay_ms)
+        elif row.remote.next_base <= log_start:
+            yield _remote_row(row, released, None)
+        elif current is not None:
+            yield _remote_row(row, current.rule, current.at_ms + delay_ms)
+
+
+def _remote_row(row: CatalogSegment, rule: str, at_ms: int | None) -> PreviewRow:
+    remote = row.remote
+    return PreviewRow(
+        tier=REMOTE,
+        start=remote.base,
+        stop=remote.next_base,
+        bytes=remote.log_bytes + remote.indexes_bytes + row.manifest_bytes,
+        rule=rule,
+        at_ms=at_ms,
+    )
+
+
+_END_OF_TIME_MS = 2**62
+
+
+def intact_copies(catalog: Catalog, view: PartitionView, lost: Collection[Uuid]) -> list[SegmentView]:
+    """Return the committed copies of the local closed segments, except the *lost* ones."""
+    if not view.closed:
+        return []
+    committed = catalog.in_range(view.id, view.closed[0].base, view.closed[-1].next_base)
+    return [segment.view for segment in committed if segment.segment_id not in lost]
+
+
+def preview_partition(
+    catalog: Catalog,
+    view: PartitionView,
+    copied: Iterable[SegmentView],
+    *,
+    now_ms: int,
+    within_ms: int,
+    given_up: int = 0,
+) -> RetentionPreview:
+    """Preview a partition that has a local log. *copied* is the result of `intact_copies`."""
+    settings, until_ms = view.settings, now_ms + within_ms
+    limited = settings.retention_ms is not None or settings.retention_bytes is not None
+    rows = catalog.segments(view.id) if limited else _pending_deletion(catalog, view.id)
+    committed = [row.remote.view for row in rows if row.state is CopyState.COPY_FINISHED]
+    expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=until_ms)
+    local = plan_local_retention(
+        view,
+        [(segment.base, segment.next_base) for segment in copied],
+        now_ms=now_ms,
+        until_ms=until_ms,
+        given_up=given_up,
+        leaving=expiring,
+    )
+    return build_preview(
+        view, expiring, local, rows, delay_ms=delete_delay_ms(catalog.partition(view.id)), now_ms=now_ms
+    )
+
+
+def preview_released(catalog: Catalog, row: CatalogPartition, *, deleted: bool) -> RetentionPreview:
+    """Preview a partition whose topic is *deleted* or no longer tiered: only its released segments are pending."""
+    rows = _pending_deletion(catalog, row.part)
+    return build_released_preview(row.part, row.topic, rows, delay_ms=delete_delay_ms(row), deleted=deleted)
+
+
+def delete_delay_ms(row: CatalogPartition | None) -> int:
+    """Return how long the partition's objects stay in the bucket after they are released."""
+    return DAY_MS if row is None or row.delete_delay_ms is None else row.delete_delay_ms
+
+
+def _pending_deletion(catalog: Catalog, part: PartitionId) -> list[CatalogSegment]:
+    return [*catalog.released_before(part, _END_OF_TIME_MS), *catalog.segments(part, CopyState.DELETE_STARTED)]

@@ -1,0 +1,119 @@
+"""The tierer's handlers for status requests and admin commands in the modes that upload: own mode and watch mode."""
+
+from dataclasses import replace
+
+from tierd.base.errors import UsageError
+from tierd.base.ids import PartitionId
+from tierd.ipc.rpc import Call
+from tierd.remote.key_length_limit import check_topic_name
+from tierd.remote.status.failures import summarize
+from tierd.remote.status.views import RemoteStatus, Waiting, WaitReason
+from tierd.tiering.admin.why import Explanation, explain_local_segment, explain_remote_segment, explain_upload
+from tierd.tiering.core.bucket_usage import StoredRow
+from tierd.tiering.engine.base_tierer import BaseTierer
+from tierd.tiering.integrity.gap_manager import GapRow
+from tierd.tiering.model.command_results import CommandResult
+from tierd.tiering.retention import preview
+from tierd.tiering.retention.emergency_drop import describe_dropped
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.process import TiererProcess
+
+
+def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> None:
+    context = tierer.context
+
+    async def get_status(request: m.GetStatus, _: Call) -> tuple[RemoteStatus, ...]:
+        return tuple(await tierer.status())
+
+    async def get_conditions(request: m.GetConditions, _: Call) -> m.Conditions:
+        return m.Conditions(tuple(tierer.notes()), tuple(await context.blocking(context.refusals.current)))
+
+    async def get_stored(request: m.GetStored, _: Call) -> tuple[StoredRow, ...]:
+        return tuple(StoredRow(*row) for row in await context.blocking(context.catalog.stored_by_topic))
+
+    async def check_name(request: m.CheckTopicName, _: Call) -> str | None:
+        return await context.blocking(
+            lambda: check_topic_name(context.bucket.store, context.bucket.keys, request.topic)
+        )
+
+    async def preview_retention(request: m.PreviewRetention, _: Call) -> m.RetentionPreviews:
+        previews = await tierer.retention.preview(request.within_ms, request.topic)
+        return m.RetentionPreviews(tierer.retention.blocking_reason(), previews)
+
+    async def rotate_keys(request: m.RotateKeys, call: Call) -> CommandResult:
+        return await (tierer.rotation.plan() if request.dry else tierer.rotation.rotate(call.send_progress))
+
+    async def accept_gap(gap: m.AcceptGap, _: Call) -> tuple[GapRow, ...]:
+        return await tierer.gaps.accept(
+            gap.topic, gap.partition, gap.start, gap.stop, who=gap.who, why=gap.why, dry=gap.dry
+        )
+
+    def add_health(health: m.Health) -> m.Health:
+        return replace(health, paused=context.paused is not None, failures=tuple(summarize(context.failures.current())))
+
+    process.health_hooks.append(add_health)
+    process.reconfigure_hooks.append(tierer.reconfigure)
+    process.rpc.register(
+        m.GetStatus.handled_by(get_status),
+        m.GetConditions.handled_by(get_conditions),
+        m.GetFailures.handled_by(lambda *_: tuple(context.failures.current())),
+        m.GetStored.handled_by(get_stored),
+        m.CheckTopicName.handled_by(check_name),
+        m.PreviewRetention.handled_by(preview_retention),
+        m.ExplainPartition.handled_by(lambda request, _: m.Explanations(*explain_partition(tierer, request.part))),
+        m.ListKeys.handled_by(lambda *_: tierer.rotation.list_keys()),
+        m.RotateKeys.handled_by(rotate_keys),
+        m.SweepBucket.handled_by(
+            lambda request, _: tierer.sweeper.run(dry=request.dry, purge=request.purge, retry=True)
+        ),
+        m.RecheckRange.handled_by(lambda request, _: tierer.recheck_range(request.part, request.start, request.stop)),
+        m.GetGaps.handled_by(lambda *_: tierer.gaps.list_gaps()),
+        m.AcceptGap.handled_by(accept_gap),
+        m.SetPause.handled_by(lambda request, _: tierer.pause(request.pause, dry=request.dry)),
+    )
+
+
+def explain_partition(
+    tierer: BaseTierer, part: PartitionId
+) -> tuple[Explanation | None, Explanation | None, Explanation | None]:
+    """Return the three fields of `Explanations` for a partition. Raises UsageError if the partition is unknown."""
+    context, catalog, now_ms = tierer.context, tierer.context.catalog, tierer.context.clock.now_ms()
+    view, row = context.views.get(part), catalog.partition(part)
+    if view is None and row is None:
+        raise UsageError("this partition is not known to the tierer yet; try again shortly")
+    blocked = _retention_blocker(tierer)
+    copy = local = None
+    if view is not None:
+        waiting = tierer.scheduler.waiting(part)
+        copy = _add_dropped_note(
+            describe_dropped(context, part), explain_upload(view, waiting, tierer.scheduler.uncopied(part))
+        )
+        lost = {loss.segment_id for loss in context.losses.of(part)}
+        committed = [(segment.base, segment.next_base) for segment in preview.intact_copies(catalog, view, lost)]
+        local = explain_local_segment(view, committed, now_ms=now_ms, trouble=blocked, waiting=waiting)
+    remote = explain_remote_segment(
+        view,
+        catalog.segments(part),
+        now_ms=now_ms,
+        bucket_ms=context.now_ms(),
+        delay_ms=preview.delete_delay_ms(row),
+        trouble=blocked,
+    )
+    return copy, local, remote
+
+
+def _add_dropped_note(dropped: str | None, why: Explanation | None) -> Explanation | None:
+    """Add the description of segments that were dropped before upload to the explanation of the next upload."""
+    if dropped is None:
+        return why
+    return (
+        Explanation(reason="dropped", detail=dropped)
+        if why is None
+        else replace(why, detail=f"{why.detail}; {dropped}")
+    )
+
+
+def _retention_blocker(tierer: BaseTierer) -> Waiting | None:
+    """Return the condition that suspends all evictions and deletes, if there is one."""
+    detail = tierer.retention.blocking_reason()
+    return None if detail is None else Waiting(WaitReason.CLOCK if tierer.context.held else WaitReason.CLAIM, detail)

@@ -1,0 +1,30 @@
+"""The tierer's handlers for the bucket poller, which runs in archive mode and watch mode."""
+
+import asyncio
+
+from tierd.ipc.rpc import Call
+from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.status.views import ArchivedTopic
+from tierd.tiering.inventory.bucket_poller import BucketPoller
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.process import TiererProcess
+
+
+def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> None:
+    async def poll_topics(request: m.PollTopics, _: Call) -> m.TopicChanges:
+        return m.TopicChanges(*await poller.wait_for_changes())
+
+    async def get_fleet(request: m.GetFleet, _: Call) -> m.Fleet:
+        nodes = await asyncio.to_thread(lambda: tuple(read_nodes(poller.bucket.store, poller.bucket.keys)))
+        return m.Fleet(nodes, poller.owners)
+
+    process.rpc.register(m.PollTopics.handled_by(poll_topics), m.GetFleet.handled_by(get_fleet))
+
+
+def register_archive_handlers(process: TiererProcess, poller: BucketPoller) -> None:
+    async def open_archive(request: m.OpenArchive, _: Call) -> tuple[ArchivedTopic, ...]:
+        topics = await poller.open()
+        process.spawn(poller.run())
+        return topics
+
+    process.rpc.register(m.OpenArchive.handled_by(open_archive))

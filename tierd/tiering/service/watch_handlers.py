@@ -1,0 +1,99 @@
+"""The tierer's handlers for watch mode: startup, the Kafka broker's replicas, and `tierd copy`. Event loop only."""
+
+import asyncio
+import logging
+from dataclasses import replace
+
+from tierd.base.backoff import Backoff
+from tierd.ipc.rpc import Call
+from tierd.remote.status.failures import BUCKET_ERRORS, Operation
+from tierd.tiering.inventory.bucket_poller import BucketPoller
+from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.process import TiererProcess
+from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
+from tierd.tiering.watch.cluster_client import ClusterUnavailable
+from tierd.tiering.watch.watch_tierer import WatchTierer
+
+log = logging.getLogger(__name__)
+
+_MAX_RETRY_MS = 30_000
+
+
+class WatchModeHandlers:
+    def __init__(self, process: TiererProcess, tierer: WatchTierer, poller: BucketPoller) -> None:
+        self._process = process
+        self._tierer = tierer
+        self._poller = poller
+        self._pipeline = tierer.pipeline
+
+    def register(self) -> None:
+        self._process.health_hooks.append(self._add_health)
+        self._process.rpc.register(
+            m.OpenWatch.handled_by(self._open),
+            m.PollReplicas.handled_by(self._poll_replicas),
+            m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.set_tailed(tailed.parts)),
+            m.Copy.handled_by(self._copy),
+            m.PlanCopy.handled_by(self._plan_copy),
+        )
+
+    async def _open(self, request: m.OpenWatch, _: Call) -> None:
+        """Reply even if the bucket is unreachable, because closed segments must be pinned in the meantime."""
+        process, tierer = self._process, self._tierer
+        process.spawn(tierer.run_pipeline())
+        process.spawn(tierer.poll_tailed(lambda ends: process.rpc.notify(m.EndOffsetsChanged(dict(ends)))))
+        process.tasks.append(opening := asyncio.create_task(self._open_bucket()))
+        await asyncio.wait({opening}, timeout=tierer.context.options.startup_timeout_ms / 1000)
+        if opening.done():
+            opening.result()
+        else:
+            opening.add_done_callback(process.exit_if_failed)
+        tierer.schedule()
+
+    async def _open_bucket(self) -> None:
+        """Retry until the bucket and the cluster are reachable, then start the poller. Raises StartRefused."""
+        tierer, poller = self._tierer, self._poller
+        for delay_s in Backoff(tierer.context.options.retry_ms, _MAX_RETRY_MS).delays_s():
+            try:
+                await tierer.join_archive()
+                await poller.initial_scan()
+                await asyncio.to_thread(require_keys_decrypt, tierer.leadership.survey.catalog, poller.bucket)
+            except (*BUCKET_ERRORS, ClusterUnavailable) as error:
+                log.warning("cannot open the archive; retrying", extra={"why": str(error)})
+                tierer.context.claim_status.record_failure(tierer.context.bucket.url, error)
+                await asyncio.sleep(delay_s)
+            else:
+                break
+        tierer.context.failures.succeeded(Operation.CLAIM)
+        self._process.spawn(poller.run(by_heads=True))
+        self._pipeline.polled.set()
+
+    async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:
+        return m.ReplicaChanges(*await self._pipeline.updates.next_changes())
+
+    async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
+        await self._pipeline.run_once()
+        return await self._tierer.commands.plan_copy(roll=request.roll)
+
+    async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
+        """Rescan the log directories first, so that the command includes segments that have just been closed."""
+        tierer, pipeline, totals = self._tierer, self._pipeline, self._tierer.scheduler.totals
+        if not request.wait:
+            await pipeline.run_once()
+            return await tierer.commands.copy(wait=False, timeout_ms=request.timeout_ms, report=call.send_progress)
+        segments, size_bytes = totals.segments, totals.bytes
+        await pipeline.catch_up()
+        await pipeline.gap_filler.fill_now()
+        result = await tierer.commands.copy(wait=True, timeout_ms=request.timeout_ms, report=call.send_progress)
+        if result.outcome is Outcome.DONE and pipeline.poller.error and tierer.pin_manager.pins.unconfirmed_ends:
+            detail = f"closed segments cannot be uploaded yet: {pipeline.poller.error}"
+            result = replace(result, outcome=Outcome.PINNED, detail=detail)
+        return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
+
+    def _add_health(self, health: m.Health) -> m.Health:
+        pipeline = self._pipeline
+        return replace(
+            health,
+            blocking_conditions=tuple(pipeline.health_problems()),
+            pinned_bytes=pipeline.pin_manager.sole_copy_bytes,
+        )

@@ -1,0 +1,183 @@
+"""Rebuilds the catalog from the bucket (`tierd rebuild`) while the daemon is stopped. Blocking."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.store_factory import Bucket
+from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
+from tierd.tiering.catalog.catalog import GAPS, Catalog
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.startup.bucket_reconciler import BucketReconciler, ResponseTimer
+
+Key = tuple[PartitionId, Uuid]
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A committed segment, over offsets [start, stop), on which the old catalog and the bucket disagree."""
+
+    topic: str
+    partition: int
+    start: int
+    stop: int
+    what: str
+
+
+@dataclass(frozen=True, slots=True)
+class RebuildResult:
+    partitions: int
+    segments: int
+    bytes: int
+    """The size of the committed segments before compression."""
+    old: str
+    """The state of the old catalog: `used`, `damaged` or `missing`."""
+    differences: tuple[Difference, ...]
+
+
+def rebuild_catalog(
+    bucket: Bucket,
+    clock: Clock,
+    *,
+    old: Path,
+    new: Path,
+    archive_id: Uuid | None,
+    on_part: Callable[[int, int], None] = lambda done, total: None,
+) -> RebuildResult:
+    """Create the catalog *new* from the bucket and the local-only state in *old*, which must not be in use.
+
+    Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, DiskFull, and StartRefused for a newer
+    format.
+    """
+    catalog = Catalog.open(new)
+    try:
+        BucketReconciler(bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_part).load_all(
+            archive_id
+        )
+        old_catalog, old_state = _open_old(old)
+        if old_catalog is None:
+            return _summarize(catalog, old_state, ())
+        try:
+            differences = tuple(_differences(old_catalog, catalog))
+            _clear_unchecked_etags(old_catalog, catalog)
+            _carry_over(old_catalog, catalog)
+        finally:
+            old_catalog.close()
+        return _summarize(catalog, old_state, differences)
+    finally:
+        catalog.close()
+
+
+def _open_old(old: Path) -> tuple[Catalog | None, str]:
+    if not old.exists():
+        return None, "missing"
+    try:
+        return Catalog.open(old), "used"
+    except DatabaseDamaged:
+        return None, "damaged"
+
+
+def _summarize(catalog: Catalog, old: str, differences: tuple[Difference, ...]) -> RebuildResult:
+    rows = catalog.in_state(CopyState.COPY_FINISHED)
+    size_bytes = sum(row.remote.size_bytes for row in rows)
+    return RebuildResult(len(catalog.partitions()), len(rows), size_bytes, old, differences)
+
+
+def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:
+    before, after = _rows_by_key(old, CopyState.COPY_FINISHED), _rows_by_key(new, CopyState.COPY_FINISHED)
+    in_progress = {*_rows_by_key(old, CopyState.COPY_STARTED), *_rows_by_key(old, CopyState.DELETE_STARTED)}
+    for key, row in sorted({**after, **before}.items(), key=lambda item: (item[0][0], item[1].remote.base)):
+        if key not in after:
+            yield _difference(row, "not in the bucket")
+        elif key not in before and key not in in_progress:
+            yield _difference(row, "not in the catalog")
+        elif key in before and _compared_fields(before[key]) != _compared_fields(after[key]):
+            yield _difference(after[key], "other sizes, offsets or keys in the catalog")
+        elif key in before and _checksums_differ(before[key].remote, after[key].remote):
+            yield _difference(after[key], "other checksums in the catalog")
+        elif key in before and _has_new_etag(before[key].remote, after[key].remote):
+            yield _difference(after[key], "new ETag; the content is checked at the next read")
+
+
+def _checksums_differ(old: RemoteSegment, new: RemoteSegment) -> bool:
+    return _differ(old.log_crc, new.log_crc) or _differ(old.indexes_crc, new.indexes_crc)
+
+
+def _has_new_etag(old: RemoteSegment, new: RemoteSegment) -> bool:
+    return _differ(old.log_etag, new.log_etag) or _differ(old.indexes_etag, new.indexes_etag)
+
+
+def _differ(old: object, new: object) -> bool:
+    return old is not None and new is not None and old != new
+
+
+def _clear_unchecked_etags(old: Catalog, new: Catalog) -> None:
+    """Keep only the listed ETags that the old catalog confirms.
+
+    A listing does not prove that an object with a new ETag has the same content. Without an ETag, the next read checks.
+    """
+    before = _rows_by_key(old, CopyState.COPY_FINISHED)
+    changed = []
+    for key, row in _rows_by_key(new, CopyState.COPY_FINISHED).items():
+        listed, known = row.remote, before.get(key, row).remote
+        confirmed = replace(
+            listed,
+            log_etag=listed.log_etag if listed.log_etag == known.log_etag else None,
+            indexes_etag=listed.indexes_etag if listed.indexes_etag == known.indexes_etag else None,
+        )
+        if confirmed != listed:
+            changed.append(replace(row, remote=confirmed))
+    new.mark_copy_finished(*changed)
+
+
+def _rows_by_key(catalog: Catalog, state: CopyState) -> dict[Key, CatalogSegment]:
+    return {(row.remote.part, row.remote.segment_id): row for row in catalog.in_state(state)}
+
+
+def _compared_fields(row: CatalogSegment) -> tuple[object, ...]:
+    remote = row.remote
+    return remote.base, remote.next_base, remote.size_bytes, remote.stored_bytes, remote.indexes_bytes, remote.key_id
+
+
+def _difference(row: CatalogSegment, what: str) -> Difference:
+    remote = row.remote
+    return Difference(remote.topic, remote.part.partition, remote.base, remote.next_base, what)
+
+
+def _carry_over(old: Catalog, new: Catalog) -> None:
+    """Copy what the bucket cannot provide: the `meta` table, unfinished uploads and deletes, offsets that no segment
+    proves, and changes that are not published yet."""
+    for key, value in old.meta_items().items():
+        if key != GAPS:
+            new.put(key, value)
+    for row in old.partitions():
+        new.ensure_partition(row.part, row.topic, row.delete_delay_ms)
+        new.gaps.add(row.part, old.gaps.spans(row.part))
+        if row.copied_to is not None:
+            new.set_copied_to(row.part, row.copied_to)
+        if row.log_start is not None:
+            new.set_log_start(row.part, row.log_start)
+    for topic in old.topics(dirty=True):
+        new.set_topic(topic)
+    committed = _rows_by_key(new, CopyState.COPY_FINISHED)
+    for segment_key, segment in _rows_by_key(old, CopyState.COPY_STARTED).items():
+        if segment_key not in committed:
+            new.mark_copy_started(segment)
+    for segment in old.in_state(CopyState.DELETE_STARTED):
+        new.mark_delete_started(segment, due_ms=segment.due_ms)
+
+
+def install_catalog(disk: Disk, new: Path, old: Path) -> Path | None:
+    """Replace *old* with *new*, and return the path to which the old catalog was moved, if any. Raises OSError.
+
+    After a crash in between there is no catalog, and the next startup rebuilds it.
+    """
+    kept = quarantine_database(old, "before") if old.exists() else None
+    disk.replace(new, old)
+    disk.fsync_dir(old.parent)
+    return kept

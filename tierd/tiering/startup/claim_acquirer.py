@@ -1,0 +1,273 @@
+"""Claims the bucket at startup, which fences every earlier writer.
+
+The claim is normally held at once. It is pending, and retried in the background, while the bucket is unreachable or
+returns errors. It is lost only if the bucket turns out to belong to another owner or another archive.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from tierd.base.backoff import Backoff
+from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
+from tierd.remote.errors import (
+    BucketFull,
+    ConditionalWritesRejected,
+    EpochTaken,
+    NotFound,
+    PreconditionFailed,
+    RequestRefused,
+)
+from tierd.remote.metadata import claims
+from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, printable
+from tierd.remote.status.views import Claim, ClaimState
+from tierd.tiering.catalog.catalog import HELD_EPOCH
+from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.startup.bucket_reconciler import ArchiveMissing, BucketReconciler, Reconciliation
+from tierd.tiering.startup.run_record import (
+    Run,
+    build_claim,
+    find_claim_conflict,
+    load_run,
+    new_run,
+    partitions_with_unknown_end,
+    pending_detail,
+    remember_unclaimed,
+    resolve_waiting_partitions,
+    save_run,
+)
+
+log = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
+
+_POLL_S = 0.1
+_MAX_EPOCH_CONFLICTS = 5
+_TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
+_NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
+"""Errors after which a pending claim stays pending. After EpochTaken, the next attempt finds the other owner."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimResult:
+    claim: Claim
+    run: Run
+    reconciliation: Reconciliation | None
+
+
+class ClaimAcquirer:
+    """`acquire` returns the initial result. If that is pending, *on_settled* receives the final one later."""
+
+    def __init__(
+        self,
+        survey: BucketReconciler,
+        request: OpenRequest,
+        *,
+        silence_ms: int,
+        retry_ms: int,
+        blocking: Callable[[Callable[[], object]], Awaitable[object]],
+        on_settled: Callable[[ClaimResult], None],
+        on_error: Callable[[TierdError, int | None], None] = lambda error, epoch: None,
+    ) -> None:
+        """*on_error* receives each error. If a full bucket is all that prevents the claim, it also receives the epoch
+        of this catalog's previous run, which still owns the bucket."""
+        self._on_error = on_error
+        self._error: TierdError | None = None
+        self._permanent_since_ms: int | None = None
+        self._blocked = False
+        """Whether to start with a pending claim now, because waiting longer is pointless."""
+        self._reconciler = survey
+        self._request = request
+        self._silence_ms = silence_ms
+        self._retry_ms = retry_ms
+        self._blocking = blocking
+        self._on_settled = on_settled
+        self._background: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    async def acquire(self) -> ClaimResult:
+        """Claim the bucket, or return a pending claim if it has not responded for *silence_ms*. Raises StartRefused.
+
+        A takeover or recovery cannot proceed without reading the bucket, so it raises RemoteUnavailable instead.
+        """
+        catalog = self._reconciler.catalog
+        if self._request.claimed is not None:
+            return await self._resume(self._request.claimed)
+        remember_unclaimed(catalog, self._request.identity.incarnation)
+        for _ in range(_MAX_EPOCH_CONFLICTS):
+            reconciling = self._start_reconciling()
+            if not await self._wait_for(reconciling):
+                if self._request.recover or self._request.lost_host:
+                    await self._fail_takeover(reconciling)
+                run = new_run(catalog, self._request, (), waiting=partitions_with_unknown_end(catalog, self._request))
+                return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
+            reconciliation = reconciling.result()
+            run = new_run(catalog, self._request, reconciliation.claims, outside=reconciliation.diverged)
+            put_task = self._spawn(self._put(run, reconciliation))
+            if not await self._wait_for(put_task):
+                put_task.cancel()
+                return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
+            try:
+                put_task.result()
+            except EpochTaken as conflict:
+                log.warning("another tierd claimed the same epoch; retrying", extra={"detail": str(conflict)})
+                continue
+            return self._record_held(run, reconciliation)
+        raise StartRefused(
+            f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it; stop them"
+        )
+
+    async def _resume(self, claimed: Claim) -> ClaimResult:
+        """Resume after the tierer process was restarted within one run, with the same epoch and first appends."""
+        run = load_run(self._reconciler.catalog, self._request.identity.incarnation)
+        if run is None:
+            held = claimed.state is ClaimState.HELD
+            run = replace(new_run(self._reconciler.catalog, self._request, ()), epoch=claimed.epoch, held=held)
+            save_run(self._reconciler.catalog, run)
+        if claimed.state is ClaimState.LOST:
+            return ClaimResult(claimed, run, None)
+        deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
+        return deciding.result() if await self._wait_for(deciding) else self._return_pending(run, deciding)
+
+    def _start_reconciling(self) -> "asyncio.Task[Reconciliation]":
+        return self._spawn(self._retry(lambda: self._reconciler.run(self._request), _TRANSIENT))
+
+    async def _fail_takeover(self, reconciling: "asyncio.Future[Reconciliation]") -> None:
+        reconciling.cancel()
+        await asyncio.gather(reconciling, return_exceptions=True)
+        cause = "" if self._error is None else f": {printable(str(self._error))}"
+        raise RemoteUnavailable(f"cannot take over {self._reconciler.bucket.url}: the bucket is unreachable{cause}")
+
+    def _record_held(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
+        held = replace(run, held=True)
+        save_run(self._reconciler.catalog, held)
+        self._reconciler.catalog.mark_all_heads_dirty()
+        return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation)
+
+    def _return_pending(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> ClaimResult:
+        self._background = asyncio.ensure_future(self._finish(run, deciding))
+        self._background.add_done_callback(_raise_unexpected)
+        url = self._reconciler.bucket.url
+        detail = f"{url} has not responded yet" if self._error is None else pending_detail(url, self._error)
+        return ClaimResult(Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail), run, None)
+
+    async def _finish(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> None:
+        """Report the decided claim. Starts over if the disk is too full to record it."""
+        while True:
+            try:
+                self._on_settled(await deciding)
+            except DiskFull as error:
+                self._record_failure(error)
+            else:
+                return
+            await asyncio.sleep(self._retry_ms / 1000)
+            deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
+
+    async def _retry_until_decided(self, run: Run, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
+        """Retry until the claim is held, with this run's epoch and first appends, or lost."""
+        backoff = self._backoff()
+        while True:
+            try:
+                return await self._decide(run, await reconciling)
+            except _NO_EVIDENCE_OF_OWNER as error:
+                self._record_failure(error)
+            except StartRefused as refused:
+                return _lost(run, str(refused))
+            await asyncio.sleep(next(backoff))
+            reconciling = self._start_reconciling()
+
+    async def _decide(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
+        if run.waiting:
+            run = resolve_waiting_partitions(run, self._reconciler.catalog, self._request)
+        lost = find_claim_conflict(run, reconciliation, self._reconciler.catalog, self._request)
+        if lost is not None:
+            return _lost(run, lost)
+        await self._put(run, reconciliation)
+        return self._record_held(run, reconciliation)
+
+    async def _put(self, run: Run, reconciliation: Reconciliation) -> None:
+        """Write the claim unless it exists. Raise EpochTaken if another claim has appeared since the reconciliation."""
+        bucket, newest = self._reconciler.bucket, reconciliation.newest
+        if newest is not None and (newest.epoch, newest.incarnation) == (run.epoch, run.incarnation):
+            return
+        claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
+
+        def put() -> None:
+            if self._error is not None:  # the reconciliation may be outdated by now
+                later = claims.list_claimed_epochs(
+                    bucket.store, bucket.keys, after=None if newest is None else newest.epoch
+                )
+                if others := [epoch for epoch in later if epoch != run.epoch]:
+                    raise EpochTaken(others[-1], "claimed while this run was waiting")
+            claims.put_claim(bucket.store, bucket.keys, claim)
+
+        await self._retry(put, (*_TRANSIENT, RequestRefused), self._previous_epoch(reconciliation))
+        self._reconciler.timer.reset()
+
+    def _previous_epoch(self, reconciliation: Reconciliation) -> int | None:
+        """The epoch of the newest claim, if it is this catalog's and the local state is as recent as the bucket's."""
+        newest = reconciliation.newest
+        if newest is None or reconciliation.newer_topics or reconciliation.diverged:
+            return None
+        ours = not claims.is_foreign(newest, self._request.identity.holder)
+        return newest.epoch if ours and self._reconciler.catalog.get(HELD_EPOCH) == str(newest.epoch) else None
+
+    async def _retry(
+        self, work: Callable[[], Result], retried: tuple[type[TierdError], ...], previous_epoch: int | None = None
+    ) -> Result:
+        """Run *work* in a thread until it raises none of the *retried* errors."""
+        backoff = self._backoff()
+        while True:
+            try:
+                return await self._blocking(work)  # type: ignore[return-value]
+            except retried as error:
+                self._record_failure(error, previous_epoch)
+            await asyncio.sleep(next(backoff))
+
+    def _backoff(self) -> Iterator[float]:
+        for delay_s in Backoff(self._retry_ms, 30 * self._retry_ms).delays_s():
+            yield delay_s * random.uniform(0.5, 1)  # noqa: S311 (jitter)
+
+    def _record_failure(self, error: TierdError, previous_epoch: int | None = None) -> None:
+        log.warning("cannot claim the bucket yet", extra={"detail": str(error)})
+        self._error, now_ms, full = error, self._reconciler.clock.monotonic_ms(), isinstance(error, BucketFull)
+        if not is_permanent(error):
+            self._permanent_since_ms = None
+        elif self._permanent_since_ms is None:
+            self._permanent_since_ms = now_ms
+        since_ms = now_ms if self._permanent_since_ms is None else self._permanent_since_ms
+        self._blocked = full or now_ms - since_ms > self._silence_ms
+        self._on_error(error, previous_epoch if full else None)
+
+    async def _wait_for(self, work: "asyncio.Future[Result]") -> bool:
+        """True when *work* is done; False when the bucket has been unresponsive or failing for too long."""
+        while not work.done():
+            await asyncio.wait({work}, timeout=_POLL_S)
+            if not work.done() and (self._blocked or self._reconciler.timer.elapsed_ms > self._silence_ms):
+                return False
+        return True
+
+    def _spawn(self, work: Coroutine[Any, Any, Result]) -> "asyncio.Task[Result]":
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        tasks = [*self._tasks] if self._background is None else [self._background, *self._tasks]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _lost(run: Run, detail: str) -> ClaimResult:
+    return ClaimResult(Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail), run, None)
+
+
+def _raise_unexpected(task: "asyncio.Task[None]") -> None:
+    """Pass an unexpected exception to the loop's handler, so that the claim does not stay pending unnoticed."""
+    if not task.cancelled():
+        task.result()

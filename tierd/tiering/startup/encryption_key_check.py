@@ -1,0 +1,46 @@
+"""Startup checks that every encryption key that segments in the bucket use is still configured."""
+
+from tierd.base.errors import CorruptFile, StartRefused
+from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
+from tierd.remote.segment.chunk_decoder import create_chunk_decoder
+from tierd.remote.segment.keyring import KeyRing
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import Catalog
+
+_SAMPLE_SEGMENTS = 3
+
+
+def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
+    """Raise StartRefused if a key id that segments use is not in the key ring."""
+    missing = {key_id: uses for key_id, uses in catalog.key_uses().items() if key_id not in ring.ids}
+    if missing:
+        counts = "; ".join(f"{segments} segments under {key_id!r}" for key_id, (segments, _) in sorted(missing.items()))
+        raise StartRefused(
+            f"remote.encryption.key.files lacks keys that the bucket still needs: {counts}. Add their files again. "
+            "Before removing a key, run `tierd keys rotate` to move its segments to the active key"
+        )
+
+
+def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
+    """Raise StartRefused if a key decrypts none of a sample of its segments. Blocking. Raises RemoteUnavailable."""
+    for key_id in sorted(bucket.ring.ids):
+        tried = [
+            _can_decrypt(bucket, row.remote.manifest_key) for row in catalog.segments_with_key(key_id, _SAMPLE_SEGMENTS)
+        ]
+        if False in tried and True not in tried:
+            raise StartRefused(
+                f"remote.encryption.key.files: key {key_id!r} does not decrypt the segments that were written with "
+                "this key id; restore the original key file and give the new key a different id"
+            )
+
+
+def _can_decrypt(bucket: Bucket, key: str) -> bool | None:
+    """Return None if the manifest cannot be read."""
+    try:
+        create_chunk_decoder(parse_manifest(bucket.store.get(key), key), bucket.ring, key)
+    except KeyMissing:
+        return False
+    except (NotFound, RequestRefused, CorruptFile):
+        return None
+    return True

@@ -1,0 +1,84 @@
+"""Detects local logs that have different records than the bucket at the same offsets.
+
+This happens when a copy or backup of a data directory accepts writes while the bucket is unreachable. The evidence is
+the leader epochs on both sides, and the first appends of runs that never obtained their claim.
+"""
+
+import json
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.format.checkpoint_files import parse_epochs
+from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+
+_UNCLAIMED = "unclaimed"
+
+
+def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
+    """Return the first divergent offset of each partition that diverges below the end of its uploaded data."""
+    unclaimed = unclaimed_first_appends(catalog)
+    found = {}
+    for view in views:
+        row = catalog.partition(view.id)
+        if row is None or row.copied_to is None:
+            continue
+        stop = min(row.copied_to, view.log_end)
+        starts = [first_divergent_offset(local_epochs(view), catalog.in_range(view.id, view.local_start, stop), stop)]
+        if (first := unclaimed.get(view.id)) is not None and first < stop:
+            starts.append(first)
+        known = [start for start in starts if start is not None]
+        if known:
+            found[view.id] = max(min(known), view.local_start)
+    return found
+
+
+def first_divergent_offset(local: Sequence[EpochStart], remote: Iterable[RemoteSegment], stop: int) -> int | None:
+    """Return the first offset below *stop* whose local and remote epochs differ. An unknown epoch matches any."""
+    for segment in remote:
+        end = min(segment.next_base, stop)
+        epoch_starts = {entry.start for entry in (*local, *segment.epochs) if segment.base < entry.start < end}
+        for offset in sorted({segment.base, *epoch_starts} if segment.base < end else ()):
+            local_epoch, remote_epoch = epoch_at(local, offset), epoch_at(segment.epochs, offset)
+            if local_epoch is not None and remote_epoch is not None and local_epoch != remote_epoch:
+                return offset
+    return None
+
+
+def epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
+    index = bisect_right(epochs, offset, key=lambda entry: entry.start)
+    return epochs[index - 1].epoch if index else None
+
+
+def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:
+    """Read the local leader epoch checkpoint. Return no entries if it is missing or corrupt."""
+    try:
+        entries = parse_epochs((view.directory / LEADER_EPOCH_CHECKPOINT).read_bytes(), LEADER_EPOCH_CHECKPOINT)
+    except (FileNotFoundError, CorruptFile):
+        return ()
+    return tuple(EpochStart(entry.epoch, entry.start_offset) for entry in entries)
+
+
+def unclaimed_first_appends(catalog: Catalog) -> dict[PartitionId, int]:
+    """Return, for each partition, the first offset that a run may have written without ever holding the claim."""
+    rows = json.loads(catalog.get(_UNCLAIMED) or "[]")
+    return {PartitionId(Uuid.parse(topic_id), number): first for topic_id, number, first in rows}
+
+
+def add_unclaimed(catalog: Catalog, firsts: Mapping[PartitionId, int]) -> None:
+    """Record the first appends of a run that ended without its claim. The lowest offset of each partition is kept."""
+    known = unclaimed_first_appends(catalog)
+    merged = {**firsts, **{part: min(first, firsts.get(part, first)) for part, first in known.items()}}
+    rows = [[str(part.topic_id), part.partition, first] for part, first in sorted(merged.items())]
+    catalog.put(_UNCLAIMED, json.dumps(rows))
+
+
+def forget_unclaimed(catalog: Catalog) -> None:
+    """Clear the record once a run holds the claim and all local logs agree with the bucket."""
+    if catalog.get(_UNCLAIMED) not in (None, "[]"):
+        catalog.put(_UNCLAIMED, "[]")

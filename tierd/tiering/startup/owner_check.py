@@ -1,0 +1,81 @@
+"""Startup checks that refuse a bucket that belongs to another tierd or does not match the local data."""
+
+import logging
+from collections.abc import Callable, Iterator
+
+from tierd.base.errors import StartRefused
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.archive_id import Archive
+from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.model.options import OpenRequest
+
+log = logging.getLogger(__name__)
+
+ALIVE_MS = 120_000
+"""An owner that uploads segments or backs up group offsets writes to the bucket more often than this."""
+
+_TAKEOVER_HINT = (
+    "take over the archive with `tierd serve --take-over`, after which the other one must not write again (renaming "
+    "a data directory within its file system keeps its identity)"
+)
+_IMPORT_HINT = (
+    "to resume an import, use its original --state directory, not a copy; otherwise import into another prefix "
+    "(--remote)"
+)
+_RECOVERY_HINT = "if that host and its disks are lost, recover from the bucket with `tierd serve --recover`"
+
+
+def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest, server_ms: Callable[[], int]) -> None:
+    """Raise StartRefused if another data directory has claimed the bucket, unless a takeover was requested."""
+    if newest is None or not claims.is_foreign(newest, request.identity.holder):
+        return
+    if not request.recover and request.lost_host:
+        raise StartRefused(
+            f"{bucket.url} is claimed by {newest.describe()}, and a recovery from it is unfinished: continue with "
+            "`tierd serve --recover`, or remove the state directory to start over"
+        )
+    if request.is_import:
+        raise StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
+    if not request.recover:
+        raise StartRefused(
+            f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one, or"
+            f" {_TAKEOVER_HINT if request.views else _RECOVERY_HINT}"
+        )
+    if request.only_if_owner_idle:
+        _refuse_if_alive(bucket, newest, server_ms)
+    log.warning("taking over the archive", extra={"url": bucket.url, "was claimed by": newest.describe()})
+
+
+def _refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
+    """Raise StartRefused if the owner wrote metadata so recently that it may still be running."""
+    written_ms = max((info.modified_ms for info in bucket.store.list(bucket.keys.own_folder)), default=0)
+    ago_ms = server_ms() - written_ms
+    if ago_ms < ALIVE_MS:
+        raise StartRefused(
+            f"{bucket.url} was written to {max(0, ago_ms) // 1000} s ago and is claimed by {newest.describe()}. If "
+            f"that host is lost, try again in {ALIVE_MS // 60_000} minutes or use --recover --take-over; otherwise "
+            "stop it first"
+        )
+
+
+def check_empty(bucket: Bucket, found: Archive | None, request: OpenRequest) -> None:
+    """Raise StartRefused if a recovery finds no archive, or if a normal start without local data finds one."""
+    if request.lost_host and found is None:
+        raise StartRefused(
+            f"{bucket.url} holds no tierd archive, so there is nothing to recover. Check --remote, or remove the "
+            "state directory to start over. To read a bucket written by Aiven's plugin, use `tierd archive` or "
+            "`tierd restore`"
+        )
+    if request.views or request.recover or request.lost_host:
+        return
+    if found is not None or next(topic_folders(bucket), None) is not None:
+        raise StartRefused(
+            f"{bucket.url} holds an archive, but the data directory is empty. Check --data and --remote. If the host "
+            "that wrote the archive is lost, recover from the bucket with `tierd serve --recover`"
+        )
+
+
+def topic_folders(bucket: Bucket) -> Iterator[str]:
+    folders = bucket.store.list_folders(bucket.keys.prefix)
+    return (folder for folder in folders if bucket.keys.parse_topic_folder(folder) is not None)

@@ -1,0 +1,216 @@
+"""The record of a run, which is one daemon lifetime: its leader epoch and its first append offset in each partition.
+
+The catalog stores it, and the claim publishes it. It determines which segments of earlier runs are superseded.
+"""
+
+import json
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_precedence import is_internal
+from tierd.remote.metadata import claims as owner
+from tierd.remote.metadata.claims import OwnerClaim, TopicStart
+from tierd.remote.status.failures import error_text, printable
+from tierd.tiering.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.startup.bucket_reconciler import Reconciliation
+from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed
+
+_LAST, _RUN = "last_epoch", "run"
+_EPOCH_MARGIN = 1_000
+"""Added to the epoch if the catalog was lost, to exceed the epochs of any runs that it may have recorded."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Run:
+    """It stays the same when only the tierer process is restarted."""
+
+    epoch: int
+    incarnation: Uuid
+    topics: tuple[TopicStart, ...]
+    held: bool = False
+    """Whether its claim has been written. From then on, its own uploads may extend past its first appends."""
+    waiting: tuple[PartitionId, ...] = ()
+    """Partitions whose remote end offset is unknown. They reject appends until the bucket responds."""
+
+
+def new_run(
+    catalog: Catalog,
+    request: OpenRequest,
+    claims: Iterable[OwnerClaim],
+    *,
+    waiting: Iterable[PartitionId] = (),
+    outside: Collection[PartitionId] = (),
+) -> Run:
+    """Create and save a run whose epoch exceeds all known ones.
+
+    Each first append is the larger of the local and the remote end offset, or the remote one for the diverged
+    partitions in *outside*. If any partitions are *waiting*, the bucket may have unknown epochs, so a much higher epoch
+    is chosen.
+    """
+    waiting = tuple(waiting)
+    last = catalog.get(_LAST)
+    in_logs = [request.local_epoch, *(_copied_epochs(catalog) if request.lost_host else ())]
+    epoch = owner.next_epoch([claim.epoch for claim in claims], None if last is None else int(last), in_logs)
+    run = Run(
+        epoch=epoch + (_EPOCH_MARGIN if waiting else 0),
+        incarnation=request.identity.incarnation,
+        topics=_first_appends(catalog, request, outside),
+        waiting=waiting,
+    )
+    save_run(catalog, run)
+    return run
+
+
+def _copied_epochs(catalog: Catalog) -> list[int]:
+    """Return the last leader epoch of each partition in the bucket, for a recovery without local logs."""
+    found = (catalog.remote_partition(row.part).leader_epoch for row in catalog.partitions())
+    return [epoch for epoch in found if epoch is not None]
+
+
+def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[PartitionId]:
+    """Return the tiered partitions that are not in the catalog, because it was lost or the data came from elsewhere.
+
+    The bucket may be ahead of the disk for these, and an offset must never be assigned twice.
+    """
+    return [
+        view.id for view in request.views if view.settings.remote_storage_enable and catalog.partition(view.id) is None
+    ]
+
+
+def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest) -> Run:
+    """Set the first appends of the waiting partitions, now that their remote end offsets are known."""
+    known = {start.topic_id: start for start in run.topics}
+    waiting: dict[Uuid, list[int]] = {}
+    for part in run.waiting:
+        waiting.setdefault(part.topic_id, []).append(part.partition)
+    topics = []
+    for start in _first_appends(catalog, request):
+        before = known.get(start.topic_id)
+        if before is not None:
+            waited = {number: start.first_append.get(number, 0) for number in waiting.get(start.topic_id, ())}
+            start = replace(start, first_append={**before.first_append, **waited})
+        topics.append(start)
+    return replace(run, topics=tuple(topics))
+
+
+def remember_unclaimed(catalog: Catalog, incarnation: Uuid) -> None:
+    """Record the previous run's first appends if it never held its claim. Call it before `new_run`."""
+    raw = catalog.get(_RUN)
+    before = None if raw is None else _parse(raw)
+    if before is None or before.held or before.incarnation == incarnation:
+        return
+    recorded = {start.topic_id: start.first_append for start in before.topics}
+    firsts = {
+        PartitionId(topic_id, number): first
+        for topic_id, offsets in recorded.items()
+        for number, first in offsets.items()
+    }
+    for row in catalog.partitions():
+        if row.part.topic_id in recorded:
+            firsts.setdefault(row.part, 0)  # an omitted first append is 0
+    add_unclaimed(catalog, firsts)
+
+
+NEVER = 2**63 - 1
+"""The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
+
+
+def _first_appends(
+    catalog: Catalog, request: OpenRequest, outside: Collection[PartitionId] = ()
+) -> tuple[TopicStart, ...]:
+    if request.is_import:
+        return ()
+    topics: dict[Uuid, str] = {state.topic_id: state.topic for state in request.topics if state.deleted_ms is None}
+    firsts: dict[PartitionId, int] = {}
+    for row in catalog.partitions():
+        topics[row.part.topic_id] = row.topic
+        firsts[row.part] = row.copied_to or 0
+    for view in request.views:
+        if is_internal(view.name.topic):
+            continue
+        topics[view.id.topic_id] = view.name.topic
+        if view.id not in outside:
+            firsts[view.id] = max(view.log_end, view.reserved_end, firsts.get(view.id, 0))
+    firsts.update(dict.fromkeys(request.offline, NEVER))
+    by_topic: dict[Uuid, dict[int, int]] = {topic_id: {} for topic_id in topics}
+    for part, first in sorted(firsts.items()):
+        if first and part.topic_id in by_topic:
+            by_topic[part.topic_id][part.partition] = first
+    return tuple(
+        TopicStart(topic=topic, topic_id=topic_id, first_append=by_topic[topic_id])
+        for topic_id, topic in topics.items()
+    )
+
+
+def save_run(catalog: Catalog, run: Run) -> None:
+    starts = [
+        [start.topic, str(start.topic_id), sorted(start.first_append.items())]
+        for start in run.topics
+    ]  # fmt: skip
+    waiting = [[str(part.topic_id), part.partition] for part in run.waiting]
+    body = {"epoch": run.epoch, "incarnation": str(run.incarnation), "held": run.held, "topics": starts}
+    catalog.put(_RUN, json.dumps({**body, "waiting": waiting}))
+    catalog.put(_LAST, str(run.epoch))
+    if run.held:
+        catalog.put(HELD_EPOCH, str(run.epoch))
+        forget_unclaimed(catalog)
+
+
+def load_run(catalog: Catalog, incarnation: Uuid) -> Run | None:
+    """Return the saved run if it belongs to *incarnation*."""
+    raw = catalog.get(_RUN)
+    run = None if raw is None else _parse(raw)
+    return None if run is None or run.incarnation != incarnation else run
+
+
+def _parse(raw: str) -> Run:
+    body = json.loads(raw)
+    topics = tuple(
+        TopicStart(topic=topic, topic_id=Uuid.parse(topic_id), first_append=dict(firsts))
+        for topic, topic_id, firsts in body["topics"]
+    )
+    return Run(
+        epoch=body["epoch"],
+        incarnation=Uuid.parse(body["incarnation"]),
+        topics=topics,
+        held=body["held"],
+        waiting=tuple(PartitionId(Uuid.parse(topic_id), number) for topic_id, number in body.get("waiting", ())),
+    )
+
+
+def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
+    identity = request.identity
+    return OwnerClaim(
+        epoch=run.epoch,
+        incarnation=run.incarnation,
+        holder=identity.holder,
+        host=identity.host,
+        claimed_ms=now_ms,
+        topics=run.topics,
+    )
+
+
+def find_claim_conflict(run: Run, reconciliation: Reconciliation, catalog: Catalog, request: OpenRequest) -> str | None:
+    """Return why a run that started while the bucket was unreachable cannot claim it, or None if it can."""
+    newest = reconciliation.newest
+    if newest is not None and newest.incarnation != run.incarnation:
+        foreign = owner.is_foreign(newest, request.identity.holder)
+        if newest.epoch >= run.epoch or (foreign and not request.recover):
+            return f"the bucket is claimed by {newest.describe()}"
+    if run.held:
+        return None
+    claim = build_claim(run, request, 0)
+    for row in catalog.partitions():
+        first = claim.first_append(row.part)
+        if first is not None and row.copied_to is not None and row.copied_to > first:
+            return (
+                f"{row.topic}-{row.part.partition}: the bucket has offsets up to {row.copied_to}, but this run "
+                f"started appending at {first}"
+            )
+    return None
+
+
+def pending_detail(url: str, error: BaseException) -> str:
+    return f"cannot claim {url}: {printable(error_text(error))}"

@@ -1,0 +1,135 @@
+"""Validates a segment's batches as it is streamed in pieces of any size, so that a corrupt one is never committed.
+
+It checks headers, CRCs, and that offsets increase within [base, next_base). It buffers at most one header or one
+compressed v0 or v1 message. A batch within one piece takes about 2 us, because no object is created for it.
+"""
+
+import os
+import struct
+from array import array
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from crc32c import crc32c
+
+from tierd.base.errors import CorruptFile
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.format.batch_header import (
+    CONTROL,
+    CRC_START,
+    HEADER_BYTES,
+    LENGTH_END,
+    MAGIC,
+    BatchHeader,
+    parse_header,
+)
+from tierd.storage.format.batch_stream import BatchStream
+
+_FIELDS = struct.Struct(">qiibIhi8xq14xi")
+"""Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, largest timestamp, count."""
+assert _FIELDS.size == HEADER_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class PositionedBatch:
+    position: int
+    header: BatchHeader
+
+
+class BatchValidator:
+    """Call `feed` with the segment's bytes in order, then `finish`. Both raise CorruptFile."""
+
+    def __init__(
+        self, base: int, next_base: int, where: str, on_batch: Callable[[PositionedBatch], None] | None = None
+    ) -> None:
+        self._on_batch = on_batch
+        self._next = base
+        self._end = next_base
+        self._where = where
+        self._position = 0
+        """The byte position of the next batch."""
+        self._stream = BatchStream(where, next_base)
+        self.records = 0
+        self.batches = 0
+        self.largest_ms: int | None = None
+        """The largest timestamp in any batch header, or -1 if no batch has one."""
+        self.largest_at = 0
+        """The byte position of the first batch with that timestamp."""
+        self.epochs: list[EpochStart] = []
+        """The leader epochs of the batches. Formats v0 and v1 have none."""
+        self.controls = array("q")
+        """The offset and the position of each control batch, interleaved."""
+
+    @property
+    def next_offset(self) -> int:
+        """The offset after the last batch so far."""
+        return self._next
+
+    def feed(self, part: memoryview) -> None:
+        at = 0
+        while at < len(part):
+            if not self._stream.in_batch:
+                at = self._complete_batches(part, at)
+            taken, header = self._stream.feed(part[at:], self._position, self._next)
+            at += taken
+            if header is not None:
+                self._add(header)
+
+    def finish(self) -> None:
+        if self._stream.in_batch:
+            raise CorruptFile(self._where, self._position, "the last batch is truncated")
+
+    def _complete_batches(self, part: memoryview, at: int) -> int:
+        """Fast path: check the complete v2 batches in *part* from *at* on, and return where they end."""
+        unpack, end = _FIELDS.unpack_from, len(part)
+        while end - at >= HEADER_BYTES:
+            base, length, epoch, magic, crc, attributes, delta, largest_ms, count = unpack(part, at)
+            stop = at + length + LENGTH_END
+            if stop > end or magic != MAGIC or length + LENGTH_END < HEADER_BYTES:
+                break
+            if crc32c(part[at + CRC_START : stop]) != crc:
+                raise CorruptFile(self._where, self._position, f"CRC mismatch in the batch at offset {base}")
+            self._count(base, delta, epoch, largest_ms, count)
+            if attributes & CONTROL:
+                self.controls.extend((base, self._position))
+            if self._on_batch is not None:
+                self._on_batch(PositionedBatch(self._position, parse_header(part, at, self._where)))
+            self._position += stop - at
+            at = stop
+        return at
+
+    def _add(self, header: BatchHeader) -> None:
+        self._count(
+            header.base_offset, header.last_offset_delta, header.leader_epoch, header.max_timestamp_ms, header.count
+        )
+        if header.control:
+            self.controls.extend((header.base_offset, self._position))
+        if self._on_batch is not None:
+            self._on_batch(PositionedBatch(self._position, header))
+        self._position += header.size_bytes
+
+    def _count(self, base: int, delta: int, epoch: int, largest_ms: int, count: int) -> None:
+        after = base + delta + 1
+        if base < self._next or after > self._end or delta < 0:
+            raise CorruptFile(
+                self._where,
+                self._position,
+                f"batch offsets [{base}, {after}) are outside the expected range [{self._next}, {self._end})",
+            )
+        if epoch > (self.epochs[-1].epoch if self.epochs else -1):
+            self.epochs.append(EpochStart(epoch, base))
+        if self.largest_ms is None or largest_ms > self.largest_ms:
+            self.largest_ms, self.largest_at = largest_ms, self._position
+        self.records += count
+        self.batches += 1
+        self._next = after
+
+
+STEP_BYTES = 4 * 1024 * 1024
+
+
+def validate_file(fd: int, size_bytes: int, validator: BatchValidator) -> None:
+    """Validate a whole segment file. Raises CorruptFile, also if the file shrinks meanwhile."""
+    for position in range(0, size_bytes, STEP_BYTES):
+        validator.feed(memoryview(os.pread(fd, min(STEP_BYTES, size_bytes - position), position)))
+    validator.finish()

@@ -1,0 +1,427 @@
+"""Uploads one closed segment and commits it (remote/LAYOUT.md, "Writing a segment"). Blocking; runs in a thread.
+
+1. Record COPY_STARTED in the catalog, under a new segment id for each attempt.
+2. Upload `.log` and `.indexes`, validating every batch and the sizes and checksums in the responses.
+3. Check that this tierer has not been fenced.
+4. Write the `.rsm-manifest` object. This is the commit point.
+5. Record COPY_FINISHED.
+
+Runs upload attempts.
+"""
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_settings import MIB
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import PreconditionFailed
+from tierd.remote.object_keys import Keys, SegmentName
+from tierd.remote.segment.chunk_index import ChunkIndex
+from tierd.remote.segment.index_bundle import join_indexes
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.segment.manifest import Manifest, ManifestEncryption, encode_manifest
+from tierd.remote.segment.transform import Transform
+from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
+from tierd.remote.store import ObjectStore
+from tierd.storage.format import file_names
+from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
+from tierd.storage.format.records import iter_records
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import NO_LAYOUT, CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.upload import index_files
+from tierd.tiering.upload.batch_validator import BatchValidator
+from tierd.tiering.upload.log_object import StorageEncoding, ValidatingLogReader, is_worth_compressing, send_log
+from tierd.tiering.upload.multipart import ObjectUpload, PartBuffers, check_response, is_definite_refusal
+
+
+class UploadCancelled(TierdError):
+    """The tierer is shutting down, was paused or has lost its claim."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WriterIdentity:
+    """Identifies the uploading run in the objects' user metadata. It is only a hint."""
+
+    epoch: int
+    incarnation: Uuid | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UploadResources:
+    store: ObjectStore
+    keys: Keys
+    catalog: Catalog
+    clock: Clock
+    uploads: Executor
+    """Sends the parts. Its size limits the concurrent requests of all uploads together."""
+    buffers: PartBuffers
+    node_id: int
+    settle_ms: int
+    """The longest time after which a request in flight can still take effect."""
+    abandon_ms: int
+    """Time limit of an attempt. It is half of the age guard, so that a sweep never deletes an upload in progress."""
+    compress: bool = False
+    chunk_bytes: int = MIB
+    """The unit of compression and encryption."""
+    ring: KeyRing = NO_KEYS
+    """If it has an active key, every segment is encrypted."""
+
+
+class SegmentUploader:
+    """One attempt to upload one segment. Call `run` once.
+
+    *stopping* is polled between parts. *require_owned* is called just before the commit and raises to prevent it.
+    """
+
+    def __init__(
+        self,
+        resources: UploadResources,
+        owner: WriterIdentity,
+        view: PartitionView,
+        segment: SegmentView,
+        *,
+        stopping: Callable[[], bool] = lambda: False,
+        require_owned: Callable[[], None] = lambda: None,
+        on_bytes: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self._resources = resources
+        self._owner = owner
+        self._view = view
+        self._segment = segment
+        self._stopping = stopping
+        self._require_owned = require_owned
+        self._on_bytes = on_bytes
+        self._started_ms = resources.clock.monotonic_ms()
+        self._indexes_sent = False
+        self._stored_nothing = False
+        self._path = view.directory / file_names.log_file(segment.base)
+        self._name = SegmentName(
+            view.name.topic, view.id.topic_id, view.id.partition, segment.base, Uuid(os.urandom(16))
+        )
+        self._stem = resources.keys.stem(self._name)
+
+    def run(self) -> CatalogSegment:
+        """Return the committed row.
+
+        Raises CorruptFile for a corrupt local segment, RemoteUnavailable (retriable), UploadCancelled, OSError, and
+        whatever *require_owned* raises. The catalog then still accounts for every uploaded object: the row is
+        COPY_STARTED if the outcome of the commit is unknown, DELETE_STARTED if nothing was committed, and absent if
+        nothing was stored.
+        """
+        row = self._initial_row()
+        if self._segment.size_bytes == 0:
+            done = replace(row, state=CopyState.COPY_FINISHED)
+            self._resources.catalog.mark_copy_finished(done)
+            return done
+        self._resources.catalog.mark_copy_started(row)
+        try:
+            ready, manifest = self._upload(row)
+            self._require_owned()
+        except (TierdError, OSError):
+            if self._stored_nothing:
+                self._resources.catalog.discard_unsent(row)
+            else:
+                self._schedule_cleanup(row)
+            raise
+        return self._commit(ready, manifest)
+
+    def _initial_row(self) -> CatalogSegment:
+        segment = self._segment
+        empty = segment.size_bytes == 0
+        remote = RemoteSegment(
+            part=self._view.id,
+            topic=self._view.name.topic,
+            base=segment.base,
+            next_base=segment.next_base,
+            segment_id=self._name.segment_id,
+            stem=self._stem,
+            size_bytes=segment.size_bytes,
+            indexes_bytes=0,
+            log_etag=None,
+            indexes_etag=None,
+            log_crc=0 if empty else None,
+            indexes_crc=None,
+            layout=NO_LAYOUT,
+            largest_timestamp_ms=segment.largest_timestamp_ms,
+            largest_timestamp_offset=None,
+            append_ms=segment.append_ms,
+            epochs=(),
+        )
+        return CatalogSegment(remote=remote, state=CopyState.COPY_STARTED, owner_epoch=self._owner.epoch)
+
+    def _schedule_cleanup(self, row: CatalogSegment) -> None:
+        """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
+        due_ms = self._now_ms() + self._resources.settle_ms
+        self._resources.catalog.mark_delete_started(row, due_ms=due_ms)
+
+    def _now_ms(self) -> int:
+        server_ms = self._resources.store.now_ms()
+        return self._resources.clock.now_ms() if server_ms is None else server_ms
+
+    def _check_cancelled(self) -> None:
+        if self._stopping():
+            raise UploadCancelled(f"upload of {self._path} was cancelled")
+        if self._resources.clock.monotonic_ms() - self._started_ms > self._resources.abandon_ms:
+            raise RemoteUnavailable(f"upload of {self._path} timed out after {self._resources.abandon_ms} ms")
+
+    # --- the objects -------------------------------------------------------------------------------------------------
+    def _upload(self, row: CatalogSegment) -> tuple[CatalogSegment, bytes]:
+        """Upload `.indexes` while the last parts of `.log` are in flight. Return the completed row and its manifest."""
+        validator = BatchValidator(self._segment.base, self._segment.next_base, str(self._path))
+        upload = self._create_log_upload()
+        try:
+            encoding = self._choose_encoding()
+            with _open_log(self._path, self._segment.size_bytes) as fd:
+                chunks = send_log(
+                    fd, ValidatingLogReader(self._path, row.remote.size_bytes, validator), upload, encoding
+                )
+                largest_offset = _largest_timestamp_offset(validator, fd, str(self._path))
+            row = _as_stored(row, upload, encoding)
+            ready = self._send_indexes(row, validator, encoding, largest_offset)
+            log_info = upload.finish()
+        except (TierdError, OSError) as error:
+            upload.abort()
+            self._stored_nothing = is_definite_refusal(error) and not self._indexes_sent and upload.stored_nothing
+            raise
+        ready = replace(
+            ready, remote=replace(ready.remote, log_etag=log_info.etag or self._fetch_etag(ready.remote.log_key))
+        )
+        self._check_cancelled()
+        manifest = encode_manifest(
+            build_manifest(
+                ready.remote,
+                chunks,
+                node_id=self._resources.node_id,
+                written_ms=self._resources.clock.now_ms(),
+                compressed=encoding.transform.compressed,
+                encryption=encoding.encryption,
+            )
+        )
+        return replace(ready, manifest_bytes=len(manifest)), manifest
+
+    def _choose_encoding(self) -> StorageEncoding:
+        compress = self._resources.compress and is_worth_compressing(self._view.directory, self._segment)
+        secret, encryption = self._resources.ring.new_secret() or (None, None)
+        return StorageEncoding(Transform(compress, secret), encryption, self._resources.chunk_bytes)
+
+    def _create_log_upload(self) -> ObjectUpload:
+        resources = self._resources
+        return ObjectUpload(
+            store=resources.store,
+            uploads=resources.uploads,
+            buffers=resources.buffers,
+            key=self._stem + ".log",
+            metadata=to_metadata(SegmentExtras(epoch=self._owner.epoch, incarnation=self._owner.incarnation)),
+            check_cancelled=self._check_cancelled,
+            on_bytes=self._on_bytes,
+        )
+
+    def _send_indexes(
+        self, row: CatalogSegment, validator: BatchValidator, encoding: StorageEncoding, largest_offset: int | None
+    ) -> CatalogSegment:
+        indexes = index_files.load_indexes(self._view, self._segment, validator)
+        body, layout = join_indexes(indexes.files, encoding.transform.store_index)
+        crc = crc32c(body)
+        remote = replace(
+            row.remote,
+            indexes_bytes=len(body),
+            indexes_crc=crc,
+            layout=layout,
+            largest_timestamp_ms=_largest_ms(validator),
+            largest_timestamp_offset=largest_offset,
+            epochs=indexes.epochs,
+        )
+        ready = replace(row, remote=remote, records=validator.records)
+        self._check_cancelled()
+        stored = self._resources.store.put(
+            remote.indexes_key, body, crc32c=crc, metadata=build_object_metadata(ready, self._owner)
+        )
+        self._indexes_sent = True
+        check_response(stored, len(body), crc)
+        return replace(ready, remote=replace(remote, indexes_etag=stored.etag or self._fetch_etag(remote.indexes_key)))
+
+    def _fetch_etag(self, key: str) -> str | None:
+        """Request the ETag that an upload response omitted, as Ceph RGW does for multipart uploads."""
+        return self._resources.store.head(key).etag or None
+
+    # --- the commit --------------------------------------------------------------------------------------------------
+    def _commit(self, row: CatalogSegment, manifest: bytes) -> CatalogSegment:
+        """Write the manifest. If the outcome is unknown, the row stays COPY_STARTED and is resolved later."""
+        store, key = self._resources.store, row.remote.manifest_key
+        crc = crc32c(manifest)
+        try:
+            store.put(key, manifest, crc32c=crc, metadata=build_object_metadata(row, self._owner), if_none_match=True)
+        except PreconditionFailed:
+            if store.get(key) != manifest:  # not our own retry; with a random id, this is no accident
+                self._schedule_cleanup(row)
+                raise
+        done = replace(row, state=CopyState.COPY_FINISHED)
+        self._resources.catalog.mark_copy_finished(done)
+        return done
+
+
+def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: StorageEncoding) -> CatalogSegment:
+    """Return *row* with the size, checksum and key id of the `.log` object."""
+    stored_bytes = None if encoding.transform.nothing else log.size_bytes
+    key_id = None if encoding.encryption is None else encoding.encryption.key_id
+    return replace(row, remote=replace(row.remote, log_crc=log.crc, stored_bytes=stored_bytes, key_id=key_id))
+
+
+@contextmanager
+def _open_log(path: Path, size_bytes: int) -> Iterator[int]:
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        actual = os.fstat(fd).st_size
+        # Kafka's preallocated files have zeros after the last batch; anything else there means that the file changed.
+        if actual < size_bytes or any(os.pread(fd, HEADER_BYTES, size_bytes)):
+            raise CorruptFile(str(path), min(actual, size_bytes), f"file has {actual} bytes, expected {size_bytes}")
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _largest_ms(validator: BatchValidator) -> int | None:
+    return None if validator.largest_ms is None or validator.largest_ms < 0 else validator.largest_ms
+
+
+def _largest_timestamp_offset(validator: BatchValidator, fd: int, where: str) -> int | None:
+    """Return the offset of the first record with the largest timestamp, or None if its batch cannot be decoded."""
+    largest_ms = _largest_ms(validator)
+    if largest_ms is None:
+        return None
+    header = parse_header(os.pread(fd, HEADER_BYTES, validator.largest_at), 0, where)
+    raw = os.pread(fd, header.size_bytes, validator.largest_at)
+    try:
+        return next(
+            (record.offset for record in iter_records(raw, header, where) if record.timestamp_ms == largest_ms), None
+        )
+    except CorruptFile:
+        return None
+
+
+def build_object_metadata(row: CatalogSegment, owner: WriterIdentity) -> Mapping[str, str]:
+    """Return the user metadata of the segment's `.indexes` and manifest objects."""
+    extras = SegmentExtras(
+        log_crc=row.remote.log_crc,
+        indexes_crc=row.remote.indexes_crc,
+        append_ms=row.remote.append_ms,
+        largest_timestamp_offset=row.remote.largest_timestamp_offset,
+        records=row.records,
+        epoch=owner.epoch,
+        incarnation=owner.incarnation,
+    )
+    return to_metadata(extras)
+
+
+def build_manifest(
+    remote: RemoteSegment,
+    chunks: ChunkIndex,
+    *,
+    node_id: int,
+    written_ms: int,
+    compressed: bool = False,
+    encryption: ManifestEncryption | None = None,
+) -> Manifest:
+    return Manifest(
+        topic=remote.topic,
+        topic_id=remote.part.topic_id,
+        partition=remote.part.partition,
+        segment_id=remote.segment_id,
+        base=remote.base,
+        next_base=remote.next_base,
+        largest_timestamp_ms=remote.largest_timestamp_ms,
+        node_id=node_id,
+        written_ms=written_ms,
+        epochs=remote.epochs,
+        chunks=chunks,
+        layout=remote.layout,
+        compressed=compressed,
+        encryption=encryption,
+        transactions_empty=remote.layout.transaction is None,
+    )
+
+
+class UploadRunner:
+    """Runs upload attempts and owns the threads and buffers that they share. Thread-safe."""
+
+    def __init__(self, context: TiererContext, on_bytes: Callable[[int], None]) -> None:
+        self._context = context
+        self._on_bytes = on_bytes
+        self._uploads = ThreadPoolExecutor(2 * context.options.remote.copy_threads, "upload")
+        self.buffers = PartBuffers(context.options.remote.part_bytes)
+
+    def run(self, view: PartitionView, segment: SegmentView, lost: set[Uuid]) -> list[CatalogSegment]:
+        """Upload the segment, after resolving interrupted attempts so that no range is uploaded twice.
+
+        Return the *lost* copies that it replaces, whose remaining objects are scheduled for deletion.
+        """
+        resolved = self.resolve_interrupted(view.id)
+        overlapping = self._context.catalog.committed(view.id, segment.base, segment.next_base)
+        same = [row for row in overlapping if _has_same_range(row, segment)]
+        intact = [row for row in same if row.remote.segment_id not in lost]
+        if segment.base not in resolved and not intact:
+            self._upload(view, segment)
+        replaced = [row for row in same if row.remote.segment_id in lost]
+        self._context.catalog.mark_delete_started(*replaced)
+        return replaced
+
+    def _upload(self, view: PartitionView, segment: SegmentView) -> None:
+        context = self._context
+        run = context.claim_status.run
+        epoch = context.ownership.leader_epoch(view.id)
+        owner = WriterIdentity(epoch=epoch, incarnation=run.incarnation if run else None)
+        SegmentUploader(
+            self.resources(),
+            owner,
+            view,
+            segment,
+            stopping=lambda: context.stopping or not context.held or context.paused is not None,
+            require_owned=lambda: context.ownership.require_can_commit(view.id, epoch),
+            on_bytes=self._on_bytes,
+        ).run()
+
+    def resolve_interrupted(self, part: PartitionId) -> set[int]:
+        """Resolve the attempts whose outcome is unknown. Return the base offsets of those that were committed."""
+        context, settle_ms = self._context, self._context.options.settle_ms
+        return {
+            row.remote.base
+            for row in context.catalog.segments(part, CopyState.COPY_STARTED)
+            if resolve_interrupted_upload(context.bucket, context.catalog, context.clock, row, settle_ms)
+            is CopyState.COPY_FINISHED
+        }
+
+    def resources(self) -> UploadResources:
+        context = self._context
+        return UploadResources(
+            store=context.bucket.store,
+            keys=context.bucket.keys,
+            catalog=context.catalog,
+            clock=context.clock,
+            uploads=self._uploads,
+            buffers=self.buffers,
+            node_id=context.options.node_id,
+            settle_ms=context.options.settle_ms,
+            abandon_ms=context.options.age_guard_ms // 2,
+            compress=context.options.remote.compression == "zstd",
+            chunk_bytes=context.options.remote.chunk_bytes,
+            ring=context.bucket.ring,
+        )
+
+    def close(self) -> None:
+        self._uploads.shutdown(wait=False, cancel_futures=True)
+
+
+def _has_same_range(row: CatalogSegment, segment: SegmentView) -> bool:
+    return (row.remote.base, row.remote.next_base) == (segment.base, segment.next_base)

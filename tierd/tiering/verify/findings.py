@@ -1,0 +1,94 @@
+"""Verification findings, and their aggregation into a verdict for each offset range. No I/O."""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import pairwise
+
+from tierd.base.ids import Uuid
+from tierd.remote.metadata.heads import Gap
+from tierd.remote.metadata.json_document import Id
+from tierd.storage.state.offset_gaps import merge_gaps
+
+
+class Verdict(StrEnum):
+    """In ascending order of severity."""
+
+    OK = "OK"
+    WARNING = "WARNING"
+    """No new loss is proven, but some offsets have no record, metadata is missing, or a check could not be made."""
+    FAILURE = "FAILURE"
+    """Records are lost, or reading them fails or returns wrong results."""
+
+
+_ORDER = tuple(Verdict)
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    verdict: Verdict
+    start: int
+    stop: int
+    reason: str
+    segment_id: Id | None = None
+    """The segment whose check made the finding. None for a finding from the partition's metadata."""
+
+
+@dataclass(frozen=True, slots=True)
+class RangeVerdict:
+    verdict: Verdict
+    start: int
+    stop: int
+    reasons: tuple[str, ...] = ()
+
+
+def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
+    """Return the most severe verdict, or OK if there is none."""
+    return max(verdicts, key=_ORDER.index, default=Verdict.OK)
+
+
+def range_verdicts(
+    checked: Iterable[tuple[int, int]], findings: Sequence[Finding], gaps: Sequence[Gap]
+) -> list[RangeVerdict]:
+    """Split the *checked* offsets and those with *findings* into ranges that have the same verdict and reasons.
+
+    A failure inside an accepted gap becomes a warning. Offsets that were not checked and have no finding are omitted.
+    """
+    known = list(merge_gaps((*checked, *((finding.start, finding.stop) for finding in findings))))
+    spans = [*known, *((finding.start, finding.stop) for finding in findings), *((gap.start, gap.stop) for gap in gaps)]
+    cuts = sorted({at for span in spans for at in span})
+    upcoming, active = deque(sorted(findings, key=lambda finding: finding.start)), list[Finding]()
+    result: list[RangeVerdict] = []
+    for start, stop in pairwise(cuts):
+        while upcoming and upcoming[0].start <= start:
+            active.append(upcoming.popleft())
+        active = [finding for finding in active if finding.stop > start]
+        while known and known[0][1] <= start:
+            del known[0]
+        if known and known[0][0] <= start:
+            _add(result, _judge(start, stop, active, gaps))
+    return result
+
+
+def _judge(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> RangeVerdict:
+    verdict = worst_verdict(finding.verdict for finding in findings)
+    accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
+    if accepted is not None and verdict is Verdict.FAILURE:
+        return RangeVerdict(Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",))
+    return RangeVerdict(verdict, start, stop, tuple(dict.fromkeys(finding.reason for finding in findings)))
+
+
+def _add(result: list[RangeVerdict], new: RangeVerdict) -> None:
+    last = result[-1] if result else None
+    if last is not None and (last.stop, last.verdict, last.reasons) == (new.start, new.verdict, new.reasons):
+        result[-1] = RangeVerdict(new.verdict, last.start, new.stop, new.reasons)
+    else:
+        result.append(new)
+
+
+def is_in_sample(segment_id: Uuid, percent: float, turn: int) -> bool:
+    """Return whether the segment is in the sample of pass *turn*. 100 / *percent* passes cover all segments."""
+    share = round(percent * 100)
+    position = int.from_bytes(segment_id.raw[:8], "big") % 10_000
+    return (position - turn * share) % 10_000 < share

@@ -1,0 +1,196 @@
+"""Checks a partition's listing, head, claims and manifests for missing objects, gaps and epoch errors. No I/O."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.object_keys import ObjectKind, SegmentName
+from tierd.remote.segment.manifest import Manifest
+from tierd.remote.segment.user_metadata import SegmentExtras
+from tierd.remote.store import ObjectInfo
+from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, RunStart, resolve_overlaps
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.verify.findings import Finding, Verdict
+
+LOST_IN_SOURCE = "these offsets were already missing from the source log when it was copied"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SegmentToVerify:
+    """A segment that is known from the head or a manifest, with its listed objects."""
+
+    name: SegmentName
+    stem: str
+    row: CatalogSegment
+    objects: Mapping[ObjectKind, ObjectInfo]
+    entry: HeadEntry | None = None
+    """The head's entry, or None if the head does not list the segment."""
+    manifest: tuple[Manifest, SegmentExtras] | None = None
+    """The manifest, if it has already been read because the head does not list the segment."""
+
+    @property
+    def base(self) -> int:
+        return self.row.remote.base
+
+    @property
+    def next_base(self) -> int:
+        return self.row.remote.next_base
+
+    @property
+    def empty(self) -> bool:
+        """Whether this is an offset range without records, which has no objects."""
+        return self.entry is not None and self.entry.size_bytes == 0
+
+    @property
+    def records(self) -> int | None:
+        """The number of records that the copier counted; None if it is not recorded."""
+        return 0 if self.empty else self.row.records
+
+    def missing_object_reason(self) -> str | None:
+        absent = [kind for kind in ObjectKind if kind not in self.objects]
+        return None if self.empty or not absent else f"{self.stem}{absent[0]} is missing"
+
+
+@dataclass(frozen=True, slots=True)
+class CorruptManifest:
+    base: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionListing:
+    part: PartitionId
+    topic: str
+    head: Head | None = None
+    head_problem: str | None = None
+    """The error from parsing the head, if any."""
+    segments: tuple[SegmentToVerify, ...] = ()
+    corrupt_manifests: tuple[CorruptManifest, ...] = ()
+    runs: tuple[RunStart, ...] = field(default=())
+    """The claimed epochs, with the first offset that each appended to this partition."""
+
+    @property
+    def gaps(self) -> tuple[Gap, ...]:
+        return self.head.gaps if self.head is not None else ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionCheck:
+    authoritative: tuple[SegmentToVerify, ...]
+    """The segments to check: in offset order, without overlap, and not entirely below the log start offset."""
+    findings: tuple[Finding, ...]
+    gaps: tuple[Gap, ...]
+    log_start: int | None
+    copied_to: int | None
+
+
+def check_partition(listing: PartitionListing, committed: Span | None = None) -> PartitionCheck:
+    """Select the authoritative segments by the same rule as readers, and check them as a sequence. *committed* is the
+    offset range that the owner's catalog listed before the bucket was read."""
+    head = listing.head
+    by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
+    lineage = OverlapCriteria.of(
+        head, listing.runs, (segment_id for segment_id, segment in by_id.items() if segment.missing_object_reason())
+    )
+    rows = resolve_overlaps([segment.row for segment in listing.segments], lineage).authoritative
+    start = head.log_start if head else rows[0].remote.base if rows else None
+    if head is None and committed is not None:
+        start = committed[0] if start is None else min(start, committed[0])
+    segments = tuple(by_id[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)
+    head_end = head.copied_to if head else None
+    ends = (head_end, segments[-1].next_base if segments else None, committed[1] if committed else None)
+    copied_to = max((end for end in ends if end is not None), default=None)
+    findings = (
+        *_check_objects(segments, start or 0),
+        *_check_gaps(segments, start, copied_to, has_head=head is not None),
+        *_lost_after(head, copied_to or start or 0),
+        *_check_epochs(segments),
+        *_check_unparsable(listing, segments, start, copied_to),
+    )
+    return PartitionCheck(
+        authoritative=segments, findings=findings, gaps=listing.gaps, log_start=start, copied_to=copied_to
+    )
+
+
+def _check_objects(segments: Sequence[SegmentToVerify], start: int) -> Iterator[Finding]:
+    for segment in segments:
+        reason = segment.missing_object_reason()
+        if reason is not None:
+            yield Finding(Verdict.FAILURE, max(segment.base, start), segment.next_base, reason)
+
+
+def _check_gaps(
+    segments: Sequence[SegmentToVerify], start: int | None, stop: int | None, *, has_head: bool
+) -> Iterator[Finding]:
+    """Report offsets that no segment covers. Only the head records empty ranges. If it does not list the following
+    segment yet, the range may still turn out to be empty, so it is only a warning."""
+    if start is None or stop is None:
+        return
+    at = start
+    ranges = [(segment.base, segment.next_base, segment.entry is not None) for segment in segments]
+    for base, next_base, is_in_head in [*ranges, (stop, stop, True)]:
+        if base > at and (is_in_head or not has_head):
+            yield Finding(Verdict.FAILURE, at, base, "no segment has these offsets")
+        elif base > at:
+            reason = "no segment has these offsets; they may be an empty range that the head does not record yet"
+            yield Finding(Verdict.WARNING, at, base, reason)
+        at = max(at, next_base)
+
+
+def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
+    """An import can find a loss right after the last record that it archives."""
+    for start, stop in head.lost if head is not None else ():
+        if stop > end:
+            yield Finding(Verdict.FAILURE, max(start, end), stop, LOST_IN_SOURCE)
+
+
+def _check_epochs(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:
+    for segment in segments:
+        epochs = segment.row.remote.epochs
+        wrong = any(b.epoch <= a.epoch or b.start < a.start for a, b in pairwise(epochs))
+        if wrong or any(not segment.base <= epoch.start < segment.next_base for epoch in epochs):
+            yield Finding(
+                Verdict.FAILURE, segment.base, segment.next_base, f"{segment.stem}: its leader epochs are out of order"
+            )
+    known = [segment for segment in segments if segment.row.remote.epochs]
+    for before, after in pairwise(known):
+        first, last = after.row.remote.epochs[0].epoch, before.row.remote.epochs[-1].epoch
+        if first < last:
+            reason = (
+                f"{after.stem}: the segment starts with leader epoch {first}, but the previous one ends with "
+                f"epoch {last}"
+            )
+            yield Finding(Verdict.FAILURE, after.base, after.next_base, reason)
+
+
+def _check_unparsable(
+    listing: PartitionListing, segments: Sequence[SegmentToVerify], start: int | None, copied_to: int | None
+) -> Iterator[Finding]:
+    """Report a corrupt head and corrupt manifests. The latter are warnings if other segments have their offsets."""
+    for segment in listing.corrupt_manifests:
+        if start is not None and segment.base < start:
+            continue
+        covered = any(other.base <= segment.base < other.next_base for other in segments)
+        later = [other.base for other in segments if other.base > segment.base]
+        stop = min(later, default=max(copied_to or 0, segment.base + 1))
+        yield Finding(Verdict.WARNING if covered else Verdict.FAILURE, segment.base, stop, segment.reason)
+    if listing.head_problem is not None:
+        first, last = (segments[0].base, segments[-1].next_base) if segments else (0, 1)
+        reason = f"{listing.head_problem}; the log start offset and accepted gaps are recorded only in this object"
+        yield Finding(Verdict.FAILURE, first, last, reason)
+
+
+def confirmed_findings(first: PartitionCheck, second: PartitionCheck) -> tuple[Finding, ...]:
+    """Return the findings that both checks made. Others come from writes between the GET of the head and the LIST."""
+    before = {(finding.reason, finding.start) for finding in first.findings} | {
+        (finding.reason, finding.stop) for finding in first.findings
+    }
+    return tuple(
+        finding
+        for finding in second.findings
+        if (finding.reason, finding.start) in before or (finding.reason, finding.stop) in before
+    )

@@ -1,0 +1,275 @@
+"""Checks one segment: its manifest and object metadata or, with `--deep`, all of its bytes. Blocking."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from tierd.base.errors import CorruptFile
+from tierd.remote.byte_range import ByteRange
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived, RequestRefused
+from tierd.remote.object_keys import ObjectKind
+from tierd.remote.segment.chunk_decoder import ChunkDecoder, create_chunk_decoder
+from tierd.remote.segment.index_bundle import IndexFiles, split_indexes
+from tierd.remote.segment.manifest import Manifest
+from tierd.remote.segment.user_metadata import SegmentExtras
+from tierd.remote.store_factory import Bucket
+from tierd.storage.segment.sparse_index import TimeEntries
+from tierd.tiering.verify.content_check import ExpectedSegment, check_content
+from tierd.tiering.verify.findings import Finding, Verdict
+from tierd.tiering.verify.listing import read_manifest
+from tierd.tiering.verify.missing_offsets import Coverage, LossEvidence, check_coverage, check_record_count
+from tierd.tiering.verify.partition_check import SegmentToVerify
+from tierd.tiering.verify.request_budget import Cost
+
+RANGE_BYTES = 8 * 1024 * 1024
+"""The size of one GET in a deep check."""
+_SHALLOW_REQUESTS = 3
+"""A shallow check makes one GET for the manifest and one HEAD for each of the other two objects."""
+
+
+def estimate_cost(segment: SegmentToVerify, *, deep: bool) -> Cost:
+    """Return the requests and bytes that `check_segment` needs for an intact segment."""
+    sizes = {kind: info.size for kind, info in segment.objects.items()}
+    if not deep:
+        cost = Cost(_SHALLOW_REQUESTS, sizes.get(ObjectKind.MANIFEST, 0))
+        return cost.plus(Cost(1, segment.row.remote.layout.timestamp.length)) if _lacks_records(segment) else cost
+    log_bytes = sizes.get(ObjectKind.LOG, 0)
+    return Cost(2 + -(-log_bytes // RANGE_BYTES), sum(sizes.values()))
+
+
+def check_segment(
+    bucket: Bucket, segment: SegmentToVerify, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
+) -> list[Finding]:
+    """Check a segment whose objects are all listed. *crc_expected* means that tierd wrote it and recorded its CRC-32Cs.
+    Missing offsets are reported only with *evidence*. Raises RemoteUnavailable."""
+    try:
+        manifest, extras = segment.manifest or read_manifest(bucket, segment.stem)
+    except ObjectArchived as error:
+        return [_not_checked(segment, error), *check_count(segment, evidence)]
+    except (NotFound, CorruptFile) as error:
+        return [_finding(segment, Verdict.FAILURE, str(error))]
+    findings = compare_with_manifest(segment, manifest)
+    if findings:
+        return findings  # it is unknown which description the objects should match
+    crcs = recorded_crcs(segment, extras)
+    if crc_expected and None in (crcs.log, crcs.indexes):
+        findings.append(_finding(segment, Verdict.WARNING, "the CRC-32C of the uploaded objects is not recorded"))
+    if not deep:
+        findings += _check_object_checksums(bucket, segment, crcs)
+        proven = evidence is not None and _lacks_records(segment) and _index_proves_loss(bucket, segment, manifest)
+        return findings + check_count(segment, evidence, index_proves_loss=proven)
+    found, coverage = _check_bytes(bucket, segment, manifest, crcs)
+    if _has_failure(found):
+        found, coverage = _check_bytes(bucket, segment, manifest, crcs)  # it may have been damaged in transit
+    if evidence is None or _has_failure(found) or coverage is None:
+        return findings + found + check_count(segment, evidence)
+    return findings + found + check_coverage(coverage, evidence, segment.name.segment_id)
+
+
+def check_count(
+    segment: SegmentToVerify, evidence: LossEvidence | None, *, index_proves_loss: bool = False
+) -> list[Finding]:
+    """Report missing offsets from the recorded number of records. This needs no request."""
+    if evidence is None:
+        return []
+    span = (segment.base, segment.next_base)
+    return check_record_count(
+        span, segment.records, evidence, segment.name.segment_id, index_proves_loss=index_proves_loss
+    )
+
+
+def _lacks_records(segment: SegmentToVerify) -> bool:
+    return segment.records is not None and segment.records < segment.next_base - segment.base
+
+
+def _index_proves_loss(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest) -> bool:
+    """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source. The
+    index is the source's file, whereas the copier took the manifest's timestamp from the batches."""
+    key, part = segment.stem + ObjectKind.INDEXES, manifest.layout.timestamp
+    if not part.length or manifest.largest_timestamp_ms is None:
+        return False
+    try:
+        transform = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST).transform
+        raw = transform.restore_index(bucket.store.get(key, part.start, part.stop), key, part.start)
+        last = TimeEntries.from_bytes(raw, manifest.base, key, manifest.next_base).last
+    except (KeyMissing, NotFound, RequestRefused, CorruptFile):
+        return False  # no proof; the record count is still reported
+    return last is not None and last[0] > manifest.largest_timestamp_ms
+
+
+def _has_failure(findings: list[Finding]) -> bool:
+    return any(finding.verdict is Verdict.FAILURE for finding in findings)
+
+
+def _not_checked(segment: SegmentToVerify, error: Exception) -> Finding:
+    return _finding(segment, Verdict.WARNING, f"not checked: {error}")
+
+
+def compare_with_manifest(segment: SegmentToVerify, manifest: Manifest) -> list[Finding]:
+    """Compare the object keys, listed sizes and head entry with the manifest."""
+    name, remote = segment.name, segment.row.remote
+    identity = (manifest.topic_id, manifest.partition, manifest.base, manifest.segment_id)
+    if identity != (name.topic_id, name.partition, name.base, name.segment_id):
+        return [_finding(segment, Verdict.FAILURE, f"{segment.stem}: the manifest describes another segment")]
+    if (manifest.next_base, manifest.size_bytes) != (remote.next_base, remote.size_bytes):
+        in_manifest = f"last offset {manifest.next_base - 1} and {manifest.size_bytes} bytes"
+        in_head = f"last offset {remote.next_base - 1} and {remote.size_bytes} bytes"
+        return [
+            _finding(
+                segment,
+                Verdict.FAILURE,
+                f"{segment.stem}: the manifest records {in_manifest}, but the head records {in_head}",
+            )
+        ]
+    sizes = {ObjectKind.LOG: manifest.chunks.stored_bytes, ObjectKind.INDEXES: manifest.layout.size_bytes}
+    return [
+        _finding(
+            segment,
+            Verdict.FAILURE,
+            f"{segment.stem}{kind} has {segment.objects[kind].size} bytes, but the manifest records {size}",
+        )
+        for kind, size in sizes.items()
+        if segment.objects[kind].size != size
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class _Crcs:
+    log: int | None
+    indexes: int | None
+
+    def of(self, kind: ObjectKind) -> int | None:
+        return self.log if kind is ObjectKind.LOG else self.indexes
+
+
+def recorded_crcs(segment: SegmentToVerify, extras: SegmentExtras) -> _Crcs:
+    """Return the CRCs from the head or, failing that, from the manifest's user metadata."""
+    entry = segment.entry
+    log_crc, indexes_crc = (entry.log_crc, entry.indexes_crc) if entry is not None else (None, None)
+    return _Crcs(
+        extras.log_crc if log_crc is None else log_crc, extras.indexes_crc if indexes_crc is None else indexes_crc
+    )
+
+
+def _check_object_checksums(bucket: Bucket, segment: SegmentToVerify, crcs: _Crcs) -> list[Finding]:
+    """Compare the checksums from HEAD requests with the recorded ones."""
+    found = []
+    for kind in (ObjectKind.LOG, ObjectKind.INDEXES):
+        key = segment.stem + kind
+        try:
+            info = bucket.store.head(key)
+        except NotFound as error:
+            found.append(_finding(segment, Verdict.FAILURE, str(error)))
+            continue
+        expected = crcs.of(kind)
+        if None not in (info.crc32c, expected) and info.crc32c != expected:
+            found.append(
+                _finding(segment, Verdict.FAILURE, describe_crc_mismatch(key, info.crc32c or 0, expected or 0))
+            )
+    return found
+
+
+def _check_bytes(
+    bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, crcs: _Crcs
+) -> tuple[list[Finding], Coverage | None]:
+    """Check every byte of both objects. The coverage is None if the log could not be read."""
+    findings: list[Finding] = []
+    coverage = Coverage(manifest.base, manifest.next_base)
+    try:
+        body = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
+        stream = LogStream(bucket, segment.stem, body)
+        files = _read_indexes(bucket, segment, manifest, body, crcs, findings)
+        findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
+    except (KeyMissing, ObjectArchived) as error:
+        return [_not_checked(segment, error)], None
+    except (NotFound, RequestRefused, CorruptFile) as error:
+        return [*findings, _finding(segment, Verdict.FAILURE, str(error))], None
+    if crcs.log is not None and stream.ended and stream.crc != crcs.log:
+        findings.append(_finding(segment, Verdict.FAILURE, describe_crc_mismatch(stream.key, stream.crc, crcs.log)))
+    return findings, coverage
+
+
+def _read_indexes(
+    bucket: Bucket,
+    segment: SegmentToVerify,
+    manifest: Manifest,
+    body: ChunkDecoder,
+    crcs: _Crcs,
+    findings: list[Finding],
+) -> IndexFiles | None:
+    key = segment.stem + ObjectKind.INDEXES
+    raw = bucket.store.get(key)
+    found = crc32c(raw)
+    if crcs.indexes is not None and found != crcs.indexes:
+        findings.append(_finding(segment, Verdict.FAILURE, describe_crc_mismatch(key, found, crcs.indexes)))
+    try:
+        return index_files(raw, manifest, body, key)
+    except CorruptFile as error:
+        findings.append(_finding(segment, Verdict.FAILURE, str(error)))
+        return None
+
+
+def index_files(raw: bytes, manifest: Manifest, body: ChunkDecoder, key: str) -> IndexFiles:
+    """Split and decode an `.indexes` object into its files. Raises CorruptFile."""
+    split_indexes(raw, manifest.layout, key)  # checks the size
+    offset, timestamp, snapshot, epochs, *transaction = (
+        body.transform.restore_index(raw[part.start : part.stop], key, part.start) for part in manifest.layout.parts()
+    )
+    return IndexFiles(
+        offset=offset,
+        timestamp=timestamp,
+        producer_snapshot=snapshot,
+        leader_epoch=epochs,
+        transaction=transaction[0] if transaction else None,
+    )
+
+
+class LogStream:
+    """Streams the decoded contents of a `.log` object, and computes the CRC-32C of its stored bytes."""
+
+    def __init__(self, bucket: Bucket, stem: str, body: ChunkDecoder) -> None:
+        self.key = stem + ObjectKind.LOG
+        self.crc = 0
+        self.ended = False
+        """Whether the stream is complete. Until then, `crc` covers only a part."""
+        self._store = bucket.store
+        self._body = body
+
+    def pieces(self) -> Iterator[bytes | bytearray]:
+        """Raises NotFound, and CorruptFile at a chunk that does not decrypt or decompress."""
+        chunks = self._body.chunks
+        step_bytes = max(1, RANGE_BYTES // chunks.original_chunk_bytes) * chunks.original_chunk_bytes
+        for start in range(0, chunks.original_file_bytes, step_bytes):
+            part = ByteRange(start, min(start + step_bytes, chunks.original_file_bytes))
+            stored = self._body.stored_range(part)
+            data = self._store.get(self.key, stored.start, stored.stop)
+            self.crc = crc32c(data, self.crc)
+            if len(data) != stored.length:
+                raise CorruptFile(
+                    self.key,
+                    stored.start + len(data),
+                    f"the object is truncated: expected at least {stored.stop} bytes",
+                )
+            yield self._body.restore(data, part, self.key)
+        self.ended = True
+
+
+def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:
+    return ExpectedSegment(
+        log_key=stem + ObjectKind.LOG,
+        indexes_key=stem + ObjectKind.INDEXES,
+        segment_id=manifest.segment_id,
+        base=manifest.base,
+        next_base=manifest.next_base,
+        size_bytes=manifest.size_bytes,
+        largest_timestamp_ms=manifest.largest_timestamp_ms,
+        epochs=manifest.epochs,
+    )
+
+
+def describe_crc_mismatch(key: str, found: int, expected: int) -> str:
+    return f"{key} has CRC-32C {found:08x}, but {expected:08x} was recorded at upload"
+
+
+def _finding(segment: SegmentToVerify, verdict: Verdict, reason: str) -> Finding:
+    return Finding(verdict, segment.base, segment.next_base, reason, segment.name.segment_id)

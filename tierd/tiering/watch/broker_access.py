@@ -1,0 +1,23 @@
+"""Opens the two sources of information about the watched Kafka broker: its log directories and its cluster."""
+
+from dataclasses import dataclass
+
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.tiering.model.watch_options import WatchOptions
+from tierd.tiering.watch.cluster_client import ClusterClient
+from tierd.tiering.watch.log_dirs import WatchedLogDirs
+
+
+@dataclass(frozen=True, slots=True)
+class BrokerAccess:
+    log_dirs: WatchedLogDirs
+    cluster: ClusterClient
+
+
+def open_broker_access(options: WatchOptions, node_id: int, disk: Disk, clock: Clock) -> BrokerAccess:
+    """Blocking. Raises what the constructors of `WatchedLogDirs` and `ClusterClient` raise."""
+    pin_dirs = dict(zip(options.log_dirs, options.pin_dirs, strict=True))
+    return BrokerAccess(
+        WatchedLogDirs(pin_dirs, node_id, disk, by_links=options.pin_by_links), ClusterClient(options.client, clock)
+    )

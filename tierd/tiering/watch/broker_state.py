@@ -1,0 +1,67 @@
+"""The current state of the watched broker: its replicas on disk and the latest cluster metadata."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.tiering.watch.log_dir_scanner import ScanResult
+from tierd.tiering.watch.replicas import ClusterTopic, Placement, Replica
+
+
+@dataclass(slots=True)
+class BrokerState:
+    """`PinManager` and `ClusterPoller` each replace whole fields. The methods do no I/O."""
+
+    node: int | None
+    """The broker id."""
+    include_compacted: bool
+    wants: Callable[[str], bool] = lambda _: True
+    """Returns whether a topic name is selected for archiving."""
+    last_scan: ScanResult = field(default_factory=ScanResult)
+    topics: Mapping[str, ClusterTopic] = field(default_factory=dict)
+    assigned_ids: Mapping[Uuid, Uuid] = field(default_factory=dict)
+    """The id under which a replica is archived, by each of its `local_topic_ids` (see `topic_id_resolver`)."""
+
+    @property
+    def replicas(self) -> Mapping[PartitionId, Replica]:
+        return self.last_scan.replicas.by_id
+
+    def leads(self, replica: Replica) -> bool:
+        placement = self._placement(replica)
+        return placement is not None and placement.leader == self.node
+
+    def is_current(self, replica: Replica) -> bool:
+        """Return whether no other replica is known to be ahead of this one."""
+        placement = self._placement(replica)
+        return placement is not None and (placement.leader is None or self.node in placement.in_sync)
+
+    def is_in_sync(self, replica: Replica) -> bool:
+        """Whether it is to be archived and the cluster lists it as in sync, even if its id is still provisional."""
+        placement = self.get_placement(replica)
+        return placement is not None and self.node in placement.in_sync and self.is_wanted(replica)
+
+    def get_placement(self, replica: Replica) -> Placement | None:
+        """None if the cluster does not have this partition."""
+        topic = self._get_topic(replica)
+        return None if topic is None else topic.partitions.get(replica.id.partition)
+
+    def _placement(self, replica: Replica) -> Placement | None:
+        """Like `get_placement`, but also None if the replica is not archived, or cannot be yet."""
+        return self.get_placement(replica) if self.is_wanted(replica) and not replica.is_provisional else None
+
+    def _get_topic(self, replica: Replica) -> ClusterTopic | None:
+        """Topics are matched by name, and by id if both the cluster and the directory have one."""
+        topic = self.topics.get(replica.name.topic)
+        if topic is None or (topic.id != NO_ID and replica.kafka_topic_id not in (None, topic.id)):
+            return None
+        return topic
+
+    def is_wanted(self, replica: Replica) -> bool:
+        topic = self._get_topic(replica)
+        return self.include_compacted or topic is None or not topic.compacted
+
+    def is_leaderless(self, part: PartitionId) -> bool:
+        """Return whether no known leader archives the partition: it has none, left this broker, or has no metadata."""
+        replica = self.replicas.get(part)
+        placement = None if replica is None else self._placement(replica)
+        return placement is None or placement.leader is None

@@ -1,0 +1,36 @@
+"""Checks that the watch-mode instances of this Kafka cluster may write to the bucket. Blocking."""
+
+import os
+
+from tierd.base.errors import StartRefused
+from tierd.base.ids import Uuid
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import ARCHIVE_ID, Catalog
+
+
+def join_archive(bucket: Bucket, catalog: Catalog, cluster_id: str, now_ms: int) -> None:
+    """Initialize the archive in the bucket, or verify that it belongs to this cluster. Raises StartRefused if it
+    belongs to another cluster or to a tierd in own mode, and RemoteUnavailable."""
+    found, known = read_archive(bucket.store, bucket.keys), catalog.get(ARCHIVE_ID)
+    check_archive(found, None if known is None else Uuid.parse(known), bucket.url)
+    if found is None:
+        new = Archive(archive_id=Uuid(os.urandom(16)), created_ms=now_ms, kafka_cluster=cluster_id)
+        found = create_archive(bucket.store, bucket.keys, new)  # if several instances race, one creates it
+    if found.kafka_cluster not in (None, cluster_id):
+        raise StartRefused(
+            f"{bucket.url} belongs to Kafka cluster {found.kafka_cluster}, but this broker is in cluster "
+            f"{cluster_id}; check --remote, and use a separate prefix for each cluster"
+        )
+    require_unclaimed(bucket)
+    catalog.put(ARCHIVE_ID, str(found.archive_id))
+
+
+def require_unclaimed(bucket: Bucket) -> None:
+    """Raise StartRefused if a tierd in own mode has claimed the bucket. Also raises RemoteUnavailable."""
+    claim = claims.read_newest_claim(bucket.store, bucket.keys)
+    if claim is not None and claim.topics:
+        raise StartRefused(
+            f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for watch mode"
+        )

@@ -1,0 +1,197 @@
+"""Kafka admin client that queries partition leaders, topic settings and end offsets.
+
+End offsets come from the leaders, together with their leader epochs. A former leader rejects the request once it learns
+that it was replaced. Until then it responds with its old epoch.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
+from confluent_kafka import TopicPartition as KafkaPartition
+from confluent_kafka import Uuid as KafkaUuid
+from confluent_kafka.admin import AdminClient, ConfigResource, ListOffsetsResultInfo, OffsetSpec, TopicMetadata
+
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError, UsageError
+from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.remote.status.failures import Failure, Operation
+from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
+
+TIMEOUT_S: Final = 10.0
+"""The timeout of one request."""
+TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
+"""How long topic ids and settings are cached. Refreshing them costs about half a millisecond per topic."""
+_PIN_MS: Final = 5_000
+"""On a busy machine, pinning a segment that is rolled and deleted at once can take this long."""
+_DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
+
+
+class ClusterUnavailable(TierdError): ...
+
+
+class _Details(NamedTuple):
+    fetched_ms: int
+    id: Uuid
+    compacted: bool
+    delete_delay_ms: int
+
+
+class ClusterClient:
+    """All calls block, so run them in threads. `ends` may be called concurrently."""
+
+    def __init__(self, properties: Mapping[str, str], clock: Clock, timeout_s: float = TIMEOUT_S) -> None:
+        """*properties* are librdkafka's, including `bootstrap.servers`. Raises UsageError if they are rejected."""
+        self._bootstrap_servers = properties["bootstrap.servers"]
+        self._clock = clock
+        self._timeout_s = timeout_s
+        self._last_error = ""
+        self.denied: Collection[str] = ()
+        """Topics whose settings this client may not read."""
+        self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
+        """All partitions of the cluster by leader, as of the last successful call of `topics`."""
+        self._details: dict[str, _Details] = {}
+        settings: dict[str, Any] = {**_DEFAULT_PROPERTIES, **properties, "error_cb": self._on_error}
+        try:
+            self._client = AdminClient(settings)
+        except KafkaException as error:
+            raise UsageError(f"watch.client: {_text(error)}") from error
+
+    def _on_error(self, error: KafkaError) -> None:
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:
+            self._last_error = error.str()
+
+    def topics(self, on_disk: Mapping[str, Uuid | None], doubted: Collection[str] = ()) -> dict[str, ClusterTopic]:
+        """Return the topics of *on_disk* that exist in the cluster. Raises ClusterUnavailable.
+
+        Ids and settings are refreshed after TOPIC_DETAILS_TTL_MS, or immediately if a topic is in *doubted* or its id
+        on disk differs.
+        """
+        try:
+            metadata = self._client.list_topics(timeout=self._timeout_s).topics
+            existing = {name: metadata[name] for name in on_disk if name in metadata and metadata[name].error is None}
+            due = [name for name in existing if name in doubted or self._needs_refresh(name, on_disk[name])]
+            self.denied = frozenset(self._fetch_details(due))
+        except KafkaException as error:
+            raise self._explain(error) from error
+        self.led_by = _group_by_leader(metadata)
+        self._details = {name: details for name, details in self._details.items() if name in existing}
+        return {
+            name: ClusterTopic(id=cached.id, compacted=cached.compacted, partitions=_placements(existing[name]))
+            for name, cached in self._details.items()
+        }
+
+    def fetch_cluster_id(self) -> str:
+        """Raises ClusterUnavailable."""
+        try:
+            return str(self._client.list_topics(timeout=self._timeout_s).cluster_id)
+        except KafkaException as error:
+            raise self._explain(error) from error
+
+    def _explain(self, error: KafkaException) -> ClusterUnavailable:
+        self._client.poll(0)  # delivers connection errors to `_on_error`
+        return ClusterUnavailable(
+            f"no response from the Kafka cluster at {self._bootstrap_servers}: {self._last_error or _text(error)}"
+        )
+
+    def _needs_refresh(self, name: str, on_disk: Uuid | None) -> bool:
+        cached = self._details.get(name)
+        if cached is None or (cached.id != NO_ID and on_disk not in (None, cached.id)):
+            return True
+        return self._clock.monotonic_ms() - cached.fetched_ms >= TOPIC_DETAILS_TTL_MS
+
+    def _fetch_details(self, names: Sequence[str]) -> list[str]:
+        """Refresh the ids and settings of the topics, and return those for which authorization failed."""
+        denied: list[str] = []
+        if not names:
+            return denied
+        described = self._client.describe_topics(TopicCollection(list(names)), request_timeout=self._timeout_s)
+        resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
+        settings = self._client.describe_configs(resources, request_timeout=self._timeout_s)
+        for name, resource in zip(names, resources, strict=True):
+            self._details.pop(name, None)
+            try:
+                topic_id = _uuid(described[name].result().topic_id)
+                found = settings[resource].result()
+            except KafkaException as error:
+                if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                    denied.append(name)
+                elif error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # deleted meanwhile
+                    raise
+                continue
+            policy, delay_ms = found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value)
+            self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, "compact" in policy, delay_ms)
+        return denied
+
+    def list_failures(self) -> list[Failure]:
+        reason = "the Kafka user in watch.client lacks the DescribeConfigs permission on this topic"
+        return [Failure(operation=Operation.ARCHIVE, error=reason, topic=topic) for topic in sorted(self.denied)]
+
+    def notes(self) -> Iterator[str]:
+        """Yield warnings about topic settings that put records at risk."""
+        if at_risk := [name for name, details in self._details.copy().items() if details.delete_delay_ms < _PIN_MS]:
+            topics = _describe_topics(at_risk)
+            yield f"{topics}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
+
+    def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
+        """Query the end offsets with two requests per leader. Partitions without a responding leader are omitted."""
+        stable = self._list_offsets(partitions, IsolationLevel.READ_COMMITTED)
+        if len(stable) < len(partitions) and self._refresh_leaders():
+            missing = [name for name in partitions if name not in stable]
+            stable |= self._list_offsets(missing, IsolationLevel.READ_COMMITTED)
+        # queried second, so that it is not below the last stable offset
+        readable = self._list_offsets(stable, IsolationLevel.READ_UNCOMMITTED)
+        return {
+            name: EndOffsets(high_watermark=end.offset, last_stable=stable[name].offset, leader_epoch=end.leader_epoch)
+            for name, end in readable.items()
+            if end.leader_epoch is not None and end.leader_epoch == stable[name].leader_epoch
+        }
+
+    def _refresh_leaders(self) -> bool:
+        """Refresh the metadata. Otherwise librdkafka keeps querying the cached leader, whatever errors it returns."""
+        try:
+            self._client.list_topics(timeout=self._timeout_s)
+        except KafkaException:
+            return False
+        return True
+
+    def _list_offsets(
+        self, partitions: Collection[TopicPartition], isolation: IsolationLevel
+    ) -> dict[TopicPartition, ListOffsetsResultInfo]:
+        if not partitions:
+            return {}
+        specs = {KafkaPartition(name.topic, name.partition): OffsetSpec.latest() for name in partitions}
+        responses = self._client.list_offsets(specs, isolation_level=isolation, request_timeout=self._timeout_s)
+        return {
+            TopicPartition(name.topic, name.partition): response.result()
+            for name, response in responses.items()
+            if response.exception() is None
+        }
+
+
+def _describe_topics(names: Sequence[str]) -> str:
+    return f"topic {names[0]}" + (f" and {len(names) - 1} more" if names[1:] else "")
+
+
+def _group_by_leader(topics: Mapping[str, TopicMetadata]) -> dict[int | None, frozenset[TopicPartition]]:
+    led: dict[int, list[TopicPartition]] = defaultdict(list)
+    for name, topic in topics.items():
+        for number, partition in topic.partitions.items():
+            led[partition.leader].append(TopicPartition(name, number))
+    return {leader: frozenset(partitions) for leader, partitions in led.items()}
+
+
+def _placements(topic: TopicMetadata) -> dict[int, Placement]:
+    return {
+        number: Placement(partition.leader if partition.leader >= 0 else None, frozenset(partition.isrs))
+        for number, partition in topic.partitions.items()
+    }
+
+
+def _uuid(found: KafkaUuid) -> Uuid:
+    return Uuid.parse(str(found))
+
+
+def _text(error: KafkaException) -> str:
+    return str(error.args[0].str())

@@ -1,0 +1,70 @@
+"""`tierd gaps` in watch mode, which also covers partitions that another broker leads or that have no leader."""
+
+from collections.abc import Callable, Iterator
+
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.remote.metadata.heads import Gap, Head
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.integrity.gap_manager import (
+    GapManager,
+    GapRow,
+    MissingRange,
+    accepted_row,
+    find_holes,
+    open_row,
+    select_ranges,
+    subtract_accepted,
+)
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.watch.gap_filler import GapFiller
+
+
+class ClusterGaps(GapManager):
+    """For partitions that are not led here, uses the heads from the last bucket scan. Event loop only."""
+
+    def __init__(
+        self,
+        state: TiererContext,
+        copying: UploadScheduler,
+        publisher: MetadataPublisher,
+        survey: BucketInventory,
+        filler: Callable[[TopicPartition, PartitionId], GapFiller],
+    ) -> None:
+        super().__init__(state, copying, publisher)
+        self._inventory = survey
+        self._filler = filler
+
+    async def list_gaps(self) -> tuple[GapRow, ...]:
+        rows = list(await super().list_gaps())
+        for _, head in self._unled_heads():
+            rows += [accepted_row(head.topic, head.partition, gap) for gap in head.gaps]
+            rows += [open_row(head.topic, head.partition, span) for span in _open_gaps(head)]
+        return tuple(rows)
+
+    async def accept(
+        self, topic: str, partition: int, start: int | None, stop: int | None, *, who: str, why: str, dry: bool
+    ) -> tuple[GapRow, ...]:
+        name, now_ms = TopicPartition(topic, partition), self._context.clock.now_ms()
+        found = [
+            (part, head)
+            for part, head in self._unled_heads()
+            if (head.topic, head.partition) == (topic, partition) and _open_gaps(head)
+        ]
+        if not found:
+            return await super().accept(topic, partition, start, stop, who=who, why=why, dry=dry)
+        part, head = found[0]  # topics that shared a name are handled one per call
+        missing = select_ranges(_open_gaps(head), start, stop, str(name))
+        gaps = [Gap(start=span.start, stop=span.stop, reason=why, who=who, accepted_ms=now_ms) for span in missing]
+        if not dry:
+            await self._context.blocking(lambda: self._filler(name, part).record(head, gaps))
+        return tuple(accepted_row(topic, partition, gap) for gap in gaps)
+
+    def _unled_heads(self) -> Iterator[tuple[PartitionId, Head]]:
+        return ((part, head) for part, head in self._inventory.heads.items() if not self._context.ownership.owns(part))
+
+
+def _open_gaps(head: Head) -> list[MissingRange]:
+    present = [(entry.base, entry.next_base) for entry in head.entries]
+    return subtract_accepted(find_holes(present, head.log_start, head.copied_to or 0), head.gaps)

@@ -1,0 +1,154 @@
+"""Tracks which partitions need a query of their end offsets.
+
+Polls the Kafka cluster for the leaders and end offsets of the local replicas. Event loop only.
+"""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Executor
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from tierd.base.ids import PartitionId
+from tierd.base.log_output import FailureLogThrottle
+from tierd.storage.format import file_names
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.cluster_client import ClusterClient, ClusterUnavailable
+from tierd.tiering.watch.kafka_checkpoints import applicable_ends, ends_from_checkpoints
+from tierd.tiering.watch.replicas import EndOffsets, Replica
+
+ActiveSegmentStat = tuple[int, int, int]
+"""The base offset, size and mtime of an active segment."""
+
+
+def stat_active_segments(replicas: Iterable[Replica]) -> dict[PartitionId, ActiveSegmentStat]:
+    """Blocking. A replica whose active segment has just disappeared is omitted."""
+    marks: dict[PartitionId, ActiveSegmentStat] = {}
+    for replica in replicas:
+        base = replica.bases[-1]
+        try:
+            stat = os.stat(f"{replica.directory}/{file_names.log_file(base)}")
+        except OSError:
+            continue  # the next scan will show what happened to it
+        marks[replica.id] = (base, stat.st_size, stat.st_mtime_ns)
+    return marks
+
+
+@dataclass(slots=True)
+class EndOffsetCache:
+    """The last known end offsets, and the state of each active segment when they were queried."""
+
+    by_partition: dict[PartitionId, EndOffsets] = field(default_factory=dict)
+    _queried: dict[PartitionId, tuple[ActiveSegmentStat, bool]] = field(default_factory=dict)
+    """The flag is true if the segment was unchanged between the last two queries."""
+
+    def due(self, marks: Mapping[PartitionId, ActiveSegmentStat]) -> set[PartitionId]:
+        """Return the partitions to query. The high watermark lags, so one more query follows the last write."""
+        return {part for part, mark in marks.items() if self._queried.get(part) != (mark, True)}
+
+    def record_response(
+        self, marks: Mapping[PartitionId, ActiveSegmentStat], ends: Mapping[PartitionId, EndOffsets]
+    ) -> None:
+        """*marks* must have been taken before the query. A partition without a response stays due."""
+        for part in ends.keys() & marks.keys():
+            before = self._queried.get(part)
+            self._queried[part] = (marks[part], before is not None and before[0] == marks[part])
+        self.update(ends)
+
+    def update(self, ends: Mapping[PartitionId, EndOffsets]) -> dict[PartitionId, EndOffsets]:
+        """Store and return the end offsets that are newer than the known ones. Responses can arrive out of order."""
+        newer = {
+            part: new
+            for part, new in ends.items()
+            if part not in self.by_partition or _sort_key(new) > _sort_key(self.by_partition[part])
+        }
+        self.by_partition.update(newer)
+        return newer
+
+    def retain(self, parts: Iterable[PartitionId]) -> None:
+        kept = set(parts)
+        for gone in self.by_partition.keys() - kept:
+            del self.by_partition[gone]
+        for gone in self._queried.keys() - kept:
+            del self._queried[gone]
+
+
+def _sort_key(ends: EndOffsets) -> tuple[int, int, int]:
+    return ends.leader_epoch, ends.last_stable, ends.high_watermark
+
+
+log = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
+
+
+@dataclass(slots=True)
+class ClusterPoller:
+    """Updates `broker.topics` and `end_offsets`."""
+
+    broker: BrokerState
+    cluster: ClusterClient
+    threads: Executor
+    """Separate from the threads that wait for the bucket."""
+    end_offsets: EndOffsetCache = field(default_factory=EndOffsetCache)
+    error: str | None = None
+    """Why the last poll failed, or None."""
+    _failing: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+
+    async def poll(self, also: Callable[[], set[PartitionId]]) -> None:
+        """Refresh the metadata, then the end offsets of the replicas being written and of those that *also* returns."""
+        on_disk = {replica.name.topic: replica.kafka_topic_id for replica in self.broker.replicas.values()}
+        # Retention is deleting segments of a topic that is cached as compacted. If the policy has changed, this is the
+        # last chance to pin them.
+        doubted = {
+            local.name.topic
+            for local in self.broker.replicas.values()
+            if local.expired and not self.broker.is_wanted(local)
+        }
+        # Without a topic id, a new directory is the only sign that a topic was created again with other settings.
+        doubted |= {local.name.topic for local in self.broker.replicas.values() if local.is_provisional}
+        try:
+            self.broker.topics = await self.run_in_thread(lambda: self.cluster.topics(on_disk, doubted))
+        except ClusterUnavailable as error:
+            self.error = f"cannot refresh partition leaders; using the last known ones: {error}"
+            if (times := self._failing.failed("cluster")) is not None:
+                log.warning("%s", self.error, extra={"times": times})
+            return
+        self.error = None
+        self._failing.well("cluster")
+        replicas = self.broker.replicas
+        marks = await self.run_in_thread(lambda: stat_active_segments(replicas.values()))
+        ends = await self._ends(self.end_offsets.due(marks) | also())
+        self.end_offsets.retain(replicas)
+        self.end_offsets.record_response(marks, ends)
+
+    async def poll_changed_ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
+        """Query the end offsets of *parts*, and return those that have advanced."""
+        return self.end_offsets.update(await self._ends(parts))
+
+    async def _ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
+        broker = self.broker
+        replicas = [
+            replica for replica in map(broker.replicas.get, parts) if replica is not None and broker.is_current(replica)
+        ]
+
+        def query() -> dict[PartitionId, EndOffsets]:
+            return applicable_ends(replicas, self.cluster.ends([replica.name for replica in replicas]))
+
+        return await self.run_in_thread(query)
+
+    async def read_local_ends(self, parts: Iterable[PartitionId]) -> None:
+        """Read the end offsets from the broker's own files for the partitions that have no reachable leader."""
+        broker = self.broker
+        replicas = [
+            replica
+            for replica in map(broker.replicas.get, parts)
+            if replica and (self.error or broker.is_leaderless(replica.id))
+        ]
+        if replicas:
+            self.end_offsets.update(await self.run_in_thread(lambda: ends_from_checkpoints(replicas)))
+
+    async def run_in_thread(self, work: Callable[[], Result]) -> Result:
+        return await asyncio.get_running_loop().run_in_executor(self.threads, work)

@@ -1,0 +1,271 @@
+"""Uploads pinned records that the partition's leader will not upload (remote/LAYOUT.md, "Filling in").
+
+This happens if the leader's tierd was down for longer than Kafka's retention, if a partition was reassigned or deleted
+during a bucket outage, or if the cluster is gone.
+
+Finds pinned records that no leader is going to copy, and has them copied from here. Loop thread only.
+
+That is when the leader's tierd was down for longer than Kafka's retention, or when a partition has moved to other
+brokers, or was deleted, while the bucket was away; or when the cluster is gone.
+"""
+
+import asyncio
+import logging
+import os
+import random
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from functools import partial
+from pathlib import Path
+
+from tierd.base.disk import Disk
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.offset_ranges import Span
+from tierd.config.topic_settings import MIB
+from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Gap, Head, read_head, update_head
+from tierd.remote.status.failures import Operation
+from tierd.storage.view import SegmentView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.segment_loader import to_head_entry
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.head_coverage import (
+    is_divergent,
+    missing_ranges,
+    unrecorded_gaps,
+    with_entries,
+    with_gaps,
+    with_lower_log_start,
+)
+from tierd.tiering.watch.partial_segments import extract_range
+from tierd.tiering.watch.pin_directory import read_last_record
+from tierd.tiering.watch.pin_manager import DroppedPins
+from tierd.tiering.watch.pin_store import PinStore
+from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments
+from tierd.tiering.watch.upload_views import build_view
+
+log = logging.getLogger(__name__)
+
+_MAX_BATCH_SEGMENTS, _MAX_BATCH_BYTES = 64, 256 * MIB
+"""The limits for one head update. The leader lists the partition again after each update."""
+
+
+@dataclass(frozen=True, slots=True)
+class GapFiller:
+    """Fills the gaps of one partition. Blocking. After a TierdError or OSError, a repeated call resumes."""
+
+    state: TiererContext
+    parts: UploadResources
+    disk: Disk
+    folder: Path
+    """Scratch directory for partial segments."""
+    on_copied: Callable[[int], None]
+    """Receives the size of each uploaded segment."""
+    name: TopicPartition
+    part: PartitionId
+
+    def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
+        """Upload the `missing_ranges` of *pinned*, all of whose segments must be stable."""
+        bucket, part = self.state.bucket, self.part
+        stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
+        head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
+        while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
+            head = self._fill_batch(head, pinned, missing[0])
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def record(self, head: Head, dropped: Sequence[Gap]) -> None:
+        """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""
+        self._update_head(head, lambda current: with_gaps(current, dropped))
+
+    def _fill_batch(self, head: Head, pinned: PinnedSegments, span: Span) -> Head:
+        if span[0] < head.log_start:  # lower the log start offset first, or the uploads would be deleted
+            return self._update_head(head, lambda current: with_lower_log_start(current, span[0]))
+        entries: list[HeadEntry] = []
+        for piece in self._trimmed_segments(pinned, span):
+            entries.append(self._copy(piece, head))
+            self.on_copied(entries[-1].size_bytes)
+            if len(entries) == _MAX_BATCH_SEGMENTS or sum(entry.size_bytes for entry in entries) >= _MAX_BATCH_BYTES:
+                break
+        fields = {"partition": str(self.name), "start": span[0], "stop": entries[-1].next_base}
+        log.info("uploaded pinned records that the leader does not have", extra=fields)
+        # A new leader has made its own decision about these segments, and may have started to delete them.
+        return self._update_head(
+            head, lambda current: with_entries(current, entries if current.epoch == head.epoch else ())
+        )
+
+    def _trimmed_segments(self, pinned: PinnedSegments, span: Span) -> Iterator[PinnedSegments]:
+        """Yield the segments that cover *span*, trimmed to fit. Each is valid until the next one is requested."""
+        start, end = span
+        for segment in pinned.closed:
+            stop = min(segment.next_base, end)
+            if not segment.base <= start < stop:
+                continue
+            if (start, stop) == (segment.base, segment.next_base):
+                yield PinnedSegments(pinned.directory, (segment,))
+            else:
+                yield PinnedSegments(
+                    self.folder, (extract_range(self.disk, pinned.directory, self.folder, segment, start, stop),)
+                )
+            start = stop
+
+    def _copy(self, piece: PinnedSegments, head: Head) -> HeadEntry:
+        """Upload without a catalog row. The leader loads committed segments and sweeps incomplete ones."""
+        state, (segment,) = self.state, piece.closed
+        self._require_not_divergent(piece.directory, segment, head)
+        ends = EndOffsets(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
+        settings = state.options.topics.resolve(self.name.topic, adopted=True)
+        with closing(Catalog.open(Path(":memory:"))) as scratch:
+            copier = SegmentUploader(
+                replace(self.parts, catalog=scratch),
+                WriterIdentity(epoch=head.epoch, incarnation=None),
+                build_view(self.name, self.part, piece, ends, settings, head.log_start),
+                segment,
+                stopping=lambda: state.stopping or not state.held or state.paused is not None,
+            )
+            return to_head_entry(copier.run())
+
+    def _require_not_divergent(self, directory: Path, segment: SegmentView, head: Head) -> None:
+        last = read_last_record(directory, segment)
+        if last is not None and is_divergent(head.lineage, *last):
+            raise TierdError(f"segment {segment.base} has records that an unclean leader election discarded")
+
+    def _first_head(self, start: int) -> Head:
+        """Create the head of a partition that no leader has written. Its epoch is below every leader epoch."""
+        head = Head(
+            topic=self.name.topic,
+            topic_id=self.part.topic_id,
+            partition=self.part.partition,
+            epoch=-1,
+            node=self.state.node,
+            incarnation=Uuid(bytes(16)),
+            updated_ms=0,
+            log_start=start,
+            begun_at=start,
+        )
+        return self._update_head(head, lambda current: current)
+
+    def _update_head(self, head: Head, change: Callable[[Head], Head]) -> Head:
+        """Apply *change* to the current head, or to *head* if there is none. The new incarnation alerts the leader."""
+
+        def changed(current: Head | None) -> Head:
+            if current is not None and current.node is None:
+                raise ClaimLost(f"{self.name}: the partition's head was not written in watch mode")
+            return replace(
+                change(current or head), incarnation=Uuid(os.urandom(16)), updated_ms=self.state.clock.now_ms()
+            )
+
+        store, keys = self.state.bucket.store, self.state.bucket.keys
+        return update_head(
+            store, keys, changed, topic=head.topic, topic_id=head.topic_id, partition=head.partition
+        ).head
+
+
+class _Delay(Enum):
+    """The minimum and maximum delay before acting on a gap, in rounds of head write and bucket scan.
+
+    The delay is random because several instances may have the records and one upload is enough. Filling comes before
+    recording a loss, so that an instance that has the records acts before one that dropped them.
+    """
+
+    TO_FILL = (1, 3)
+    TO_RECORD = (4, 5)
+
+
+_GapKey = tuple[PartitionId, int, _Delay]
+"""The partition, the first offset of the gap, and the action."""
+
+
+@dataclass(slots=True)
+class GapFillScheduler:
+    """Finds the gaps that this instance can fill or explain, and retries after failures. Event loop only."""
+
+    state: TiererContext
+    broker: BrokerState
+    pins: PinStore
+    dropped: DroppedPins
+    inventory: BucketInventory
+    filler: Callable[[TopicPartition, PartitionId], GapFiller]
+    random_between: Callable[[float, float], float] = random.uniform
+    _due_ms: dict[_GapKey, float] = field(default_factory=dict)
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def run_once(self) -> None:
+        remote, found = self.state.options.remote, self._to_fill() | self._to_record()
+        now_ms, exchange_ms = self.state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
+        self._due_ms = {
+            gap_key: self._due_ms.get(gap_key, now_ms + exchange_ms * self.random_between(*gap_key[2].value))
+            for gap_key in found
+        }
+        self.state.failures.retain(Operation.UPLOAD, found)
+        for gap_key, work in found.items():
+            if self._due_ms[gap_key] <= now_ms and self._may_copy:
+                del self._due_ms[gap_key]
+                try:
+                    await self._run_exclusive(work)
+                except (TierdError, OSError) as error:
+                    fields = {"partition": str(gap_key[0]), "start": gap_key[1]}
+                    log.warning("cannot fill a gap in the bucket; will retry: %s", error, extra=fields)
+                    self._record_failure(gap_key, error)
+                else:
+                    self.state.failures.succeeded(Operation.UPLOAD, gap_key)
+
+    def _record_failure(self, gap_key: _GapKey, error: Exception) -> None:
+        part = gap_key[0]
+        name, head = self.pins.names.get(part), self.inventory.heads.get(part)
+        topic = name.topic if name is not None else head.topic if head is not None else None
+        self.state.failures.failed(Operation.UPLOAD, error, gap_key, topic=topic, partition=part.partition)
+
+    async def fill_now(self) -> None:
+        """Fill all gaps without the delay, for `tierd copy --wait`. Raises TierdError, OSError."""
+        for work in self._to_fill().values() if self.state.held else ():
+            if not self._may_copy:
+                raise TierdError(f"cannot upload pinned records: {self.state.paused}")
+            await self._run_exclusive(work)
+
+    def notes(self) -> list[str]:
+        parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}
+        return [f"{len(parts)} partitions have pinned records that no leader will upload"] if parts else []
+
+    @property
+    def _may_copy(self) -> bool:
+        return self.state.held and self.state.paused is None
+
+    async def _run_exclusive(self, work: Callable[[], None]) -> None:
+        async with self._lock:
+            await self.state.blocking(work)
+
+    def _to_fill(self) -> dict[_GapKey, Callable[[], None]]:
+        found: dict[_GapKey, Callable[[], None]] = {}
+        for part, name in self.pins.names.items():
+            pinned, head = self.pins.segments(part), self.inventory.heads.get(part)
+            if pinned is None or not self.broker.wants(name.topic):
+                continue
+            pinned, is_leaderless = pinned.stable, self.broker.is_leaderless(part)
+            if head is None:
+                missing = pinned.spans if is_leaderless else []
+            else:
+                missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless)
+            if missing:
+                found[part, missing[0][0], _Delay.TO_FILL] = partial(
+                    self.filler(name, part).fill, pinned, beyond_end=is_leaderless
+                )
+        return found
+
+    def _to_record(self) -> dict[_GapKey, Callable[[], None]]:
+        found: dict[_GapKey, Callable[[], None]] = {}
+        for part, head in self.inventory.heads.items() if self.dropped else ():
+            gaps = self.dropped.of(part)
+            if missing := unrecorded_gaps(head, gaps):
+                filler = self.filler(TopicPartition(head.topic, head.partition), part)
+                found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, head, gaps)
+            elif gaps and max(dropped.stop for dropped in gaps) <= (head.copied_to or 0):
+                self.dropped.forget(part)
+        return found

@@ -1,0 +1,79 @@
+"""Compares local offset ranges with a partition's head, and builds the head after a gap is filled. No I/O.
+
+See remote/LAYOUT.md, "Filling in".
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.segment.manifest import EpochStart
+from tierd.tiering.catalog.gap_records import subtract_committed
+from tierd.tiering.metadata.publisher import merge_gaps
+from tierd.tiering.startup.log_divergence import epoch_at
+
+
+def missing_ranges(head: Head, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:
+    """Return the parts of *held* that the bucket lacks and that the leader has already passed. With *beyond_end*, also
+    return those after the remote end offset."""
+    present = merge_spans([(0, head.released_to), *((entry.base, entry.next_base) for entry in head.entries)])
+    end = max(head.copied_to or 0, head.log_start)
+    return [
+        span
+        for start, stop in merge_spans(held)
+        for span in uncovered(present, start, stop if beyond_end else min(stop, end))
+    ]
+
+
+def unrecorded_gaps(head: Head, dropped: Iterable[Gap]) -> tuple[Gap, ...]:
+    """Return the parts of *dropped* that are missing from the bucket and not yet recorded as gaps."""
+    missing = [
+        replace(gap, start=start, stop=stop)
+        for gap in dropped
+        for start, stop in missing_ranges(head, [(gap.start, gap.stop)], beyond_end=False)
+    ]
+    return subtract_committed(missing, [(gap.start, gap.stop) for gap in head.gaps])
+
+
+def is_divergent(history: Sequence[EpochStart], offset: int, epoch: int) -> bool:
+    """Return whether an unclean election discarded the record: *history* has another leader epoch at *offset*."""
+    return epoch_at(history, offset) not in (None, epoch) and epoch <= history[-1].epoch
+
+
+def divergence_start(head: Head, epochs: Sequence[EpochStart]) -> int | None:
+    """Return the offset from which the next leader's tierd will discard remote segments, or None. *epochs* come from a
+    local replica, and matter only if it has seen an election since the head was written."""
+    start = None
+    for entry in reversed(head.entries) if epochs and epochs[-1].epoch > head.epoch else ():
+        if entry.epochs and not is_divergent(epochs, entry.next_base - 1, entry.epochs[-1].epoch):
+            break
+        start = entry.base
+    return start
+
+
+def with_lower_log_start(head: Head, start: int) -> Head:
+    """Lower the log start offset to *start*, unless remote retention has released that offset."""
+    if not head.released_to <= start < head.log_start:
+        return head
+    return replace(head, log_start=start, begun_at=start, copied_to=max(head.copied_to or 0, head.log_start))
+
+
+def with_entries(head: Head, entries: Iterable[HeadEntry]) -> Head:
+    """Add those of *entries* whose offsets are still entirely missing."""
+    for entry in entries:
+        span = (entry.base, entry.next_base)
+        if missing_ranges(head, [span], beyond_end=True) == [span]:
+            head = replace(
+                head,
+                entries=tuple(sorted((*head.entries, entry), key=lambda item: item.base)),
+                copied_to=max(head.copied_to or 0, entry.next_base),
+                gaps=subtract_committed(head.gaps, [span]),
+            )
+    return head
+
+
+def with_gaps(head: Head, dropped: Iterable[Gap]) -> Head:
+    gaps = unrecorded_gaps(head, dropped)
+    return replace(with_lower_log_start(head, gaps[0].start), gaps=merge_gaps(head.gaps, gaps)) if gaps else head

@@ -1,0 +1,89 @@
+"""Fencing in watch mode: the tierd on a partition's leader owns that partition's objects.
+
+There is no claim on the whole bucket. Each head records the leader epoch of its writer, and the higher epoch wins. See
+the section on watch mode in remote/LAYOUT.md.
+"""
+
+import logging
+from dataclasses import dataclass, field, replace
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata.heads import Head
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.view import PartitionView
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.ownership import Ownership
+
+log = logging.getLogger(__name__)
+
+HeadVersion = tuple[Uuid, int, int | None, int] | None
+"""Identifies one version of a head. None means that there is no head."""
+
+
+def head_version(head: Head | None) -> HeadVersion:
+    return None if head is None else (head.incarnation, head.updated_ms, head.copied_to, len(head.entries))
+
+
+@dataclass(slots=True)
+class Term:
+    """One period in which this tierd owns a partition because the watched broker leads it."""
+
+    epoch: int
+    epoch_history: tuple[EpochStart, ...]
+    """The leader epoch history of the leader's log."""
+    loaded_head: HeadVersion
+    """The head from which the catalog was loaded."""
+    observed_head: HeadVersion = None
+    """The last head by another writer that a bucket scan has found."""
+
+
+@dataclass(slots=True)
+class LeaderOwnership(Ownership):
+    context: TiererContext
+    terms: dict[PartitionId, Term] = field(default_factory=dict)
+    """The partitions that the broker leads and that this tierd has acquired."""
+
+    async def verify(self, max_age_ms: int = 0) -> bool:
+        return self.context.held
+
+    def require_can_commit(self, part: PartitionId, epoch: int) -> None:
+        if part not in self.terms or self.leader_epoch(part) != epoch:
+            raise ClaimLost(f"this broker no longer leads {self.context.views.name_of(part)} in epoch {epoch}")
+
+    def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
+        """Raise ClaimLost if *old* may list segments that the catalog lacks. The partition is then acquired again."""
+        term = self.terms.get(part)
+        if term is None or self._is_foreign(term, old):
+            raise ClaimLost("another tierd has written the partition's head")
+        # The old head's epoch history is not merged in: leaders in between may have written no head, so their epochs
+        # would be missing.
+        return replace(new, lineage=term.epoch_history, begun_at=old.begun_at if old else new.log_start)
+
+    def mark_fenced(self, part: PartitionId, detail: str) -> None:
+        """Release the partition. It is acquired again if the broker still leads it."""
+        if self.terms.pop(part, None) is not None:
+            log.info("released the partition", extra={"partition": self.context.views.name_of(part), "why": detail})
+
+    def owns(self, part: PartitionId) -> bool:
+        return part in self.terms
+
+    def leader_epoch(self, part: PartitionId) -> int:
+        term = self.terms.get(part)
+        return -1 if term is None else term.epoch
+
+    def is_log_reconciled(self, view: PartitionView) -> bool:
+        """Always False, because Kafka manages its own local log."""
+        return False
+
+    def observe_head(self, part: PartitionId, head: Head | None) -> None:
+        """Schedule a head write if a scan found another writer's head. The write shows whether the scan was stale."""
+        term = self.terms.get(part)
+        if term is not None and self._is_foreign(term, head) and head_version(head) != term.observed_head:
+            term.observed_head = head_version(head)
+            self.context.catalog.mark_head_dirty(part)
+
+    def _is_foreign(self, term: Term, head: Head | None) -> bool:
+        run = self.context.claim_status.run
+        assert run is not None
+        return head is not None and head.incarnation != run.incarnation and head_version(head) != term.loaded_head

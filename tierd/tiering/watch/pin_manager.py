@@ -1,0 +1,281 @@
+"""Records the offsets whose pins were dropped for lack of disk space.
+
+Pins the segments that Kafka closes, and unpins them once the bucket has them.
+
+It never waits for the cluster or the bucket.
+"""
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import chain
+
+from tierd.base.errors import DiskFull
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.status.failures import Failure, Operation
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.gap_records import DroppedOffsets
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.head_coverage import divergence_start
+from tierd.tiering.watch.kafka_checkpoints import read_epochs
+from tierd.tiering.watch.log_dir_scanner import partition_of, scan_log_dirs
+from tierd.tiering.watch.log_dirs import WatchedLogDirs
+from tierd.tiering.watch.pin_store import PinStore, SoleCopy, oldest
+from tierd.tiering.watch.replicas import EndOffsets, Replica
+
+_DROPPED_KEY = "given_up"
+
+
+class DroppedPins:
+    """Offsets whose pins were dropped for lack of space, kept until the bucket has them or records the loss.
+    Thread-safe. Changes are durable on return, and may raise DiskFull."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._offsets = DroppedOffsets(catalog.get(_DROPPED_KEY))
+        self._lock = threading.Lock()
+
+    def __bool__(self) -> bool:
+        return bool(self._offsets)
+
+    def of(self, part: PartitionId) -> tuple[Gap, ...]:
+        return self._offsets.of(part)
+
+    def add(self, part: PartitionId, gap: Gap) -> None:
+        with self._lock:
+            self._save(self._offsets.json_with(part, gap))
+
+    def forget(self, part: PartitionId) -> None:
+        with self._lock:
+            self._save(self._offsets.json_without(part))
+
+    def _save(self, text: str) -> None:
+        self._catalog.put(_DROPPED_KEY, text)
+        self._offsets.load(text)
+
+
+log = logging.getLogger(__name__)
+
+_FULL_CHECK_INTERVAL_MS = 300_000
+_MAX_NAMED_TOPICS = 5
+_CANNOT_PIN = "cannot pin closed segments"
+_Failures = dict[tuple[str, TopicPartition | None], str]
+"""The error by failed action and partition."""
+_DROP_REASON = "dropped for lack of disk space: Kafka deleted the records before they were uploaded"
+
+
+@dataclass(slots=True)
+class PinManager:
+    """`run_once` blocks and may run in any thread. The next run retries whatever failed."""
+
+    state: TiererContext
+    broker: BrokerState
+    log_dirs: WatchedLogDirs
+    dropped: DroppedPins
+    max_bytes: int | None
+    """The limit for pins of segments that Kafka has deleted. Beyond it, the oldest are dropped."""
+    durable_ranges: Callable[[PartitionId], tuple[Head | None, Sequence[Span]]]
+    """See `BucketInventory.durable_ranges`."""
+    is_vouched_for: Callable[[str], bool]
+    """Whether `watch.pin.vouched` names a topic."""
+    _sole_copies: list[SoleCopy] = field(default_factory=list)
+    _due: set[PartitionId] = field(default_factory=set)
+    """Replicas that may have closed segments without a pin."""
+    _skipped: frozenset[PartitionId] = frozenset()
+    """Replicas that the last run skipped because their topic is compacted."""
+    _rescued: set[Replica] = field(default_factory=set)
+    """Removed replicas whose closed segments have been pinned."""
+    _epochs: dict[PartitionId, int] = field(default_factory=dict)
+    """The leader epoch in which each replica was last pinned."""
+    _full_check_at_ms: int = 0
+    """The monotonic time of the next check of all replicas, in case the bucket has lost data."""
+    _failures: _Failures = field(default_factory=dict)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @property
+    def pins(self) -> PinStore:
+        return self.log_dirs.pins
+
+    def run_once(self, ends: Mapping[PartitionId, EndOffsets]) -> None:
+        """Scan, pin and unpin. *ends* must have been obtained before this call; segments below them become stable."""
+        with self._lock:
+            broker, failures = self.broker, _Failures()
+            if self.log_dirs.refresh():
+                self._full_check_at_ms = 0
+            now_ms, pin_dirs = self.state.clock.now_ms(), self.pins.pin_dirs
+            broker.last_scan = scan_log_dirs(
+                broker.last_scan, pin_dirs, wanted=broker.wants, now_ms=now_ms, assigned_ids=broker.assigned_ids
+            )
+            self._transfer_pins(failures)
+            for replica in broker.last_scan.replicas.gone:
+                self.pins.mark_log_removed(replica.id)
+                self._epochs.pop(replica.id, None)
+            self._rescued.intersection_update(broker.last_scan.replicas.removed)
+            for replica in set(broker.last_scan.replicas.removed) - self._rescued:
+                with self._recording_errors(_CANNOT_PIN, failures, replica.name):
+                    self._rescue(replica, ends.get(replica.id))
+            for part in self._to_pin(ends):
+                with self._recording_errors(_CANNOT_PIN, failures, broker.replicas[part].name):
+                    self._pin(part, ends.get(part))
+            for part in self.pins.parts:
+                with self._recording_errors("cannot unpin uploaded segments", failures):
+                    self.pins.unpin(part, self._unneeded_ranges(part))
+            for part, name in self.pins.names.items():
+                if self.is_vouched_for(name.topic) and part not in self._due and part not in self._skipped:
+                    with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
+                        self.pins.vouch(part)
+            with self._recording_errors("cannot enforce the disk space limit for pins", failures):
+                self._enforce_space_limits()
+            self._failures = failures
+
+    def _transfer_pins(self, failures: _Failures) -> None:
+        """Move pins from a provisional id, or from Kafka's id, to the id under which the replica is archived."""
+        replicas, pinned = self.broker.last_scan.replicas, set(self.pins.parts)
+        for replica in (*replicas.by_id.values(), *replicas.removed) if pinned else ():
+            former = {PartitionId(topic_id, replica.id.partition) for topic_id in replica.local_topic_ids}
+            for old in (former - {replica.id}) & pinned:
+                with self._recording_errors(_CANNOT_PIN, failures, replica.name):
+                    self.pins.transfer(old, replica)
+                    self._due.add(replica.id)
+                    pinned.remove(old)
+
+    def needing_update(self, ends: Mapping[PartitionId, EndOffsets]) -> set[PartitionId]:
+        """Return the partitions for which a run with *ends* has work. These have pins that can become stable or that an
+        election may have invalidated, or are no longer compacted."""
+        skipped = filter(None, map(self.broker.replicas.get, self._skipped))
+        wanted = {replica.id for replica in skipped if self.broker.is_wanted(replica)}
+        elected = {part for part in ends.keys() & self.pins.parts if not self.is_checked(part, ends[part])}
+        stable = {
+            part for part, end in self.pins.unconfirmed_ends.items() if part in ends and end <= ends[part].last_stable
+        }
+        return wanted | elected | stable
+
+    def is_checked(self, part: PartitionId, ends: EndOffsets) -> bool:
+        """Return whether the partition's pins have been compared with the replica in this leader epoch."""
+        return self.pins.segments(part) is None or self._epochs.get(part) == ends.leader_epoch
+
+    def _to_pin(self, ends: Mapping[PartitionId, EndOffsets]) -> list[PartitionId]:
+        replicas, before, now_ms = self.broker.replicas, self._skipped, self.state.clock.monotonic_ms()
+        self._due |= {replica.id for replica in self.broker.last_scan.replicas.changed} | self.needing_update(ends)
+        if now_ms >= self._full_check_at_ms:
+            self._due |= replicas.keys()
+            self._full_check_at_ms = now_ms + _FULL_CHECK_INTERVAL_MS
+        self._due &= replicas.keys()
+        self._skipped = frozenset(
+            part for part in self._due | (self._skipped & replicas.keys()) if not self.broker.is_wanted(replicas[part])
+        )
+        self._due |= (before - self._skipped) & replicas.keys()
+        return list(self._due)
+
+    def _pin(self, part: PartitionId, ends: EndOffsets | None) -> None:
+        if part not in self._skipped:
+            stable_to = 0 if ends is None else ends.last_stable
+            self.pins.pin(self.broker.replicas[part], self._matching_durable_ranges(part), stable_to)
+        if ends is not None:
+            self._epochs[part] = ends.leader_epoch
+        self._due.discard(part)
+
+    def _rescue(self, replica: Replica, ends: EndOffsets | None) -> None:
+        """Pin the segments of a removed replica that closed just before its removal, or while tierd was not running.
+        The cluster can no longer be queried about its topic, so it is archived only if it has a head or pins."""
+        head, durable = self.durable_ranges(replica.id)
+        if head is None and self.pins.segments(replica.id) is None:
+            return
+        try:
+            self.pins.pin(replica, durable, 0 if ends is None else ends.last_stable)
+        finally:
+            self.pins.mark_log_removed(replica.id)
+        self._rescued.add(replica)
+
+    def _unneeded_ranges(self, part: PartitionId) -> Sequence[Span]:
+        replica, pinned = self.broker.replicas.get(part), self.pins.segments(part)
+        if replica is not None and pinned is not None and not self.broker.is_wanted(replica):
+            return [
+                *self._matching_durable_ranges(part),
+                *((segment.base, segment.next_base) for segment in pinned.closed if segment.base in pinned.unconfirmed),
+            ]
+        return self._matching_durable_ranges(part)
+
+    def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
+        """Return the durable offset ranges in the bucket that have the same history as the replica."""
+        (head, spans), replica = self.durable_ranges(part), self.broker.replicas.get(part)
+        end = None if head is None or replica is None else divergence_start(head, read_epochs(replica.directory))
+        return spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
+
+    def _enforce_space_limits(self) -> None:
+        self._sole_copies = self.pins.sole_copies()
+        if self.max_bytes is not None:
+            self._drop(oldest(self._sole_copies, self.sole_copy_bytes - self.max_bytes), "watch.pin.max.bytes")
+        if (min_free_bytes := self.state.options.disk_drop_bytes) is not None:
+            for place in {copy.pin_dir for copy in self._sole_copies}:
+                copies = [copy for copy in self._sole_copies if copy.pin_dir == place]
+                self._drop(oldest(copies, min_free_bytes - self.pins.disk.free_bytes(place)), "tierd.disk.drop.bytes")
+
+    def _drop(self, copies: Sequence[SoleCopy], setting: str) -> None:
+        """Drop pins, recording the offsets durably first."""
+        names, now_ms = self.pins.names, self.state.clock.now_ms()
+        for copy in copies:
+            start, stop = copy.view.base, copy.view.next_base
+            self.dropped.add(
+                copy.part, Gap(start=start, stop=stop, reason=_DROP_REASON, who=setting, accepted_ms=now_ms)
+            )
+            fields = {"partition": str(names[copy.part]), "start": start, "stop": stop}
+            log.error(
+                "dropping a pinned segment because of %s; ITS RECORDS ARE LOST unless another tierd has them",
+                setting,
+                extra=fields,
+            )
+            self.pins.unpin(copy.part, [(start, stop)])
+        if copies:
+            self._sole_copies = self.pins.sole_copies()
+
+    @property
+    def sole_copy_bytes(self) -> int:
+        """The disk space used by segments that Kafka has deleted and the bucket does not have."""
+        return sum(copy.disk_bytes for copy in self._sole_copies)
+
+    def health_problems(self) -> Iterator[str]:
+        """Problems that do not concern the archiving of a particular partition."""
+        yield from (f"{action}: {error}" for (action, name), error in self._failures.items() if name is None)
+
+    def list_failures(self) -> Iterator[Failure]:
+        """Partitions and log directories whose segments cannot be read, pinned or confirmed."""
+        for (action, name), error in self._failures.items():
+            if name is not None:
+                yield _make_failure(f"{action}: {error}", name)
+        yield from (_make_failure(reason, None) for reason in self.log_dirs.unusable.values())
+        for path, error in self.broker.last_scan.replicas.failed.items():
+            name = None if path in self.pins.pin_dirs else partition_of(path.name)
+            yield _make_failure(f"cannot read {path}: {error}", name)
+        for part, folder in dict.fromkeys((copy.part, copy.folder) for copy in self._sole_copies if not copy.stable):
+            reason = f"{folder} has segments that the cluster never confirmed as committed; see watch.pin.vouched"
+            yield _make_failure(reason, TopicPartition(folder.parent.name, part.partition))
+
+    def notes(self) -> Iterator[str]:
+        if self._sole_copies:
+            kept = f"{len(self._sole_copies)} segments that Kafka has deleted are pinned until they are uploaded"
+            yield f"{kept}: {self.sole_copy_bytes} bytes on disk"
+        heads = (self.durable_ranges(part)[0] for part in self._skipped)
+        for topic in sorted({head.topic for head in heads if head is not None})[:_MAX_NAMED_TOPICS]:
+            yield f"topic {topic} is now compacted and is no longer archived; set watch.compacted=true to archive it"
+
+    @contextmanager
+    def _recording_errors(self, action: str, failures: _Failures, name: TopicPartition | None = None) -> Iterator[None]:
+        """Record an error instead of raising it, so that one partition cannot stop the others."""
+        try:
+            yield
+        except (DiskFull, OSError) as error:
+            if all(action != failed_action for failed_action, _ in chain(self._failures, failures)):
+                log.warning("%s: %s", action, error)
+            failures[action, name] = str(error)
+
+
+def _make_failure(reason: str, name: TopicPartition | None) -> Failure:
+    if name is None:
+        return Failure(operation=Operation.ARCHIVE, error=reason)
+    return Failure(operation=Operation.ARCHIVE, error=reason, topic=name.topic, partition=name.partition)

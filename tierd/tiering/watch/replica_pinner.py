@@ -1,0 +1,232 @@
+"""Updates the pins of one replica: adds new ones, marks them stable and removes invalid ones. Blocking.
+
+A stable pin has records that the cluster acknowledged. This module removes it only if an election discarded them, or to
+replace it with a longer segment of the same name. Nothing else that Kafka does to its files affects it.
+"""
+
+import logging
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+
+from tierd.base.disk import Disk
+from tierd.base.errors import CorruptFile, DiskFull
+from tierd.base.offset_ranges import Span, covers, merge_spans
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.format import file_names
+from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.metadata_files import parse_partition_metadata
+from tierd.storage.fs.posix_disk import make_directory
+from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
+from tierd.storage.view import SegmentView
+from tierd.tiering.watch.head_coverage import is_divergent
+from tierd.tiering.watch.kafka_checkpoints import read_epochs
+from tierd.tiering.watch.partial_segments import truncate_pinned_segment
+from tierd.tiering.watch.pin_directory import PinHolder, describe_segment, get_last_record, log_bases, read_stable
+from tierd.tiering.watch.replicas import Replica, contiguous_start
+
+log = logging.getLogger(__name__)
+
+_INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX)
+
+
+@dataclass(frozen=True, slots=True)
+class Pin:
+    view: SegmentView
+    file_version: tuple[int, int]
+    """The inode and mtime of its log."""
+    last: tuple[int, int] | None
+    """The offset and leader epoch of its last record."""
+    file_bytes: int
+    """Larger than the segment's size if the file is preallocated."""
+    records_end: int
+    """The offset after its last record. The view of a stable pin extends to the next segment."""
+    indexed_to: int
+    """The offset after the last one that Kafka's index files mention."""
+    stable: bool = False
+    """Whether it was seen in the replica's log below the last stable offset."""
+
+    def is_divergent(self, epochs: Sequence[EpochStart]) -> bool:
+        """Return whether an election has discarded its last record."""
+        return self.last is not None and is_divergent(epochs, *self.last)
+
+    @property
+    def lost(self) -> Span | None:
+        """The offsets after its last record, if index files prove that they had records."""
+        is_truncated = self.stable and self.records_end < self.indexed_to <= self.view.next_base
+        return (self.records_end, self.view.next_base) if is_truncated else None
+
+    def confirmed(self, next_base: int) -> "Pin":
+        return replace(self, view=replace(self.view, next_base=next_base), stable=True)
+
+
+def load_pins(folder: Path) -> dict[int, Pin]:
+    """Load the pins of an earlier run, by base offset. Raises OSError."""
+    stable, pins = read_stable(folder), {base: _pin_of(folder, base) for base in log_bases(folder)}
+    for base, pin in pins.items():
+        if (next_base := stable.get((base, pin.view.size_bytes))) is not None:
+            pins[base] = pin.confirmed(next_base)
+    return pins
+
+
+def _pin_of(folder: Path, base: int, next_base: int | None = None) -> Pin:
+    mark, extent = _file_version(folder / file_names.log_file(base)), measure_segment(SegmentFiles(folder, base))
+    view = describe_segment(extent, next_base)
+    records_end = extent.next_offset if extent.damage is None else view.next_base
+    return Pin(view, mark, get_last_record(extent), extent.file_bytes, records_end, extent.indexed_to)
+
+
+def _file_version(path: Path) -> tuple[int, int]:
+    stat = os.stat(path)
+    return stat.st_ino, stat.st_mtime_ns
+
+
+@dataclass(slots=True)
+class ReplicaPinner:
+    disk: Disk
+    holder: PinHolder
+    replica: Replica
+    folder: Path
+    pins: dict[int, Pin]
+    """By base offset. Modified by `run`."""
+    has_unused_files: bool = False
+    """Whether the folder has files that belong to none of `pins`."""
+
+    def run(self, durable: Sequence[Span], stable_to: int) -> DiskFull | OSError | None:
+        """See `PinStore.pin`. Return the error that stopped the update early, if any."""
+        added: list[int] = []
+        failure = None
+        try:
+            epochs = read_epochs(self.replica.directory) if self.pins else []
+            self._truncate_diverged(epochs)
+            self._forget(self._find_invalid(epochs))
+            missing = self._find_unpinned(durable)
+            if missing:
+                make_directory(self.disk, self.folder)
+            for base, next_base in missing:
+                if self._pin_segment(base, next_base):
+                    added.append(base)
+            self._confirm(stable_to)
+            if self.pins:
+                self._pin_file(file_names.LEADER_EPOCH_CHECKPOINT)
+        except (DiskFull, OSError) as error:
+            failure = error
+        if added and not self._is_same_topic():
+            self._forget(added)
+        elif added:
+            self.disk.fsync_dir(self.folder)
+        return failure
+
+    def _forget(self, bases: list[int]) -> None:
+        self.has_unused_files |= bool(bases)
+        for base in bases:
+            self.pins.pop(base, None)
+
+    def _truncate_diverged(self, epochs: Sequence[EpochStart]) -> None:
+        """Truncate a diverged pin if an election made the replica restart its log at an offset inside the pin."""
+        start = self.replica.bases[0]
+        for base, pin in self.pins.items():
+            if pin.stable and base < start < pin.view.next_base and pin.is_divergent(epochs) and self._is_same_topic():
+                try:
+                    truncate_pinned_segment(self.disk, self.folder, pin.view, start)
+                except CorruptFile as error:
+                    log.warning("cannot truncate a pinned segment that diverged from the partition's log: %s", error)
+                else:
+                    self.pins[base] = _pin_of(self.folder, base).confirmed(start)
+
+    def _find_invalid(self, epochs: Sequence[EpochStart]) -> list[int]:
+        closed = set(self.replica.bases[:-1])
+
+        def is_invalid(base: int, pin: Pin) -> bool:
+            if pin.stable:  # truncation by the replica also affects the hard link
+                file_bytes = os.stat(self.folder / file_names.log_file(base)).st_size
+                return file_bytes not in (pin.view.size_bytes, pin.file_bytes) or pin.is_divergent(epochs)
+            if base < self.replica.bases[0]:  # an empty one may be the initial segment of a new replica
+                return not pin.view.size_bytes
+            return base not in closed or self._is_rewritten(pin)
+
+        found = [base for base, pin in self.pins.items() if is_invalid(base, pin)]
+        return found if found and self._is_same_topic() else []
+
+    def _is_rewritten(self, pin: Pin) -> bool:
+        """Return whether the replica truncated the segment and then rewrote it, or created a new one of that name."""
+        try:
+            return _file_version(self._get_log_path(pin.view.base)) != pin.file_version
+        except FileNotFoundError:
+            return False  # already deleted by retention
+
+    def _get_log_path(self, base: int) -> Path:
+        name = file_names.log_file(base)
+        return next(iter(self.replica.list_paths(name)), self.replica.directory / name)
+
+    def _find_unpinned(self, durable: Sequence[Span]) -> list[Span]:
+        """Return the base offset and apparent end of each segment that needs a pin, oldest first."""
+        replica, pins = self.replica, self.pins
+        safe = merge_spans([*durable, *((base, pin.view.next_base) for base, pin in pins.items() if pin.stable)])
+        return [
+            (base, stop)
+            for base, stop in pairwise((*replica.expired, *replica.bases))
+            if not covers(safe, base, stop)
+            and (base not in pins or (pins[base].stable and self._is_rewritten(pins[base])))
+        ]
+
+    def _confirm(self, stable_to: int) -> None:
+        """Mark pins as stable, except those before a gap: a lagging replica discards its log, acknowledged or not."""
+        following = dict(pairwise(self.replica.bases))
+        start = contiguous_start([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
+        for base, pin in self.pins.items():
+            end = following.get(base, pin.view.next_base)
+            if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
+                is_next_missing = any(pin.records_end <= other < end for other in self.replica.vanished)
+                self.pins[base] = replace(pin.confirmed(end), indexed_to=end if is_next_missing else pin.indexed_to)
+
+    def _reaches(self, segment: SegmentView, end: int) -> bool:
+        """Return whether no record exists between the segment's last record and *end*, as after compaction.
+
+        A listing can miss a file between them that was just created, or that retention renamed. Retention renames the
+        older segment first, so this segment's own file must still exist.
+        """
+        is_next_superseded = file_names.log_file(segment.next_base) in self.replica.superseded
+        between, own = self._get_log_path(segment.next_base), self._get_log_path(segment.base)
+        return segment.next_base == end or ((is_next_superseded or not between.exists()) and own.exists())
+
+    def _pin_segment(self, base: int, next_base: int) -> bool:
+        """Pin one segment, its log last because that completes the pin. Return False if Kafka has deleted it."""
+        indexes = [file_names.segment_file(base, suffix) for suffix in _INDEX_SUFFIXES]
+        absent = [self.folder / name for name in indexes if not self._pin_file(name)]
+        for offset in (base, next_base):
+            self._pin_file(file_names.snapshot_file(offset))
+        pin = _pin_of(self.folder, base, next_base) if self._pin_file(file_names.log_file(base)) else None
+        if pin is None or (not pin.view.size_bytes and base in self.replica.expired):
+            self.has_unused_files = True
+            return False
+        for path in filter(Path.exists, absent):  # left from an earlier segment with this name
+            self.holder.drop(path)
+        self.pins[base] = pin
+        return True
+
+    def _pin_file(self, name: str) -> bool:
+        """Pin Kafka's current file with this name, replacing any earlier pin. Return False if Kafka has none."""
+        target = self.folder / name
+        for source in self.replica.list_paths(name):
+            try:
+                self.holder.hold(source, target)
+                return True
+            except FileNotFoundError:
+                continue
+        return False
+
+    def _is_same_topic(self) -> bool:
+        """Return whether the directory still belongs to this topic, which may have been deleted and created again."""
+        directory = self.replica.directory
+        try:
+            if not self.replica.has_topic_id:
+                return self.replica.is_same_directory()
+            found = parse_partition_metadata((directory / file_names.PARTITION_METADATA).read_bytes())
+        except FileNotFoundError:
+            return not directory.exists()
+        except CorruptFile:
+            return False
+        return found == self.replica.kafka_topic_id

@@ -1,0 +1,243 @@
+"""The tierer of watch mode: uploads the partitions that the Kafka broker leads. Event loop thread only.
+
+It learns of segments by scanning the broker's log directories and querying the cluster. remote/LAYOUT.md describes how
+the instances of one cluster share a bucket.
+"""
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+
+from tierd import __version__
+from tierd.base.clock import Clock
+from tierd.base.disk import Disk
+from tierd.base.errors import StartRefused, TierdError
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.log_output import FailureLogThrottle
+from tierd.config.state_files import CUTS
+from tierd.remote.metadata.node_reports import NodeReport, put_node
+from tierd.remote.status.failures import Operation, summarize
+from tierd.remote.status.views import Claim, ClaimState
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.core.bucket_probe import has_conditional_writes, report_capabilities
+from tierd.tiering.engine.base_tierer import BaseTierer
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.model.local_tier import ExternalLocalTier
+from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.startup.encryption_key_check import require_key_ids
+from tierd.tiering.startup.run_record import Run
+from tierd.tiering.watch.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
+from tierd.tiering.watch.broker_access import BrokerAccess
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.bucket_owner_check import join_archive
+from tierd.tiering.watch.cluster_gaps import ClusterGaps
+from tierd.tiering.watch.cluster_poller import ClusterPoller
+from tierd.tiering.watch.gap_filler import GapFiller, GapFillScheduler
+from tierd.tiering.watch.inotify_trigger import InotifyTrigger
+from tierd.tiering.watch.leader_ownership import LeaderOwnership
+from tierd.tiering.watch.leadership import LeadershipManager
+from tierd.tiering.watch.pin_manager import DroppedPins, PinManager
+from tierd.tiering.watch.pipeline import WatchPipeline
+from tierd.tiering.watch.replicas import EndOffsets
+from tierd.tiering.watch.topic_id_resolver import TopicIdResolver, load_assigned_ids
+from tierd.tiering.watch.unarchived_partitions import UnarchivedPartitions
+
+log = logging.getLogger(__name__)
+
+_THREADS = 4
+"""One thread each for disk scans, cluster queries, end offset polling and admin commands."""
+_TAIL_POLL_S = 0.1
+_REPORT_INTERVAL_MS = 60_000
+
+
+class WatchTierer(BaseTierer):
+    """Call `join_archive` and `schedule` once, and keep `run_pipeline` and `poll_tailed` running."""
+
+    def __init__(
+        self,
+        options: TiererOptions,
+        clock: Clock,
+        bucket: Bucket,
+        catalog: Catalog,
+        beside: BrokerAccess,
+        *,
+        disk: Disk,
+        survey: BucketInventory,
+        forget: Callable[[Uuid], None],
+        fatal: Callable[[BaseException], None] | None = None,
+    ) -> None:
+        """*survey* describes all partitions in the bucket. The caller keeps it up to date."""
+        super().__init__(
+            options,
+            clock,
+            bucket,
+            catalog,
+            ExternalLocalTier(),
+            disk=disk,
+            forget=forget,
+            fatal=fatal,
+            ownership=LeaderOwnership,
+        )
+        assert options.watch is not None
+        self.context.node = options.node_id
+        self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
+        broker, dropped = (
+            BrokerState(options.node_id, options.watch.compacted, options.watch.wants),
+            DroppedPins(catalog),
+        )
+        broker.assigned_ids = load_assigned_ids(catalog)
+        ids = TopicIdResolver(self.context, broker, beside.log_dirs, survey)
+        poller = ClusterPoller(broker, beside.cluster, self._watch_threads)
+        self.pin_manager = PinManager(
+            self.context,
+            broker,
+            beside.log_dirs,
+            dropped,
+            options.watch.pin_max_bytes,
+            survey.durable_ranges,
+            options.watch.is_vouched_for,
+        )
+        assert isinstance(self.context.ownership, LeaderOwnership)
+        self.leadership = LeadershipManager(
+            self.context,
+            self.context.ownership,
+            broker,
+            poller.end_offsets.by_partition,
+            self.pin_manager.pins,
+            self.pin_manager.is_checked,
+            survey,
+            self.publisher,
+            self.scheduler,
+            ids.is_confirmed,
+        )
+        unarchived = UnarchivedPartitions(clock, broker, self.pin_manager, poller, ids, self.leadership)
+        self.context.failures.add_source(unarchived.list_failures)
+        gap_filler = GapFillScheduler(
+            self.context, broker, self.pin_manager.pins, dropped, survey, self._create_gap_filler
+        )
+        self.pipeline = WatchPipeline(broker, self.pin_manager, poller, self.leadership, gap_filler, ids, unarchived)
+        self.gaps = ClusterGaps(self.context, self.scheduler, self.publisher, survey, self._create_gap_filler)
+        for row in catalog.partitions():  # other brokers may have led these partitions since the last run
+            catalog.reset_partition(row.part)
+        self._last_report: tuple[int, object] = (0, None)
+        self._tailed: tuple[PartitionId, ...] = ()
+        self._has_tailed = asyncio.Event()
+        self._upload_rate = UploadRate()
+        self._log_throttle = FailureLogThrottle()
+
+    async def join_archive(self) -> None:
+        """Check the bucket and enable writes to it. Nothing is uploaded before this has succeeded.
+
+        Raises StartRefused, RemoteUnavailable or ClusterUnavailable.
+        """
+        context = self.context
+        require_key_ids(context.catalog, context.bucket.ring)
+        context.claim_status.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
+        if context.bucket.url.startswith("s3:") and not await has_conditional_writes(context):
+            raise StartRefused(
+                f"{context.bucket.url} does not support conditional writes (If-Match, If-None-Match), so the tierd "
+                "instances of a cluster would overwrite each other's partition heads; use an object store that "
+                "supports them"
+            )
+        poller, log_dirs = self.pipeline.poller, self.pin_manager.log_dirs
+        log_dirs.cluster_id = cluster_id = log_dirs.cluster_id or await poller.run_in_thread(
+            poller.cluster.fetch_cluster_id
+        )
+        await context.blocking(
+            lambda: join_archive(context.bucket, context.catalog, cluster_id, context.clock.now_ms())
+        )
+        # Watch mode has no claim on the whole bucket. HELD only enables writes; leader epochs do the fencing.
+        context.claim_status.update(Claim(state=ClaimState.HELD, epoch=0))
+        if context.bucket.url.startswith("s3:"):
+            self._spawn(report_capabilities(context))
+
+    async def run_pipeline(self) -> None:
+        """Scan the log directories repeatedly until cancelled. Only unexpected errors are raised."""
+        assert self.context.options.watch is not None
+        rescan_s = self.context.options.watch.rescan_ms / 1000
+        trigger = InotifyTrigger(self.pin_manager.pins.pin_dirs)
+        await trigger.start()
+        try:
+            await self.pipeline.run(lambda: trigger.wait(rescan_s), self._write_node_report)
+        finally:
+            await trigger.close()
+
+    async def poll_tailed(self, notify: Callable[[Mapping[PartitionId, EndOffsets]], None]) -> None:
+        """Pass changes in the end offsets of the tailed partitions to *notify*, until cancelled."""
+        while True:
+            await self._has_tailed.wait()
+            changed = await self.pipeline.tail(self._tailed)
+            if changed:
+                notify(changed)
+            await asyncio.sleep(_TAIL_POLL_S)
+
+    def set_tailed(self, parts: tuple[PartitionId, ...]) -> None:
+        """Replace the set of partitions at whose end consumers are waiting."""
+        self._tailed = parts
+        (self._has_tailed.set if parts else self._has_tailed.clear)()
+
+    def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> GapFiller:
+        folder = self.context.options.state_dir / CUTS / "filling"
+        return GapFiller(
+            self.context, self.scheduler.runner.resources(), self._disk, folder, self.scheduler.count_upload, name, part
+        )
+
+    async def _write_node_report(self) -> None:
+        """Write this node's upload progress to the bucket: soon after a change, and otherwise once a minute."""
+        context, now_ms = self.context, self.context.clock.monotonic_ms()
+        self._upload_rate.record(now_ms, self.scheduler.totals.bytes)
+        failures = [failure for failure in context.failures.current() if failure.operation is Operation.ARCHIVE]
+        notes = [*summarize(failures), *self.pipeline.notes()]
+        summary = (len(self.leadership.ownership.terms), self.scheduler.totals.segments, notes)
+        last_ms, last = self._last_report
+        if not context.held or now_ms - last_ms < (
+            _REPORT_INTERVAL_MS if summary == last else context.options.remote.head_interval_ms
+        ):
+            return
+        self._last_report = now_ms, summary
+        waiting = [segment for part in context.views for segment in self.scheduler.uncopied(part)]
+        report = NodeReport(
+            node=context.options.node_id,
+            host=socket.gethostname(),
+            tierd=__version__,
+            written_ms=context.clock.now_ms(),
+            partitions=len(self.leadership.ownership.terms),
+            waiting_segments=len(waiting),
+            waiting_bytes=sum(segment.size_bytes for segment in waiting),
+            oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
+            only_here_bytes=self.pin_manager.sole_copy_bytes,
+            trouble="; ".join(notes) or None,
+        )
+        try:
+            await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
+        except TierdError as error:
+            if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
+                log.warning("cannot write the node report: %s", error, extra={"times": times})
+            context.failures.failed(Operation.NODE_REPORT, error)
+            self._last_report = now_ms, None  # retry after the shorter interval
+        else:
+            self._log_throttle.well(Operation.NODE_REPORT)
+            context.failures.succeeded(Operation.NODE_REPORT)
+
+    def notes(self) -> list[str]:
+        views, catalog = self.context.views, self.context.catalog
+        sizes = {part: [segment.size_bytes for segment in self.scheduler.uncopied(part)] for part in views}
+        lagging_topics = {part.topic_id for part in views if sizes[part]}
+        waiting = [
+            PartitionBacklog(view.name.topic, catalog.bytes_above(part, 0), sizes[part])
+            for part, view in views.items()
+            if part.topic_id in lagging_topics
+        ]
+        return [*self.pipeline.notes(), *describe_backlog(waiting, self._upload_rate.bytes_s), *super().notes()]
+
+    def _on_uploaded(self, part: PartitionId) -> None:
+        """Refresh the view at once, so that the segment after a partial upload or a gap becomes eligible."""
+        self._spawn(self.leadership.refresh_view(part))
+
+    async def close(self) -> None:
+        self._watch_threads.shutdown(wait=False, cancel_futures=True)
+        await super().close()

@@ -22,7 +22,7 @@ from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.time_index import TimeIndex, parse_time_index
 from tierd.storage.format.txn_index import parse_txn_index
 
-DumpValue = str | int | bool | None | dict[str, str] | list[list["Fact"]]
+DumpValue = str | int | bool | None | dict[str, str] | list[list["DumpValue"]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,28 +159,30 @@ class S3Store:
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        """A condition that the server does not enforce is checked by a read before the write, which is not atomic.
-
-        Raise ConditionalWritesRejected if the server rejects conditions and unconditional writes are not allowed.
-        """
         if self.prober is not None:
             self.prober.prepare_put(conditional=if_none_match or if_match is not None)
         request = PutRequest(key, memoryview(data), crc32c, metadata or {}, if_none_match, if_match)
-        features = self.features
-        used = [features.if_none_match] if if_none_match else []
-        if if_match is not None:
+        return self.checked_put(request, self.features, allow_unconditional=self._options.allow_unconditional_writes)
+
+    def checked_put(self, request: PutRequest, features: S3Features, *, allow_unconditional: bool) -> ObjectInfo:
+        """Send the PUT. A condition that the server does not enforce is checked by a read first, which is not atomic.
+
+        Raise ConditionalWritesRejected if the server rejects conditions, unless *allow_unconditional* is set.
+        """
+        used = [features.if_none_match] if request.if_none_match else []
+        if request.if_match is not None:
             used.append(features.if_match)
         headers = {"If-None-Match": features.if_none_match, "If-Match": features.if_match}
         rejected = [header for header, support in headers.items() if support is Support.REJECTED]
-        if used and rejected and not self._options.allow_unconditional_writes:
+        if used and rejected and not allow_unconditional:
             # Fail if either header is rejected, so that the error already occurs when the claim is written.
             raise ConditionalWritesRejected(self.bucket, " and ".join(rejected))
-        if if_match == "" and features.if_match is Support.ENFORCED:
-            raise PreconditionFailed(key, "the object's ETag is unknown; read the object again")
+        if request.if_match == "" and features.if_match is Support.ENFORCED:
+            raise PreconditionFailed(request.key, "the object's ETag is unknown; read the object again")
         if any(support is not Support.ENFORCED for support in used):
-            current, _ = self._read_current(key)
+            current, _ = self._read_current(request.key)
             if not request.condition_holds(current):
-                raise PreconditionFailed(key, "the condition does not hold")
+                raise PreconditionFailed(request.key, "the condition does not hold")
         return self.send_put(request, features, confirm_conflict=True)
 
     def send_put(self, request: PutRequest, features: S3Features, *, confirm_conflict: bool) -> ObjectInfo:
@@ -373,9 +375,9 @@ class S3Store:
             yield piece
 
     def head(self, key: str) -> ObjectInfo:
-        return parse_object_info(key, self._head_object(key))
+        return parse_object_info(key, self.head_object(key))
 
-    def _head_object(self, key: str) -> Mapping[str, Any]:
+    def head_object(self, key: str) -> Mapping[str, Any]:
         """Send HEAD, with retries. Raise NotFound only if the server reports NoSuchKey.
 
         An error response to HEAD has no body. A 404 may come from a proxy or mean a missing bucket, and a 400 or 403
@@ -513,7 +515,7 @@ class S3Store:
                     yield ColdObject(key=entry["Key"], size=entry["Size"], storage_class=storage_class)
 
     def thawing(self, key: str) -> GlacierStatus:
-        response = self._head_object(key)
+        response = self.head_object(key)
         storage_class = response.get("StorageClass", "STANDARD")
         if storage_class not in FROZEN and "ArchiveStatus" not in response:
             return GlacierStatus(GlacierState.READABLE, storage_class)
@@ -701,6 +703,14 @@ def _check_range_honored(key: str, params: Mapping[str, Any], response: Mapping[
 
 
 # The functions below are part of the released library interface. New code calls the S3Store methods instead.
+
+
+def put(store: S3Store, request: PutRequest, features: S3Features, *, allow_unconditional: bool) -> ObjectInfo:
+    return store.checked_put(request, features, allow_unconditional=allow_unconditional)
+
+
+def send(store: S3Store, request: PutRequest, features: S3Features, *, confirm_conflict: bool) -> ObjectInfo:
+    return store.send_put(request, features, confirm_conflict=confirm_conflict)
 
 
 def delete(store: S3Store, retrier: Retrier, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:

@@ -12,7 +12,7 @@ from kio.serial import entity_reader, entity_writer
 
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.records import Record, iter_records
-from tierd.wire.generic_codec import _element, _zero
+from tierd.wire.generic_codec import _convert_element, _zero_value
 from tierd.wire.schema_decoder import FieldSpec, field_specs
 
 T0 = 1_700_000_000_000
@@ -162,14 +162,16 @@ def build(schema: Any, fields: dict[str, Any]) -> Any:
         if shape.name in fields:
             values[shape.name] = _filled(shape, fields[shape.name])
         else:
-            values[shape.name] = _zero(shape) if shape.default is dataclasses.MISSING else shape.default
+            values[shape.name] = _zero_value(shape) if shape.default is dataclasses.MISSING else shape.default
     return schema(**values)
 
 
 def _filled(shape: FieldSpec, value: Any) -> Any:
     def one(item: Any) -> Any:
         return (
-            build(shape.entity, item) if shape.entity is not None and isinstance(item, dict) else _element(shape, item)
+            build(shape.entity, item)
+            if shape.entity is not None and isinstance(item, dict)
+            else _convert_element(shape, item)
         )
 
     return tuple(map(one, value)) if shape.array and value is not None else one(value)

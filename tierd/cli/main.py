@@ -53,6 +53,8 @@ EXIT_CODES = {
     Exit.REFUSED: "Refused to run: directory in use, wrong bucket, or bucket owned by another instance.",
     Exit.BUCKET_SILENT: "The bucket is unavailable or not claimed.",
 }
+_MODULES = {"pause": "pause_resume", "resume": "pause_resume", "restore": "restore.command", "demo": "demo.command"}
+"""The commands whose module is not named after them."""
 
 
 class LazyCommandGroup(click.Group):
@@ -65,7 +67,7 @@ class LazyCommandGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         name = "import_logs" if cmd_name == "import" else cmd_name.replace("-", "_")
-        command = getattr(importlib.import_module(f"tierd.cli.{name}"), name)
+        command = getattr(importlib.import_module(f"tierd.cli.commands.{_MODULES.get(name, name)}"), name)
         assert isinstance(command, click.Command)
         return command
 

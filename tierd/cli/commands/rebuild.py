@@ -27,7 +27,7 @@ _MAX_LISTED_DIFFERENCES = 1000
 @location_options
 @dry_run_option
 @json_option
-def rebuild_catalog(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
+def rebuild(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Rebuild the catalog from the bucket, and list how the old catalog differed. Stop tierd first.
 
     tierd also rebuilds a missing catalog at startup, but this command shows its progress and does not claim the bucket.

@@ -15,7 +15,7 @@ from tierd.tiering.watch.partition_updates import with_ends
 class TailTracker(Protocol):
     """The broker component that tracks the partitions at whose end consumers are waiting."""
 
-    tell: Callable[[tuple[PartitionId, ...]], None]
+    on_change: Callable[[tuple[PartitionId, ...]], None]
     """Called with all of those partitions whenever the set changes."""
 
 
@@ -38,7 +38,7 @@ class WatchSession:
         self._unconfirmed: set[PartitionId] = set()
         """Replicas that a previous tierer reported and the current one has not reported yet."""
         self._tailed: tuple[PartitionId, ...] = ()
-        sink.tails.tell = self._set_tailed
+        sink.tails.on_change = self._set_tailed
         client.rpc.register(m.EndOffsetsChanged.handled_by(self._apply_end_offsets))
         self._mirror.subscribe()
         client.subscribe(m.PollReplicas(), self._apply_replicas, "Kafka's log directories")

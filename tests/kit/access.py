@@ -17,6 +17,7 @@ from kio.index import load_response_schema
 from broker.client import Client, batch
 from kit.access_cases import T1, T2, Case, Grant, IdOf, cases, cluster
 from kit.kafka import Kafka
+from kit.paths import TESTS
 from kit.tiers import until
 from tierd.broker.common.acl_operations import Operation as Op
 from tierd.broker.security.acl_binding import CLUSTER_NAME, PatternType, PermissionType, ResourceType
@@ -25,7 +26,7 @@ from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
 
 MASTER, USER = "127.0.0.2", "127.0.0.1"
 EVERYBODY_ELSE = "User:ANONYMOUS"
-RECORDING = Path(__file__).parent.parent / "broker" / "security" / "kafka-access.json"
+RECORDING = TESTS / "broker" / "security" / "kafka-access.json"
 
 _SHOWN = {"name", "topic", "topic_name", "group_id", "transactional_id", "resource_name"}
 _SHOWN |= {"user", "key"}

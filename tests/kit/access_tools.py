@@ -11,9 +11,10 @@ from typing import Final
 
 from kit import tools
 from kit.kafka import Kafka
+from kit.paths import TESTS
 from kit.tools import Tools
 
-RECORDING: Final = Path(__file__).parent.parent / "e2e" / "kafka-access-tools.json"
+RECORDING: Final = TESTS / "e2e" / "kafka-access-tools.json"
 SETTINGS: Final = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users": "User:ANONYMOUS",

@@ -17,7 +17,8 @@ from kit import bucket, traffic
 from kit.bucket import Remotely
 from kit.daemon import Daemon, DidNotStart
 from kit.deeds import DEEDS, LONG, SHORT, choose
-from kit.mined import BROKER, MINE, Mine, hit_file
+from kit.mined import BROKER, MINE, MODULE, Mine, hit_file
+from kit.paths import TESTS
 from kit.reckoning import Reckoning
 from kit.streams import Follower, Ledger, Writer
 from kit.tiers import until
@@ -62,10 +63,8 @@ class Rounds:
         self.mine = self.place / "mine.json"
         given = SETTINGS | self.remotely.settings | self.settings
         sets = [word for pair in given.items() for word in ("--set", "=".join(pair))]
-        env = {MINE: str(self.mine), "PYTHONPATH": str(Path(__file__).parents[1])} | self.remotely.env
-        self.daemon = Daemon(
-            self.place / "data", self.remotely.url, None, sets, env, program=("-m", "kit.mined"), warm=True
-        )
+        env = {MINE: str(self.mine), "PYTHONPATH": str(TESTS)} | self.remotely.env
+        self.daemon = Daemon(self.place / "data", self.remotely.url, None, sets, env, program=("-m", MODULE), warm=True)
         self.ledgers = {LONG: Ledger(LONG, 1_000), SHORT: Ledger(SHORT, 1_000)}
         self._pause = threading.Event()
         self._trying = threading.Thread()

@@ -14,12 +14,13 @@ from queue import Empty, Queue
 from typing import Any
 
 from kit import nursery
+from kit.paths import KIT
 from kit.ports import free_ports
 from tierd.cli.common.control_client import NotRunning, send_request
 
 READY = "tierd ready on "
 START_S = 60
-LEAN = Path(__file__).with_name("lean")
+LEAN = KIT / "lean"
 
 
 class DidNotStart(AssertionError):

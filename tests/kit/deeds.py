@@ -29,7 +29,7 @@ DEEDS: dict[str, tuple[Step, ...]] = {
         Step(BROKER, rf"^fsync_(file|dir) .*/data/{LONG}-0", 5),
     ),
     "copy": (
-        Step(TIERER, r"^catalog\.(started|finished)$", 3),
+        Step(TIERER, r"^catalog\.mark_copy_(started|finished)$", 3),
         Step(TIERER, rf"{_CHANGES} \S*{LONG}-\S*\.(log|indexes|rsm-manifest)$", 4),
         Step(TIERER, rf"{_CHANGES} \S*tierd/partitions/{LONG}-"),
         Step(TIERER, rf"^(write_new|open|pwrite|truncate|fsync|fsync_file|replace) .*{_FOLDER}", 20),
@@ -42,7 +42,7 @@ DEEDS: dict[str, tuple[Step, ...]] = {
     "retain": (
         Step(BROKER, r"^(write_new|replace) .*/log-start-offset-checkpoint", 2),
         Step(BROKER, rf"^replace .*/data/{SHORT}-0/.*\.deleted$", 5),
-        Step(TIERER, r"^catalog\.(set_log_start|release|deleting|deleted)$", 4),
+        Step(TIERER, r"^catalog\.(set_log_start|release|mark_delete_(started|finished))$", 4),
         Step(TIERER, rf"^bucket\.delete \S*{SHORT}-", 3),
         Step(TIERER, rf"^unlink .*/bucket/{SHORT}-.*\.(rsm-manifest|log|indexes)$", 3),
     ),
@@ -54,7 +54,9 @@ DEEDS: dict[str, tuple[Step, ...]] = {
         Step(BROKER, r"^registry\.(mark_deleted|forget)$", 2),
         Step(BROKER, r"^replace .*-delete$"),
         Step(BROKER, r"^(unlink|rmdir) .*-delete(/|$)", 9),
-        Step(TIERER, r"^catalog\.(set_topic|topic_written|release|deleting|deleted|drop_partition)$", 6),
+        Step(
+            TIERER, r"^catalog\.(set_topic|mark_topic_clean|release|mark_delete_(started|finished)|drop_partition)$", 6
+        ),
         Step(TIERER, rf"{_CHANGES} \S*tierd/topics/gone-"),
         Step(TIERER, r"^bucket\.delete \S*gone-", 3),
         Step(TIERER, r"^bucket\.delete \S*tierd/partitions/gone-"),

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from kit.paths import KIT
 from kit.traffic import Message
 
-MODULE = Path(__file__).parent / "go"
+MODULE = KIT / "go"
 BUILD_S, RUN_S = 600, 90
 
 

@@ -7,7 +7,9 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-ARCHIVES = Path(__file__).resolve().parent.parent / "golden"
+from kit.paths import TESTS
+
+ARCHIVES = TESTS / "golden"
 
 
 @functools.cache

@@ -23,6 +23,7 @@ from queue import Empty, Queue
 import pytest
 
 from kit.answers import LATEST, Asker
+from kit.paths import KIT
 from kit.ports import free_ports
 from kit.tiers import until
 from tierd.base.ids import Uuid
@@ -30,7 +31,7 @@ from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.metadata_files import parse_meta_properties, parse_partition_metadata
 
-JAVA = Path(__file__).parent / "java"
+JAVA = KIT / "java"
 NODE_ID = 1
 VOTERS = "controller.quorum.voters"
 START_S = 180

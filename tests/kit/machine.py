@@ -20,7 +20,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
-from kit import nursery
+from kit import mortal_tierer, nursery
 from kit.clock import FakeClock
 from kit.model_disk import ModelDisk, PowerCut
 from tierd.base.errors import RemoteUnavailable, StartRefused
@@ -37,7 +37,7 @@ from tierd.tiering.service.client import TiererClient
 
 Result = TypeVar("Result")
 
-_TIERER = "kit.mortal_tierer"
+_TIERER = mortal_tierer.__name__
 HANG_S = 600
 """What takes longer never ends: no machine is so busy."""
 nursery.instead_of({_TIERER: (_TIERER,)}, nursery.of_tests)

@@ -20,15 +20,20 @@ from typing import Any
 
 from kit import nursery
 
+MODULE = __spec__.name
+"""The name to pass to `python -m`."""
 MINE = "TIERD_MINE"
 BROKER, TIERER = "broker", "tierer"
 _DISK = ("open", "write_new", "fsync_file", "fsync_dir", "replace", "link_new", "unlink", "mkdir", "rmdir", "set_mtime")
 _FILE = ("pwrite", "truncate", "fsync")
 _STORE, _UPLOAD = ("put", "begin_upload", "delete", "abort_upload"), ("put_part", "complete", "abort")
 _REGISTRY = ("add", "mark_deleted", "forget", "put")
-_CATALOG = ("put", "started", "finished", "deleting", "deleted", "release", "know", "set_log_start", "set_copied_to",
-            "head_taken", "touch_heads", "drop_partition", "set_topic", "take_topic", "topic_written",
-            "rewrapped", "never_sent", "know_all", "touch_head", "forget", "touch_topic")  # fmt: skip
+_CATALOG = (
+    "put", "mark_copy_started", "mark_copy_finished", "mark_delete_started", "mark_delete_finished", "release",
+    "ensure_partition", "ensure_partitions", "set_log_start", "set_copied_to", "mark_head_clean", "mark_head_dirty",
+    "mark_all_heads_dirty", "drop_partition", "reset_partition", "set_topic", "load_topic_file", "mark_topic_clean",
+    "mark_topic_dirty", "record_rewrap", "discard_unsent",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +42,7 @@ class Mine:
 
     role: str
     step: str
-    """A regular expression over steps such as `replace /b/t.tmp /b/t`, `catalog.finished`, `bucket.put KEY`."""
+    """A regular expression over steps such as `replace /b/t.tmp /b/t`, `catalog.release`, `bucket.put KEY`."""
     nth: int
     after: bool
     victims: tuple[str, ...]
@@ -197,7 +202,7 @@ def main() -> None:
     sapper = Sapper(BROKER, file)
     sapper.nursery = tierers.pid
     lay_wires(sapper)
-    nursery.instead_of({"tierd.tiering": ("kit.mined", TIERER)}, lambda: tierers)
+    nursery.instead_of({"tierd.tiering": (MODULE, TIERER)}, lambda: tierers)
     tierd()
 
 

@@ -30,6 +30,8 @@ from typing import IO, Any, NoReturn
 from kio.index import load_request_schema, load_response_schema
 from kio.schema.index import api_key_map, schema_name_map
 
+from kit.paths import KIT, REPOSITORY, TESTS
+
 _KNOWN = (
     "kio.static.primitive",
     "tierd.cli.main",
@@ -80,9 +82,8 @@ def _adopting() -> Iterator[None]:
 def of_tests() -> Nursery:
     """That of this process, which lives as long."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    tests = Path(__file__).parents[1]
-    paths = os.pathsep.join(map(str, (tests / "kit" / "lean", tests, tests.parent)))
-    command = [sys.executable, "-P", "-m", "kit.nursery", str(theirs.fileno()), " " * _LINE_BYTES]
+    paths = os.pathsep.join(map(str, (KIT / "lean", TESTS, REPOSITORY)))
+    command = [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), " " * _LINE_BYTES]
     with theirs:
         process = subprocess.Popen(
             command, pass_fds=[theirs.fileno()], env=os.environ | {"PYTHONPATH": paths, "MALLOC_ARENA_MAX": "2"}

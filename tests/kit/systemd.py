@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kit import tiers
+from kit.paths import REPOSITORY
 
 SYSTEMD = "/lib/systemd/systemd"
 NAMESPACES = ("--fork", "--kill-child", "--pid", "--mount", "--cgroup", "--uts", "--ipc")
@@ -86,5 +87,5 @@ def running() -> Iterator[Systemd]:
 
 def seen_by_services() -> str:
     """Settings of a unit that show it what this Python is made of, although that may lie in somebody's home."""
-    source = Path(__file__).resolve().parents[2]
-    return "ProtectHome=tmpfs\nBindReadOnlyPaths=" + " ".join(dict.fromkeys([sys.prefix, sys.base_prefix, str(source)]))
+    paths = dict.fromkeys([sys.prefix, sys.base_prefix, str(REPOSITORY)])
+    return "ProtectHome=tmpfs\nBindReadOnlyPaths=" + " ".join(paths)

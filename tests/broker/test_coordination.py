@@ -1,4 +1,4 @@
-"""Who coordinates, and what is known of a group's members: over a real socket, with real clients."""
+"""Coordinator lookup and stored member metadata, tested over a socket with real clients."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,7 +35,7 @@ def stored_groups(broker: Running) -> list[GroupRecord]:
     ]
 
 
-def test_a_member_is_stored_with_the_host_it_came_from(broker: Running) -> None:
+def test_stored_member_has_its_client_host(broker: Running) -> None:
     address = "{}:{}".format(*broker.address)
     traffic.produce_confluent(address, "t", traffic.stream("t", 0, 10, 10))
     traffic.group_confluent(address, "t", "g", 10)
@@ -44,7 +44,7 @@ def test_a_member_is_stored_with_the_host_it_came_from(broker: Running) -> None:
 
 
 @pytest.mark.parametrize("version", [1, 3, 4, 6])
-def test_this_node_coordinates_transactions(broker: Running, version: int) -> None:
+def test_find_coordinator_returns_this_node_for_transactions(broker: Running, version: int) -> None:
     with Client(broker.address) as client:
         asked = {"key": "x", "key_type": 1, "coordinator_keys": ("x",)}
         answer = client.call(int(ApiKey.FIND_COORDINATOR), version, **asked)

@@ -1,4 +1,4 @@
-"""What groups may take: over a real socket, each refused with a code, and the broker's memory stays what it is."""
+"""Group size and memory limits, tested over a socket: each returns an error code and retains no memory."""
 
 import asyncio
 import datetime
@@ -18,7 +18,7 @@ from tierd.wire.errors import ErrorCode
 
 JOIN, SYNC, COMMIT, LEAVE = ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.OFFSET_COMMIT, ApiKey.LEAVE_GROUP
 V3 = 3
-"""A version of JoinGroup that needs no id first."""
+"""A version of JoinGroup that does not require a member id first."""
 
 
 def started(root: Path, **limits: Any) -> Any:
@@ -27,15 +27,15 @@ def started(root: Path, **limits: Any) -> Any:
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Running]:
-    with started(tmp_path) as made:
-        yield made
+    with started(tmp_path) as instance:
+        yield instance
 
 
 def coordinator(broker: Running) -> GroupCoordinator:
     return broker.broker.components.coordinator
 
 
-def asked(group: str = "g", metadata: bytes = b"meta", member_id: str = "", **extra: Any) -> dict[str, Any]:
+def join_fields(group: str = "g", metadata: bytes = b"meta", member_id: str = "", **extra: Any) -> dict[str, Any]:
     values: dict[str, Any] = {
         "group_id": group,
         "session_timeout": datetime.timedelta(seconds=10),
@@ -48,7 +48,7 @@ def asked(group: str = "g", metadata: bytes = b"meta", member_id: str = "", **ex
 
 
 def join(client: Client, *args: Any, **values: Any) -> Any:
-    return client.call(int(JOIN), V3, **asked(*args, **values))
+    return client.call(int(JOIN), V3, **join_fields(*args, **values))
 
 
 def commit(client: Client, group: str, metadata: str = "") -> int:
@@ -66,19 +66,19 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
 
-def test_a_member_that_no_record_could_hold_is_refused_and_nothing_of_it_kept(broker: Running) -> None:
+def test_oversized_member_is_rejected_without_retaining_memory(broker: Running) -> None:
     large = b"x" * (40 * MIB)
     before = resident_bytes()
     with Client(broker.address) as client:
         for number in range(12):
             answer = join(client, f"g{number}", large)
             assert answer.error_code == ErrorCode.UNKNOWN_SERVER_ERROR
-    assert resident_bytes() - before < 300 * MIB  # what one request needs on both sides of the socket
+    assert resident_bytes() - before < 300 * MIB  # the buffers of one request in the client and the broker
     assert coordinator(broker).memory.held_bytes == 0
     assert not broker.call(lambda: next(iter(coordinator(broker)._shards.ready.values())).groups)
 
 
-def test_a_newcomer_that_makes_the_group_too_large_leaves_it_as_it_is(broker: Running) -> None:
+def test_join_that_overflows_the_group_record_leaves_group_unchanged(broker: Running) -> None:
     with Client(broker.address) as one, Client(broker.address) as other:
         member = join(one, "g", b"x" * 600_000).member_id
         assert one.call(int(SYNC), 3, **sync(member, b"work")).error_code == ErrorCode.NONE
@@ -92,7 +92,7 @@ def sync(member: str, work: bytes) -> dict[str, Any]:
     return {"group_id": "g", "generation_id": 1, "member_id": member, "assignments": rows}
 
 
-def test_an_assignment_that_no_record_could_hold_is_refused_as_by_kafka(broker: Running) -> None:
+def test_oversized_assignment_is_rejected_as_in_kafka(broker: Running) -> None:
     with Client(broker.address) as client:
         member = join(client).member_id
         answer = client.call(int(SYNC), 3, **sync(member, b"x" * (2 * MIB)))
@@ -101,15 +101,15 @@ def test_an_assignment_that_no_record_could_hold_is_refused_as_by_kafka(broker: 
         assert (again.error_code, again.generation_id) == (ErrorCode.NONE, 2)
 
 
-def test_a_follower_may_not_leave_assignments_with_the_broker(broker: Running) -> None:
+def test_follower_cannot_send_large_assignments(broker: Running) -> None:
     with Client(broker.address) as one, Client(broker.address) as other:
         leader = join(one).member_id
-        other.send(int(JOIN), V3, **asked())
+        other.send(int(JOIN), V3, **join_fields())
         broker.run(_members(broker, 2))
         assert join(one, member_id=leader).error_code == ErrorCode.NONE
         follower = other.answer(int(JOIN), V3).member_id
-        asked_sync = sync(follower, b"x" * 100_000) | {"generation_id": 2}
-        assert other.call(int(SYNC), 3, **asked_sync).error_code == ErrorCode.INVALID_REQUEST
+        sync_request = sync(follower, b"x" * 100_000) | {"generation_id": 2}
+        assert other.call(int(SYNC), 3, **sync_request).error_code == ErrorCode.INVALID_REQUEST
 
 
 async def _members(broker: Running, count: int) -> None:
@@ -120,7 +120,7 @@ async def _members(broker: Running, count: int) -> None:
         await asyncio.sleep(0)
 
 
-def test_a_full_group_takes_nobody_more(tmp_path: Path) -> None:
+def test_full_group_rejects_new_members(tmp_path: Path) -> None:
     with started(tmp_path, max_size=1) as broker, Client(broker.address) as one, Client(broker.address) as other:
         member = join(one).member_id
         refused = join(other)
@@ -130,14 +130,14 @@ def test_a_full_group_takes_nobody_more(tmp_path: Path) -> None:
         assert join(other).error_code == ErrorCode.NONE
 
 
-def test_metadata_of_an_offset_has_the_length_that_is_set(tmp_path: Path) -> None:
+def test_offset_metadata_length_is_limited(tmp_path: Path) -> None:
     with started(tmp_path, offset_metadata=10) as broker, Client(broker.address) as client:
         client.create("t")
         assert commit(client, "g", "x" * 11) == ErrorCode.OFFSET_METADATA_TOO_LARGE
         assert commit(client, "g", "x" * 10) == ErrorCode.NONE
 
 
-def test_all_groups_together_keep_to_their_memory(tmp_path: Path) -> None:
+def test_groups_share_one_memory_limit(tmp_path: Path) -> None:
     with started(tmp_path, memory_bytes=MIB) as broker, Client(broker.address) as client:
         client.create("t")
         assert commit(client, "early") == ErrorCode.NONE
@@ -158,7 +158,7 @@ def test_all_groups_together_keep_to_their_memory(tmp_path: Path) -> None:
         assert join(client, "g0", b"x" * 10_000).error_code == ErrorCode.NONE
 
 
-def test_groups_with_neither_members_nor_offsets_make_room(tmp_path: Path) -> None:
+def test_idle_groups_are_deleted_to_free_memory(tmp_path: Path) -> None:
     with started(tmp_path, memory_bytes=MIB) as broker, Client(broker.address) as client:
         client.create("t")
         commit(client, "kept")
@@ -175,7 +175,7 @@ def test_groups_with_neither_members_nor_offsets_make_room(tmp_path: Path) -> No
         assert broker.call(lambda: sorted(next(iter(coordinator(broker)._shards.ready.values())).groups)) == groups
 
 
-def test_what_is_refused_takes_no_room(tmp_path: Path) -> None:
+def test_rejected_joins_use_no_memory(tmp_path: Path) -> None:
     with started(tmp_path, memory_bytes=MIB) as broker, Client(broker.address) as client:
         join(client)
         for _ in range(20):
@@ -184,14 +184,14 @@ def test_what_is_refused_takes_no_room(tmp_path: Path) -> None:
         assert join(client, "h").error_code == ErrorCode.NONE
 
 
-def test_members_that_start_together_are_gathered_when_asked_for(tmp_path: Path) -> None:
+def test_initial_delay_puts_members_in_one_generation(tmp_path: Path) -> None:
     with (
         started(tmp_path, initial_delay_ms=300) as broker,
         Client(broker.address) as one,
         Client(broker.address) as two,
     ):
-        one.send(int(JOIN), V3, **asked())
-        two.send(int(JOIN), V3, **asked())
+        one.send(int(JOIN), V3, **join_fields())
+        two.send(int(JOIN), V3, **join_fields())
         answers = [one.answer(int(JOIN), V3), two.answer(int(JOIN), V3)]
         assert [answer.generation_id for answer in answers] == [1, 1]
         assert sorted(len(answer.members) for answer in answers) == [0, 2]

@@ -1,4 +1,4 @@
-"""`__consumer_offsets` as the groups see it, and what becomes of offsets when topics go or the broker restarts."""
+"""`__consumer_offsets` in a running broker: replay, restarts and topic deletion."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -40,7 +40,7 @@ def committed(client: Client, group: str, topic: str) -> int:
     return int(answer.topics[0].partitions[0].committed_offset)
 
 
-def test_offsets_live_through_a_restart_and_are_never_tiered(tmp_path: Path) -> None:
+def test_offsets_survive_restart_and_are_never_tiered(tmp_path: Path) -> None:
     for run in range(3):
         with running(tmp_path, FileTier(tmp_path / "held"), offsets_topic_partitions=3) as started:
             with Client(started.address) as client:
@@ -58,7 +58,7 @@ def test_offsets_live_through_a_restart_and_are_never_tiered(tmp_path: Path) -> 
             assert {name for name, _ in started.tier.topics} == {"t"}
 
 
-def test_offsets_of_a_deleted_topic_are_forgotten(broker: Running) -> None:
+def test_offsets_of_a_deleted_topic_are_removed(broker: Running) -> None:
     with Client(broker.address) as client:
         client.create("t")
         client.create("other")
@@ -69,14 +69,14 @@ def test_offsets_of_a_deleted_topic_are_forgotten(broker: Running) -> None:
         assert (committed(client, "g", "t"), committed(client, "g", "other")) == (-1, 6)
 
 
-def test_the_coordinator_of_everything_is_this_node(broker: Running) -> None:
+def test_this_node_coordinates_groups_and_transactions(broker: Running) -> None:
     with Client(broker.address) as client:
         for key_type in (0, 1):
             answer = client.call(FIND, 2, key="x", key_type=key_type)
             assert (answer.error_code, answer.node_id, answer.port) == (0, 1, broker.address[1])
 
 
-def test_replay_gives_every_batch_in_order(broker: Running) -> None:
+def test_replay_yields_every_batch_in_order(broker: Running) -> None:
     port = broker.broker.components.coordinator._log
     assert broker.run(port.ensure()) == 3 == port.count()
     for number in range(50):
@@ -94,7 +94,7 @@ def test_replay_gives_every_batch_in_order(broker: Running) -> None:
         broker.call(lambda: port.append(9, pieces[0]))
 
 
-def test_missing_partitions_of_an_adopted_offsets_topic_are_made(tmp_path: Path) -> None:
+def test_missing_partitions_of_adopted_offsets_topic_are_created(tmp_path: Path) -> None:
     with running(tmp_path, offsets_topic_partitions=3) as started, Client(started.address) as client:
         client.create("t")
         commit(client, "g", "t", 1)

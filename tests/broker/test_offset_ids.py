@@ -1,4 +1,4 @@
-"""OffsetCommit and OffsetFetch 10: the same offsets whether topics go by name or by id."""
+"""OffsetCommit and OffsetFetch version 10, which identify topics by id."""
 
 from typing import Any
 from uuid import UUID
@@ -14,14 +14,14 @@ UNKNOWN = UUID(int=77)
 
 @pytest.fixture
 def group(client: Client) -> Client:
-    """The coordinator of group `g` is ready."""
+    """A client for which the coordinator of group `g` is ready."""
     for topic in ("t", "u"):
         client.create(topic, 2)
     client.call(FIND, 4, key_type=0, coordinator_keys=["g"])
     return client
 
 
-def ident(client: Client, name: str) -> Any:
+def id_of(client: Client, name: str) -> Any:
     return client.call(METADATA, 12, topics=[{"name": name, "topic_id": None}]).topics[0].topic_id
 
 
@@ -50,7 +50,7 @@ def fetch(client: Client, topics: dict[Any, list[int]] | None, version: int = 10
 
 
 def test_offsets_by_id_and_by_name_are_the_same(group: Client) -> None:
-    t, u = ident(group, "t"), ident(group, "u")
+    t, u = id_of(group, "t"), id_of(group, "u")
     assert commit(group, {t: {0: 5, 1: 6}, u: {1: 7}}) == {(t, 0): 0, (t, 1): 0, (u, 1): 0}
     assert fetch(group, {"t": [0, 1], "u": [1]}, 9) == {("t", 0): (5, 0), ("t", 1): (6, 0), ("u", 1): (7, 0)}
     assert commit(group, {"t": {0: 8}}, 9) == {("t", 0): 0}
@@ -58,8 +58,8 @@ def test_offsets_by_id_and_by_name_are_the_same(group: Client) -> None:
     assert fetch(group, None) == {(t, 0): (8, 0), (t, 1): (6, 0), (u, 1): (7, 0)}
 
 
-def test_an_id_that_nobody_has_is_said_and_the_others_are_kept(group: Client) -> None:
-    t, unknown = ident(group, "t"), int(ErrorCode.UNKNOWN_TOPIC_ID)
+def test_unknown_topic_id_fails_only_its_own_partitions(group: Client) -> None:
+    t, unknown = id_of(group, "t"), int(ErrorCode.UNKNOWN_TOPIC_ID)
     assert commit(group, {UNKNOWN: {0: 1, 1: 2}, t: {0: 5, 9: 1}}) == {
         (t, 0): 0,
         (t, 9): int(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION),
@@ -69,11 +69,11 @@ def test_an_id_that_nobody_has_is_said_and_the_others_are_kept(group: Client) ->
     assert fetch(group, {UNKNOWN: [3], t: [0]}) == {(t, 0): (5, 0), (UNKNOWN, 3): (-1, unknown)}
 
 
-def test_a_topic_made_again_begins_without_offsets(group: Client) -> None:
-    old = ident(group, "t")
+def test_recreated_topic_has_no_offsets(group: Client) -> None:
+    old = id_of(group, "t")
     commit(group, {old: {0: 5}})
     group.call(20, 6, topics=[{"name": "t", "topic_id": None}], timeout=5000)
     assert fetch(group, None) == {}
     group.create("t", 2)
     assert commit(group, {old: {0: 6}}) == {(old, 0): ErrorCode.UNKNOWN_TOPIC_ID}
-    assert fetch(group, {ident(group, "t"): [0]}) == {(ident(group, "t"), 0): (-1, 0)}
+    assert fetch(group, {id_of(group, "t"): [0]}) == {(id_of(group, "t"), 0): (-1, 0)}

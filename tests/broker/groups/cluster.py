@@ -1,4 +1,4 @@
-"""One group and a clock, for tests of the state machine."""
+"""A harness that drives the classic group state machine with a simulated clock."""
 
 import itertools
 
@@ -22,7 +22,7 @@ _ids = itertools.count(1)
 
 
 class Cluster:
-    """A group and a clock; answers are kept by ticket."""
+    """One group and a clock. Responses are stored by ticket."""
 
     def __init__(self, limits: GroupLimits | None = None) -> None:
         self.group = ClassicGroup("g", limits or GroupLimits())
@@ -48,7 +48,7 @@ class Cluster:
         id_required: bool = False,
         knows_skip: bool = True,
     ) -> str:
-        """The ticket."""
+        """Send JoinGroup and return its ticket."""
         ticket = f"join{next(_ids)}"
         ask = JoinRequest(
             ticket=ticket,
@@ -90,12 +90,12 @@ class Cluster:
         return ticket
 
     def pass_time(self, by_ms: int) -> None:
-        """Tick whenever the group wants to be woken."""
+        """Advance the clock, calling `tick` at each of the group's deadlines."""
         end = self.now + by_ms
         while self.group.wake_ms is not None and self.group.wake_ms <= end:
             self.now = max(self.now, self.group.wake_ms)
             self.did(self.group.tick(self.now))
-            assert self.group.wake_ms is None or self.group.wake_ms > self.now, "would tick for ever"
+            assert self.group.wake_ms is None or self.group.wake_ms > self.now, "the deadline did not advance"
         self.now = end
 
     def joined(self, ticket: object) -> JoinResult:

@@ -1,4 +1,4 @@
-"""Members of one classic group, each with a client's own sense: join, sync, beat, and begin again when told."""
+"""Simulated members of a large classic group, which join, sync, heartbeat and rejoin as real clients do."""
 
 import asyncio
 import json
@@ -11,17 +11,17 @@ from tierd.wire.errors import ErrorCode
 from .rig import Rig, join, ms, request, sync
 
 PARTITIONS: Final = 2_000
-MOST_ROUNDS: Final = 100
+MAX_ROUNDS: Final = 100
 _STEPS: Final = 10
-_MOST_STEPS: Final = 2_000
-"""Of the loop in one round; the more while nobody is answered: the log is being read."""
+_MAX_STEPS: Final = 2_000
+"""Maximum event loop iterations per round. Many are needed while the log is being loaded."""
 _HOUR: Final = ms(3_600_000)
-_AGAIN: Final = {ErrorCode.REBALANCE_IN_PROGRESS, ErrorCode.NOT_COORDINATOR, ErrorCode.COORDINATOR_NOT_AVAILABLE}
-_AGAIN |= {ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
+_RETRIABLE: Final = {ErrorCode.REBALANCE_IN_PROGRESS, ErrorCode.NOT_COORDINATOR, ErrorCode.COORDINATOR_NOT_AVAILABLE}
+_RETRIABLE |= {ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
 
 
 class Crowd:
-    """The group and its members; `rig` may be another one after a restart."""
+    """A group and its members. `rig` is replaced by a restart."""
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
@@ -36,7 +36,7 @@ class Crowd:
         self._busy |= {member: asyncio.create_task(member.settle()) for member in new}
 
     def restart(self) -> None:
-        """The broker begins again: whoever waited for an answer has lost its connection."""
+        """Restart the broker. Members that were waiting for a response lose their connection."""
         for task in self._busy.values():
             task.cancel()
         self._busy.clear()
@@ -49,21 +49,21 @@ class Crowd:
             self.members.remove(member)
 
     async def calm(self) -> None:
-        """Everybody beats, and joins again where told, until nothing moves; then each partition has one reader."""
-        for _ in range(MOST_ROUNDS):
+        """Heartbeat and rejoin until the group is stable, then check that each partition has one owner."""
+        for _ in range(MAX_ROUNDS):
             if not await self.round():
                 break
         else:
-            raise AssertionError(f"no calm after {MOST_ROUNDS} rounds")
+            raise AssertionError(f"not stable after {MAX_ROUNDS} rounds")
         assert len({member.generation for member in self.members}) == 1
         assert sorted(place for member in self.members for place in member.work) == list(range(PARTITIONS))
 
     async def round(self) -> bool:
-        """One beat of each that does not wait for an answer; whether anybody waits or had to join again."""
+        """Send a heartbeat from each idle member. Return whether any member is waiting or had to rejoin."""
         for member in self.members:
             if member not in self._busy:
                 self._busy[member] = asyncio.create_task(member.beat())
-        for step in range(_MOST_STEPS):
+        for step in range(_MAX_STEPS):
             await asyncio.sleep(0)
             if step > _STEPS and any(task.done() for task in self._busy.values()):
                 break
@@ -83,7 +83,7 @@ class Member:
         self.work: list[int] = []
 
     async def settle(self) -> bool:
-        """Join and sync until it has its work."""
+        """Join and sync until the member has an assignment."""
         while not await self._joined():
             await asyncio.sleep(0)
         return True
@@ -94,37 +94,37 @@ class Member:
         if answer.error_code == ErrorCode.MEMBER_ID_REQUIRED:
             self.id = answer.member_id
             return False
-        if not self._is_well(answer.error_code):
+        if not self._is_success(answer.error_code):
             return False
         self.id, self.generation = answer.member_id, answer.generation_id
         leads = answer.leader == self.id and not answer.skip_assignment
         plan = share([row.member_id for row in answer.members]) if leads else {}
-        told = sync(5, self.id, self.generation, plan, group_instance_id=self.instance_id)
-        synced = await self._crowd.rig.ask(ApiKey.SYNC_GROUP, 5, told)
-        if not self._is_well(synced.error_code):
+        sync_request = sync(5, self.id, self.generation, plan, group_instance_id=self.instance_id)
+        synced = await self._crowd.rig.ask(ApiKey.SYNC_GROUP, 5, sync_request)
+        if not self._is_success(synced.error_code):
             return False
         self.work = json.loads(synced.assignment)
         return True
 
-    def _is_well(self, code: int) -> bool:
+    def _is_success(self, code: int) -> bool:
         if code == ErrorCode.UNKNOWN_MEMBER_ID:
             self.id = ""
         else:
-            assert code in _AGAIN or code == ErrorCode.NONE, ErrorCode(code)
+            assert code in _RETRIABLE or code == ErrorCode.NONE, ErrorCode(code)
         return code == ErrorCode.NONE
 
     async def beat(self) -> bool:
-        """Whether it had to join again."""
+        """Send a heartbeat and return whether the member had to rejoin."""
         who: dict[str, Any] = {"member_id": self.id, "generation_id": self.generation}
         asked = request(ApiKey.HEARTBEAT, 4, group_id="g", group_instance_id=self.instance_id, **who)
         answer = await self._crowd.rig.ask(ApiKey.HEARTBEAT, 4, asked)
-        if self._is_well(answer.error_code):
+        if self._is_success(answer.error_code):
             return False
         return await self.settle()
 
 
 def share(members: list[str]) -> dict[str, bytes]:
-    """What a leader says: each gets every so manieth partition."""
+    """Assign the partitions round-robin, as a group leader would."""
     count = len(members)
     return {
         member: json.dumps(list(range(number, PARTITIONS, count))).encode() for number, member in enumerate(members)

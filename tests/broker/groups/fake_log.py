@@ -1,4 +1,4 @@
-"""`__consumer_offsets` in memory, topics and a node: what `groups.ports` asks for."""
+"""In-memory fakes of the coordinator's dependencies: the offsets log, topic lookup and coordinator lookup."""
 
 from collections.abc import AsyncIterator, Callable, Iterable
 
@@ -20,7 +20,7 @@ class FakeLog:
         self.on_append: Callable[[], None] = lambda: None
         self._partitions = partitions
         self._ends: dict[int, tuple[int, int]] = {}
-        """How many bytes of a partition were walked, and the offset that follows them."""
+        """For each partition, the number of bytes scanned and the offset after them."""
         self._made = False
 
     def count(self) -> int | None:
@@ -28,7 +28,7 @@ class FakeLog:
 
     async def ensure(self) -> int:
         if self.unreadable:
-            raise DiskFull("no room for the topic")
+            raise DiskFull("no space for the topic")
         self._made = True
         return self._partitions
 
@@ -45,7 +45,7 @@ class FakeLog:
         held = self.batches.get(partition, b"")
         seen, end = self._ends.get(partition, (0, 0))
         if seen > len(held):
-            seen, end = 0, 0  # somebody has cut it
+            seen, end = 0, 0  # the test truncated the log
         end = max([end, *(header.next_offset for _, header in iter_batches(bytes(held[seen:])))])
         self._ends[partition] = len(held), end
         return end
@@ -66,7 +66,7 @@ class FakeTopics:
     def __init__(self) -> None:
         self.ids = {"t1": Uuid(b"1" * 16), "t2": Uuid(b"2" * 16)}
         self.partitions: dict[str, int] = {}
-        """Of topics that have more or less than 3."""
+        """Partition counts that differ from the default of 3."""
 
     def topic_id(self, topic: str, partition: int) -> Uuid | None:
         return self.ids.get(topic) if partition < 3 else None
@@ -84,7 +84,7 @@ class FakeTopics:
 
 class FakeNodes:
     def __init__(self) -> None:
-        self.there = True
+        self.available = True
 
     def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
-        return (1, "127.0.0.1", 19094) if self.there else None
+        return (1, "127.0.0.1", 19094) if self.available else None

@@ -1,4 +1,4 @@
-"""What groups are told of transactions."""
+"""A fake transaction verifier."""
 
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.ports import VerificationQuery
@@ -6,7 +6,7 @@ from tierd.wire.errors import ErrorCode
 
 
 class OneTransaction:
-    """Every producer has one, or is refused with *answer*; says what it was asked."""
+    """Accepts every producer, or rejects all with *answer*. Records the queries."""
 
     def __init__(self, answer: ErrorCode = ErrorCode.NONE) -> None:
         self.answer = answer

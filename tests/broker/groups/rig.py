@@ -1,4 +1,4 @@
-"""The group handlers over a fake log, requests of every version, and answers as kio entities."""
+"""A harness for the group handlers on a fake log, with request builders for every API version."""
 
 import asyncio
 import datetime
@@ -28,7 +28,7 @@ from .fake_verifier import OneTransaction
 
 
 class Rig:
-    """Handlers over a fake log; `restart` begins again with the same log."""
+    """The group handlers on a fake log."""
 
     def __init__(
         self, log: FakeLog | None = None, limits: GroupLimits | None = None, verifier: TransactionVerifier | None = None
@@ -55,7 +55,7 @@ class Rig:
         self._table = {**handlers.table(), **consumers.table(), **admin.table()}
 
     def restart(self) -> "Rig":
-        """Ids that were given out are not given out again."""
+        """Return a new coordinator on the same log. Member ids are not reused."""
         self.close()
         again = Rig(self.log)
         for _ in range(next(self._ids) - 1):
@@ -86,7 +86,7 @@ def ms(value: int) -> datetime.timedelta:
 
 
 def build(entity: Any, **values: Any) -> Any:
-    """An entity with those of *values* that its version has; lists become tuples of nested entities."""
+    """Build an entity from the *values* that its version has. Lists become tuples of nested entities."""
     module = importlib.import_module(entity.__module__)
     fields = entity.__dataclass_fields__
     ready = {}
@@ -170,7 +170,7 @@ async def error_of_commit(rig: Rig, message: Any, version: int = 9) -> int:
 
 
 async def lonely_member(rig: Rig, version: int = 9) -> str:
-    """One member in a stable group."""
+    """Create a stable group with one member and return its id."""
     answer = await rig.ask(ApiKey.JOIN_GROUP, version, join(version))
     if answer.error_code == ErrorCode.MEMBER_ID_REQUIRED:
         answer = await rig.ask(ApiKey.JOIN_GROUP, version, join(version, answer.member_id))

@@ -18,15 +18,15 @@ from .rig import Rig, commit, error_of_commit, fetched, join, lonely_member, req
 
 
 def subscription(*topics: str) -> bytes:
-    """As a Java consumer sends it: version 3, topics, no user data, nothing owned, generation -1, no rack."""
+    """Encode a subscription as a Java consumer does: version 3, no user data, nothing owned, no rack."""
     names = b"".join(struct.pack(">h", len(topic)) + topic.encode() for topic in topics)
     return struct.pack(">hi", 3, len(topics)) + names + struct.pack(">iiih", -1, 0, -1, -1)
 
 
 async def member_reading(rig: Rig, *topics: str, kind: str = "consumer", group: str = "g") -> str:
     """A stable group of one that subscribes to *topics*."""
-    said: Any = {"protocols": [{"name": "range", "metadata": subscription(*topics)}], "protocol_type": kind}
-    answer = await rig.ask(ApiKey.JOIN_GROUP, 3, join(3, group_id=group, **said))
+    fields: Any = {"protocols": [{"name": "range", "metadata": subscription(*topics)}], "protocol_type": kind}
+    answer = await rig.ask(ApiKey.JOIN_GROUP, 3, join(3, group_id=group, **fields))
     member: str = answer.member_id
     await rig.ask(ApiKey.SYNC_GROUP, 3, sync(3, member, answer.generation_id, {member: b"work"}, group_id=group))
     return member
@@ -50,7 +50,7 @@ async def deleted(rig: Rig, name: str, version: int = 2) -> int:
 
 
 async def offset_deleted(rig: Rig, topic: str, partition: int = 0) -> tuple[int, int | None]:
-    """The error of the request and that of the partition."""
+    """Return the request's error code and the partition's."""
     topics = [{"name": topic, "partitions": [{"partition_index": partition}]}]
     message = request(ApiKey.OFFSET_DELETE, 0, group_id="g", topics=topics)
     answer = await rig.ask(ApiKey.OFFSET_DELETE, 0, message)
@@ -89,7 +89,7 @@ def test_groups_are_listed_with_and_without_members(version: int) -> None:
         ({"types_filter": ("classic",), "states_filter": ("EMPTY",)}, {"alone"}),
     ],
 )
-def test_states_and_types_are_told_apart(filters: dict[str, Any], found: set[str]) -> None:
+def test_list_groups_filters_by_state_and_type(filters: dict[str, Any], found: set[str]) -> None:
     async def scenario() -> None:
         rig = Rig()
         await lonely_member(rig)
@@ -100,7 +100,7 @@ def test_states_and_types_are_told_apart(filters: dict[str, Any], found: set[str
     run(scenario())
 
 
-def test_offsets_that_cannot_be_read_are_not_an_empty_list() -> None:
+def test_unreadable_offsets_topic_fails_admin_requests() -> None:
     async def scenario() -> None:
         rig = Rig()
         await lonely_member(rig)
@@ -138,14 +138,16 @@ def test_a_group_is_described_in_each_state(version: int) -> None:
         second = asyncio.create_task(rig.ask(ApiKey.JOIN_GROUP, 3, join(3), "cc"))
         while (moving := await described(rig, "g", version)).group_state == "Stable":
             await asyncio.sleep(0)
-        assert [row.member_assignment for row in moving.members] == [b"work", b""], "what they read still"
+        assert [row.member_assignment for row in moving.members] == [b"work", b""], (
+            "assignments stay visible during a rebalance"
+        )
         second.cancel()
         rig.coordinator.close()
 
     run(scenario())
 
 
-def test_operations_are_told_when_asked_for() -> None:
+def test_authorized_operations_are_returned_on_request() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
@@ -157,7 +159,7 @@ def test_operations_are_told_when_asked_for() -> None:
     run(scenario())
 
 
-def test_a_group_goes_with_its_offsets_once_it_is_empty_and_stays_away() -> None:
+def test_deleting_an_empty_group_durably_removes_its_offsets() -> None:
     async def scenario() -> None:
         rig = Rig()
         assert await deleted(rig, "g") == ErrorCode.GROUP_ID_NOT_FOUND
@@ -182,7 +184,7 @@ def test_a_group_goes_with_its_offsets_once_it_is_empty_and_stays_away() -> None
 
 
 @pytest.mark.parametrize("version", range(API[ApiKey.DELETE_GROUPS].last + 1))
-def test_offsets_without_a_group_are_deleted_too(version: int) -> None:
+def test_delete_groups_removes_offsets_of_a_never_joined_group(version: int) -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
@@ -192,7 +194,7 @@ def test_offsets_without_a_group_are_deleted_too(version: int) -> None:
     run(scenario())
 
 
-def test_offsets_are_deleted_of_topics_that_nobody_reads() -> None:
+def test_offset_delete_removes_only_unsubscribed_topics() -> None:
     async def scenario() -> None:
         rig = Rig()
         assert await offset_deleted(rig, "t1") == (ErrorCode.GROUP_ID_NOT_FOUND, None)
@@ -204,7 +206,7 @@ def test_offsets_are_deleted_of_topics_that_nobody_reads() -> None:
         rig.log.full = True
         assert await offset_deleted(rig, "t1") == (ErrorCode.COORDINATOR_NOT_AVAILABLE, None)
         rig.log.full = False
-        for _ in range(2):  # that there is none any more is no error
+        for _ in range(2):  # deleting a missing offset is not an error
             assert await offset_deleted(rig, "t1") == (ErrorCode.NONE, ErrorCode.NONE)
         rig = rig.restart()
         assert {place: row.committed_offset for place, row in (await fetched(rig)).items()} == {("t2", 0): 6}
@@ -215,7 +217,7 @@ def test_offsets_are_deleted_of_topics_that_nobody_reads() -> None:
 
 
 @pytest.mark.parametrize("kind", ["consumer", "connect"])
-def test_what_members_say_in_unknown_words_keeps_their_offsets(kind: str) -> None:
+def test_unparsable_subscription_prevents_offset_delete(kind: str) -> None:
     async def scenario() -> None:
         rig = Rig()
         protocols = [{"name": "range", "metadata": b"\0\3\0\0\0\1\0\7cut"}]
@@ -232,8 +234,8 @@ def test_what_members_say_in_unknown_words_keeps_their_offsets(kind: str) -> Non
     run(scenario())
 
 
-def test_answers_have_the_recorded_shape() -> None:
-    """An empty group `pc`, as Kafka's tool saw it, field by field."""
+def test_responses_match_kafka_recordings() -> None:
+    """Compare the responses for the empty group `pc` with those that Kafka sent to its own tool."""
 
     async def scenario() -> None:
         rig = Rig()

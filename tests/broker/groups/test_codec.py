@@ -1,4 +1,4 @@
-"""Records of `__consumer_offsets`: what a real Kafka wrote parses and comes out again, byte for byte."""
+"""The `__consumer_offsets` record codec, checked against records written by Kafka."""
 
 import random
 
@@ -33,7 +33,7 @@ def recorded() -> bytes:
     return (golden("kafka") / "clean" / "__consumer_offsets-0" / f"{0:020}.log").read_bytes()
 
 
-def again(key: bytes, value: bytes) -> tuple[bytes, bytes]:
+def reencode(key: bytes, value: bytes) -> tuple[bytes, bytes]:
     name = decode_key(key, "")
     if isinstance(name, CommitKey):
         return encode_commit_key(name), encode_commit(decode_commit(value, ""))
@@ -43,7 +43,7 @@ def again(key: bytes, value: bytes) -> tuple[bytes, bytes]:
     return encode_group_key(name), encode_group(group, group.changed_ms)
 
 
-def test_recorded_records_come_out_byte_for_byte() -> None:
+def test_kafka_records_round_trip_byte_for_byte() -> None:
     raw = recorded()
     count = 0
     for position, header in iter_batches(raw):
@@ -52,13 +52,13 @@ def test_recorded_records_come_out_byte_for_byte() -> None:
         for record in records:
             assert record.key is not None
             assert record.value is not None
-            assert again(record.key, record.value) == (record.key, record.value)
+            assert reencode(record.key, record.value) == (record.key, record.value)
             count += 1
         assert encode_batch(records, base_sequence=0, leader_epoch=header.leader_epoch) == batch
     assert count >= 6
 
 
-def test_recorded_state() -> None:
+def test_replay_of_kafka_log_restores_groups_and_offsets() -> None:
     replay = GroupReplay("x")
     replay.feed(recorded())
     assert {(key.topic, key.partition): commit.offset for key, commit in replay.commits.items()} == {
@@ -72,7 +72,7 @@ def test_recorded_state() -> None:
 
 
 @pytest.mark.parametrize("name", ["offset", "group", "member"])
-def test_every_truncation_is_an_error_or_the_good_part(name: str) -> None:
+def test_every_truncated_value_is_rejected(name: str) -> None:
     commit = OffsetCommit(offset=5, leader_epoch=1, metadata="m", commit_ms=7, topic_id=Uuid(bytes(range(16))))
     member = MemberRecord("m", "i", "c", "/h", 1, 2, b"sub", b"ass")
     group = GroupRecord("consumer", 3, "range", "m", (member,) if name == "member" else ())
@@ -135,12 +135,12 @@ def test_a_commit_with_an_expiry_is_written_as_kafka_writes_it() -> None:
         ("0003 0000000000000005 00000002 0001 6d 0000000000000007", (5, 2, "m", 7)),
     ],
 )
-def test_older_commits_are_read(raw: str, commit: tuple[int, int | None, str, int]) -> None:
+def test_older_commit_versions_are_decoded(raw: str, commit: tuple[int, int | None, str, int]) -> None:
     got = decode_commit(bytes.fromhex(raw), "")
     assert (got.offset, got.leader_epoch, got.metadata, got.commit_ms) == commit
 
 
-def test_older_and_newer_groups_are_read() -> None:
+def test_other_group_versions_are_decoded() -> None:
     member = "0001 6d 0001 63 0002 2f68 {rebalance} 00000002 00000001 73 00000001 61"
     v0 = "0000 0001 63 00000003 0001 72 0001 6d 00000001" + member.format(rebalance="")
     v1 = "0001 0001 63 00000003 0001 72 0001 6d 00000001" + member.format(rebalance="00000001")
@@ -155,17 +155,17 @@ def test_older_and_newer_groups_are_read() -> None:
 
 
 @pytest.mark.parametrize("value", ["0005 00", "7fff", ""])
-def test_a_value_from_the_future_is_an_error(value: str) -> None:
+def test_unknown_value_version_is_rejected(value: str) -> None:
     with pytest.raises(CorruptFile):
         decode_commit(bytes.fromhex(value), "x")
 
 
-def test_keys_of_other_kinds_are_left_alone() -> None:
+def test_other_key_types_are_ignored() -> None:
     assert decode_key(bytes.fromhex("0003 0001 67"), "") is None
     assert decode_key(bytes.fromhex("0000 0001 67 0001 74 00000005"), "") == CommitKey("g", "t", 5)
 
 
-def test_tombstones_and_transactions() -> None:
+def test_replay_applies_tombstones_and_transaction_markers() -> None:
     keys = [CommitKey("g", "t", index) for index in range(4)]
 
     def batch(offset: int, *rows: tuple[CommitKey, int | None], producer: int | None = None) -> bytes:
@@ -207,7 +207,7 @@ def test_tombstones_and_transactions() -> None:
         ("😀", None),
     ],
 )
-def test_the_partition_is_javas_hash(group: str, java_hash: int | None) -> None:
+def test_group_partition_uses_java_string_hash(group: str, java_hash: int | None) -> None:
     assert 0 <= partition_of(group, 50) < 50
     if java_hash is not None:
         assert partition_of(group, 50) == (0 if java_hash == -(2**31) else abs(java_hash) % 50)

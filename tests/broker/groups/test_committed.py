@@ -1,4 +1,4 @@
-"""Committed offsets through the handlers: every version, what is refused, what goes with its topic."""
+"""OffsetCommit and OffsetFetch: every version, validation and topic deletion."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def test_commit_and_fetch_in_every_version(version: int) -> None:
     run(scenario())
 
 
-def test_what_may_not_be_committed() -> None:
+def test_invalid_commits_are_rejected() -> None:
     async def scenario() -> None:
         rig = Rig()
         for version, error in ((8, ErrorCode.ILLEGAL_GENERATION), (9, ErrorCode.GROUP_ID_NOT_FOUND)):
@@ -45,14 +45,14 @@ def test_what_may_not_be_committed() -> None:
     run(scenario())
 
 
-def test_what_does_not_fit_a_batch_is_refused_as_kafka_does() -> None:
-    """A real Kafka 4.3.1: 200 offsets with 4,000 bytes of metadata each hold, 300 get UNKNOWN_SERVER_ERROR."""
+def test_commit_larger_than_a_batch_is_rejected_as_in_kafka() -> None:
+    """Kafka 4.3.1 accepts 200 offsets with 4,000 bytes of metadata each, and fails 300 with UNKNOWN_SERVER_ERROR."""
 
     async def scenario() -> None:
         rig = Rig()
         assert await error_of_commit(rig, commit(9, 4)) == ErrorCode.NONE
         held = rig.coordinator.memory.held_bytes
-        for rig.log.max_batch_bytes in (41, 130):  # there is no need to write it out for the first
+        for rig.log.max_batch_bytes in (41, 130):  # the first limit is detected before encoding
             assert await error_of_commit(rig, commit(9, 5, metadata="m" * 80)) == ErrorCode.UNKNOWN_SERVER_ERROR
         assert rig.coordinator.memory.held_bytes == held
         rows = await fetched(rig, [{"name": "t1", "partition_indexes": [0]}], 9)
@@ -62,7 +62,7 @@ def test_what_does_not_fit_a_batch_is_refused_as_kafka_does() -> None:
     run(scenario())
 
 
-def test_a_retention_time_of_the_clients_own_is_kept() -> None:
+def test_client_retention_time_is_persisted() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(4, 5, retention_time=ms(1_000)), 4)
@@ -73,7 +73,7 @@ def test_a_retention_time_of_the_clients_own_is_kept() -> None:
     run(scenario())
 
 
-def test_offsets_go_with_their_topic() -> None:
+def test_offsets_are_deleted_with_their_topic() -> None:
     async def scenario() -> None:
         rig = Rig()
         old = rig.topics.ids["t1"]
@@ -81,7 +81,7 @@ def test_offsets_go_with_their_topic() -> None:
         await error_of_commit(rig, commit(9, 6, topic="t2"))
         rig.topics.ids["t1"] = rig.topics.ids["t2"]
         rows = await fetched(rig, [{"name": "t1", "partition_indexes": [0]}])
-        assert rows["t1", 0].committed_offset == -1  # made again: another topic of the same name
+        assert rows["t1", 0].committed_offset == -1  # a re-created topic with the same name
         assert await rig.coordinator.delete_topic_offsets("t1", old) == 1
         assert list(await fetched(rig)) == [("t2", 0)]
         rig = rig.restart()

@@ -1,4 +1,4 @@
-"""A thousand members: storms of rebalances, static ones that all restart, and a broker that restarts in the middle."""
+"""Groups of a thousand members: rebalance storms, restarts of static members and broker restarts."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ LIMITS = GroupLimits(initial_delay_ms=DELAY_MS)
 
 
 async def gathered(crowd: Crowd, *, static: bool = False) -> None:
-    """A thousand members in their first generation."""
+    """Bring a thousand members into their first generation."""
     crowd.come(MEMBERS, static=static)
     await crowd.round()
     await crowd.rig.pass_time(DELAY_MS)
@@ -27,7 +27,7 @@ async def gathered(crowd: Crowd, *, static: bool = False) -> None:
     await crowd.calm()
 
 
-def test_storms_of_rebalances_end_with_everything_read_once() -> None:
+def test_rebalance_storms_assign_every_partition_once() -> None:
     async def scenario() -> None:
         crowd = Crowd(Rig(limits=LIMITS))
         await gathered(crowd)
@@ -41,7 +41,7 @@ def test_storms_of_rebalances_end_with_everything_read_once() -> None:
     run(scenario())
 
 
-def test_a_thousand_static_members_restart_and_nobody_is_disturbed() -> None:
+def test_restarting_all_static_members_causes_no_rebalance() -> None:
     async def scenario() -> None:
         crowd = Crowd(Rig(limits=LIMITS))
         await gathered(crowd, static=True)
@@ -55,7 +55,7 @@ def test_a_thousand_static_members_restart_and_nobody_is_disturbed() -> None:
     run(scenario())
 
 
-def test_a_restart_in_the_middle_of_a_rebalance_loses_nobody_and_no_offset() -> None:
+def test_broker_restart_during_rebalance_keeps_members_and_offsets() -> None:
     async def scenario() -> None:
         crowd = Crowd(Rig(limits=LIMITS))
         await gathered(crowd)
@@ -77,7 +77,7 @@ def test_a_restart_in_the_middle_of_a_rebalance_loses_nobody_and_no_offset() -> 
     run(scenario())
 
 
-def test_a_thousand_members_of_the_consumer_protocol_share_and_outlive_a_restart() -> None:
+def test_large_consumer_group_converges_across_a_restart() -> None:
     async def scenario() -> None:
         rig = Rig()
         rig.topics.partitions["t1"] = 1_500

@@ -1,4 +1,4 @@
-"""Which committed offsets go, and when: offsets.retention.minutes."""
+"""Expiration of committed offsets (offsets.retention.minutes)."""
 
 import asyncio
 from typing import Any
@@ -22,7 +22,7 @@ def expiry(rig: Rig) -> OffsetExpiration:
 
 
 async def offsets_after(rig: Rig, by_ms: int) -> set[tuple[str, int]]:
-    """What is still there, now and to whoever reads the log again."""
+    """Advance the clock, run a check, and return the remaining offsets. A replay of the log must agree."""
     rig.clock.advance(by_ms)
     await expiry(rig).step()
     left = set(await fetched(rig))
@@ -37,7 +37,7 @@ async def leave(rig: Rig, member: str) -> None:
     await rig.ask(ApiKey.LEAVE_GROUP, 5, request(ApiKey.LEAVE_GROUP, 5, group_id="g", members=[{"member_id": member}]))
 
 
-def test_offsets_of_nobody_go_by_their_own_age() -> None:
+def test_offsets_without_a_group_expire_by_commit_time() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
@@ -52,7 +52,7 @@ def test_offsets_of_nobody_go_by_their_own_age() -> None:
     run(scenario())
 
 
-def test_offsets_of_a_group_stay_until_long_after_the_last_member_left() -> None:
+def test_retention_starts_when_the_last_member_leaves() -> None:
     async def scenario() -> None:
         rig = Rig()
         member = await lonely_member(rig)
@@ -68,7 +68,7 @@ def test_offsets_of_a_group_stay_until_long_after_the_last_member_left() -> None
     run(scenario())
 
 
-def test_what_an_administrator_set_since_is_kept_as_long() -> None:
+def test_offset_reset_on_an_empty_group_gets_full_retention() -> None:
     async def scenario() -> None:
         rig = Rig()
         member = await lonely_member(rig)
@@ -81,7 +81,7 @@ def test_what_an_administrator_set_since_is_kept_as_long() -> None:
     run(scenario())
 
 
-def test_the_time_of_leaving_outlives_a_restart() -> None:
+def test_empty_since_time_survives_restart() -> None:
     async def scenario() -> None:
         rig = Rig()
         member = await lonely_member(rig)
@@ -97,7 +97,7 @@ def test_the_time_of_leaving_outlives_a_restart() -> None:
     run(scenario())
 
 
-def test_a_group_that_left_while_the_disk_was_full_is_not_older_for_it() -> None:
+def test_unpersisted_leave_does_not_expire_offsets_early() -> None:
     async def scenario() -> None:
         rig = Rig()
         member = await lonely_member(rig)
@@ -113,7 +113,7 @@ def test_a_group_that_left_while_the_disk_was_full_is_not_older_for_it() -> None
 
 
 @pytest.mark.parametrize("kind", ["consumer", "connect"])
-def test_a_living_group_loses_only_offsets_of_topics_that_no_member_reads(kind: str) -> None:
+def test_active_group_keeps_offsets_while_rebalancing(kind: str) -> None:
     async def scenario() -> None:
         rig = Rig()
         member = await member_reading(rig, "t2", kind=kind)
@@ -133,7 +133,7 @@ def test_a_living_group_loses_only_offsets_of_topics_that_no_member_reads(kind: 
     run(scenario())
 
 
-def test_a_stable_consumer_group_forgets_what_it_stopped_reading() -> None:
+def test_stable_group_expires_offsets_of_unsubscribed_topics() -> None:
     async def scenario() -> None:
         rig = Rig()
         who: Any = {"member_id": await member_reading(rig, "t2"), "generation_id_or_member_epoch": 1}
@@ -146,7 +146,7 @@ def test_a_stable_consumer_group_forgets_what_it_stopped_reading() -> None:
     run(scenario())
 
 
-def test_a_client_may_name_its_own_time() -> None:
+def test_client_retention_time_overrides_the_default() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(2, 5, retention_time=ms(1_000)), version=2)
@@ -159,7 +159,7 @@ def test_a_client_may_name_its_own_time() -> None:
     run(scenario())
 
 
-def test_an_open_transaction_keeps_what_it_is_about_to_move() -> None:
+def test_pending_transactional_commit_prevents_expiration() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
@@ -176,13 +176,13 @@ def test_an_open_transaction_keeps_what_it_is_about_to_move() -> None:
     run(scenario())
 
 
-def test_an_empty_group_without_offsets_goes_at_the_next_look() -> None:
+def test_empty_group_without_offsets_is_deleted_at_next_check() -> None:
     async def scenario() -> None:
         rig = Rig()
         asked = await rig.ask(ApiKey.JOIN_GROUP, 9, join(9))
         assert asked.error_code == ErrorCode.MEMBER_ID_REQUIRED
         await offsets_after(rig, 0)
-        assert set(await listed(rig)) == {"g"}, "somebody is about to join"
+        assert set(await listed(rig)) == {"g"}, "a member id is pending"
         joined = await rig.ask(ApiKey.JOIN_GROUP, 9, join(9, asked.member_id))
         await rig.ask(ApiKey.SYNC_GROUP, 5, sync(5, joined.member_id, 1, {}))
         await leave(rig, joined.member_id)
@@ -192,7 +192,7 @@ def test_an_empty_group_without_offsets_goes_at_the_next_look() -> None:
     run(scenario())
 
 
-def test_nothing_goes_that_cannot_be_written_and_the_next_look_tries_again() -> None:
+def test_failed_expiration_is_retried_at_next_check() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
@@ -206,18 +206,18 @@ def test_nothing_goes_that_cannot_be_written_and_the_next_look_tries_again() -> 
     run(scenario())
 
 
-def test_looks_come_by_the_clock_until_it_is_stopped() -> None:
+def test_checks_run_periodically_until_stopped() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
         rig.clock.advance(KEEP_MS)
         written = asyncio.Event()
         rig.log.on_append = written.set
-        looker = OffsetExpiration(rig.coordinator, keep_ms=KEEP_MS, every_ms=1)
-        task = asyncio.create_task(looker.run())
+        expiration = OffsetExpiration(rig.coordinator, keep_ms=KEEP_MS, every_ms=1)
+        task = asyncio.create_task(expiration.run())
         async with asyncio.timeout(60):
             await written.wait()
-            looker.stop()
+            expiration.stop()
             await task
         assert await fetched(rig) == {}
 

@@ -1,4 +1,4 @@
-"""What groups have committed goes to the bucket when it has changed, and comes back."""
+"""Backup of committed offsets to the bucket, and their restore."""
 
 from dataclasses import dataclass, field
 
@@ -13,38 +13,38 @@ from .rig import Rig, commit, error_of_commit, fetched, run
 
 @dataclass
 class Tier:
-    """Keeps the files that it is given."""
+    """A fake tierer that records the uploaded files."""
 
     claim: Claim = field(default_factory=lambda: Claim(state=ClaimState.HELD, epoch=1))
     kept: list[bytes] = field(default_factory=list)
-    away: bool = False
+    unavailable: bool = False
 
     async def keep_groups(self, raw: bytes) -> None:
-        if self.away:
-            raise RemoteUnavailable("away")
+        if self.unavailable:
+            raise RemoteUnavailable("unavailable")
         self.kept.append(raw)
 
 
 def offsets(raw: bytes) -> dict[str, list[tuple[str, int, int]]]:
     return {
-        group.group: [(one.topic, one.partition, one.offset) for one in group.offsets]
+        group.group: [(saved.topic, saved.partition, saved.offset) for saved in group.offsets]
         for group in parse_groups(raw, "x").groups
     }
 
 
-def test_it_is_written_when_something_was_committed_and_the_bucket_is_ours() -> None:
+def test_backup_is_uploaded_after_changes_while_claim_is_held() -> None:
     async def scenario() -> None:
         rig, tier = Rig(), Tier()
         export = OffsetBackup(rig.coordinator, rig.log, tier, 60_000)
         await export.step()
-        assert tier.kept == [], "nothing is there"
+        assert tier.kept == [], "no offsets yet"
         await error_of_commit(rig, commit(9, 5))
         tier.claim = Claim(state=ClaimState.PENDING, epoch=1)
         await export.step()
-        tier.claim, tier.away = Claim(state=ClaimState.HELD, epoch=1), True
+        tier.claim, tier.unavailable = Claim(state=ClaimState.HELD, epoch=1), True
         await export.step()
         assert tier.kept == []
-        tier.away = False
+        tier.unavailable = False
         await export.step()
         await export.step()
         assert [offsets(raw) for raw in tier.kept] == [{"g": [("t1", 0, 5)]}]
@@ -55,7 +55,7 @@ def test_it_is_written_when_something_was_committed_and_the_bucket_is_ours() -> 
     run(scenario())
 
 
-def test_groups_that_nobody_has_asked_for_since_the_start_are_in_it() -> None:
+def test_backup_includes_groups_not_loaded_since_startup() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
@@ -66,7 +66,7 @@ def test_groups_that_nobody_has_asked_for_since_the_start_are_in_it() -> None:
     run(scenario())
 
 
-def test_what_comes_back_stays_within_the_logs_and_can_come_twice() -> None:
+def test_restore_clamps_offsets_to_log_end_and_is_idempotent() -> None:
     t1 = Uuid(b"1" * 16)
     rows = (
         GroupOffset("t1", t1, 0, 70, 3, "m", 1),
@@ -76,8 +76,8 @@ def test_what_comes_back_stays_within_the_logs_and_can_come_twice() -> None:
     )
     file = GroupFile(1, (GroupOffsets("g", rows), GroupOffsets("gone", (GroupOffset("t9", None, 0, 1, 0, "", 1),))))
 
-    def end_of(one: GroupOffset) -> int | None:
-        return 50 if one.topic in ("t1", "many") and one.topic_id in (None, t1) else None
+    def end_of(saved: GroupOffset) -> int | None:
+        return 50 if saved.topic in ("t1", "many") and saved.topic_id in (None, t1) else None
 
     async def scenario() -> None:
         rig = Rig()

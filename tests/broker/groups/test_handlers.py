@@ -1,4 +1,4 @@
-"""The group APIs end to end without a socket: every version, recorded requests, who is told what."""
+"""The classic group APIs without a socket: every version, recorded requests and error codes."""
 
 import asyncio
 from collections.abc import Iterator
@@ -71,7 +71,7 @@ def test_find_coordinator_in_every_version(version: int) -> None:
             assert found.error_message == ("NONE" if version < 4 else "")
             assert (await find(rig, "g", 2)).error_code == ErrorCode.INVALID_REQUEST
         assert (await find(rig, "")).error_code == ErrorCode.INVALID_GROUP_ID
-        rig.nodes.there = False
+        rig.nodes.available = False
         assert (await find(rig, "g")).error_code == ErrorCode.COORDINATOR_NOT_AVAILABLE
 
     run(scenario())
@@ -96,14 +96,14 @@ def recorded_groups() -> Iterator[tuple[str, int, int, bytes]]:
         key, version = path.name.split(".")[:2]
         api_key, number = int(key), int(version[1:])
         group_api = api_key in {int(key) for key in GROUP_APIS}
-        by_id = api_key in OFFSET_APIS and number >= TOPIC_IDS_FROM  # another handler makes names of them
+        by_id = api_key in OFFSET_APIS and number >= TOPIC_IDS_FROM  # translated to names by a wrapper
         if group_api and number <= API[api_key].last and not by_id:
             yield path.name, api_key, number, path.read_bytes()
 
 
 @pytest.mark.parametrize("case", list(recorded_groups()), ids=lambda case: case[0])
-def test_recorded_requests_get_an_answer_of_the_recorded_kind(case: tuple[str, int, int, bytes]) -> None:
-    """Alone and without state: the answer encodes, and has the shape that Kafka's had where no state is needed."""
+def test_recorded_requests_get_responses_like_kafkas(case: tuple[str, int, int, bytes]) -> None:
+    """Replay each request on an empty coordinator. Responses that need no state must equal Kafka's."""
     name, api_key, version, raw = case
 
     async def scenario() -> None:
@@ -130,7 +130,7 @@ def test_recorded_requests_get_an_answer_of_the_recorded_kind(case: tuple[str, i
     run(scenario())
 
 
-def test_two_members_share_and_one_falls_silent() -> None:
+def test_member_without_heartbeats_is_removed() -> None:
     async def scenario() -> None:
         rig = Rig()
         first = await lonely_member(rig, 3)
@@ -156,7 +156,7 @@ def test_two_members_share_and_one_falls_silent() -> None:
     run(scenario())
 
 
-def test_bad_requests_are_told_why() -> None:
+def test_invalid_requests_get_specific_errors() -> None:
     async def scenario() -> None:
         rig = Rig()
         for extra, error in (
@@ -170,7 +170,7 @@ def test_bad_requests_are_told_why() -> None:
         assert (await rig.ask(ApiKey.SYNC_GROUP, 5, sync(5, "x", 1, {}))).error_code == ErrorCode.UNKNOWN_MEMBER_ID
         empty = sync(5, "x", 1, {}, group_id="")
         assert (await rig.ask(ApiKey.SYNC_GROUP, 5, empty)).error_code == ErrorCode.INVALID_GROUP_ID
-        for missing in ("protocol_type", "protocol_name"):  # Kafka looks for them first
+        for missing in ("protocol_type", "protocol_name"):  # Kafka validates these first
             answer = await rig.ask(ApiKey.SYNC_GROUP, 5, sync(5, "x", 1, {}, **{missing: None}, group_id=""))
             assert answer.error_code == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
         for key, version in ((ApiKey.HEARTBEAT, 4), (ApiKey.LEAVE_GROUP, 2)):
@@ -182,7 +182,7 @@ def test_bad_requests_are_told_why() -> None:
     run(scenario())
 
 
-def test_a_client_that_hangs_up_is_not_waited_for() -> None:
+def test_disconnected_joiner_does_not_block_rebalance() -> None:
     async def scenario() -> None:
         rig = Rig()
         first = await lonely_member(rig)

@@ -1,4 +1,4 @@
-"""What the offsets topic keeps: restarts, full disks, a topic that is not there; and the timer."""
+"""The group coordinator's persistence and timers: restarts, full disks and an unavailable offsets topic."""
 
 import asyncio
 
@@ -9,8 +9,8 @@ from tierd.wire.errors import ErrorCode
 from .rig import Rig, commit, error_of_commit, fetched, join, lonely_member, ms, request, run, sync
 
 
-def test_the_real_clock_ends_sessions() -> None:
-    """The timer itself, with sessions of a few milliseconds."""
+def test_event_loop_timer_expires_sessions() -> None:
+    """Uses the real timer, with sessions of a few milliseconds."""
 
     async def scenario() -> None:
         rig = Rig(limits=GroupLimits(min_session_timeout_ms=1))
@@ -29,7 +29,7 @@ def test_the_real_clock_ends_sessions() -> None:
     run(scenario())
 
 
-def test_a_restart_forgets_nothing_that_was_answered() -> None:
+def test_acknowledged_state_survives_restart() -> None:
     async def scenario() -> None:
         rig = Rig()
         member = await lonely_member(rig)
@@ -49,7 +49,7 @@ def test_a_restart_forgets_nothing_that_was_answered() -> None:
     run(scenario())
 
 
-def test_a_partition_is_read_once_however_many_ask() -> None:
+def test_concurrent_requests_load_a_partition_once() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))
@@ -66,7 +66,7 @@ def test_a_partition_is_read_once_however_many_ask() -> None:
     run(scenario())
 
 
-def test_a_full_disk_loses_nothing_and_promises_nothing() -> None:
+def test_full_disk_fails_requests_without_losing_state() -> None:
     async def scenario() -> None:
         rig = Rig()
         rig.log.full = True
@@ -92,7 +92,7 @@ def test_a_full_disk_loses_nothing_and_promises_nothing() -> None:
     run(scenario())
 
 
-def test_without_the_topic_clients_are_told_to_look_again() -> None:
+def test_missing_offsets_topic_returns_coordinator_not_available() -> None:
     async def scenario() -> None:
         rig = Rig()
         rig.log.unreadable = True
@@ -107,12 +107,12 @@ def test_without_the_topic_clients_are_told_to_look_again() -> None:
         assert rows["t1", 0].error_code == no
         message = request(ApiKey.OFFSET_FETCH, 2, group_id="g", topics=[{"name": "t1", "partition_indexes": [0]}])
         answer = await rig.ask(ApiKey.OFFSET_FETCH, 2, message)
-        assert (answer.error_code, answer.topics) == (no, ()), "now the group has its own error"
+        assert (answer.error_code, answer.topics) == (no, ()), "version 2 has a group-level error"
 
     run(scenario())
 
 
-def test_a_partition_that_cannot_be_read_is_tried_again() -> None:
+def test_failed_partition_load_is_retried() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5))

@@ -1,4 +1,4 @@
-"""The state machine: what each request is answered, in each state."""
+"""The classic group state machine: the response to each request in each state."""
 
 from tierd.broker.groups.classic.model import Protocols, State
 from tierd.wire.errors import ErrorCode
@@ -17,7 +17,7 @@ def test_a_single_member_joins_and_syncs() -> None:
     assert cluster.persisted == 1
 
 
-def test_a_new_client_first_gets_its_id() -> None:
+def test_new_member_must_rejoin_with_its_assigned_id() -> None:
     cluster = Cluster()
     answer = cluster.joined(cluster.join(id_required=True))
     assert answer.error is ErrorCode.MEMBER_ID_REQUIRED
@@ -29,14 +29,14 @@ def test_a_new_client_first_gets_its_id() -> None:
     assert cluster.joined(cluster.join(lapsed, id_required=True)).error is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_who_was_given_an_id_and_never_came_back_keeps_no_first_member_waiting() -> None:
+def test_pending_member_id_does_not_delay_the_first_join() -> None:
     cluster = Cluster()
     cluster.joined(cluster.join(id_required=True))
     first = cluster.joined(cluster.join())
     assert (first.error, first.generation, cluster.group.state) == (ErrorCode.NONE, 1, State.COMPLETING)
 
 
-def test_a_second_member_makes_all_join_again() -> None:
+def test_new_member_triggers_rebalance() -> None:
     cluster = Cluster()
     members = cluster.settle(3)
     generation = cluster.group.generation
@@ -52,7 +52,7 @@ def test_a_second_member_makes_all_join_again() -> None:
     assert cluster.group.heartbeat(members[0], None, generation, cluster.now) is ErrorCode.ILLEGAL_GENERATION
 
 
-def test_leaving() -> None:
+def test_leave_triggers_rebalance_and_persists_empty_group() -> None:
     cluster = Cluster()
     leader, other = cluster.settle(2)
     error, actions = cluster.group.leave(leader, None, cluster.now)
@@ -67,7 +67,7 @@ def test_leaving() -> None:
     assert cluster.persisted == before + 1
 
 
-def test_leaving_while_waiting_answers_the_request() -> None:
+def test_leave_fails_the_members_waiting_join() -> None:
     cluster = Cluster()
     leader, _ = cluster.settle(2)
     ticket = cluster.join(leader)
@@ -75,7 +75,7 @@ def test_leaving_while_waiting_answers_the_request() -> None:
     assert cluster.joined(ticket).error is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_protocols_must_agree() -> None:
+def test_incompatible_protocols_are_rejected() -> None:
     cluster = Cluster()
     assert cluster.joined(cluster.join(protocols=())).error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
     cluster.settle(1)
@@ -84,7 +84,7 @@ def test_protocols_must_agree() -> None:
     assert cluster.joined(cluster.join(protocols=other)).error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
 
 
-def test_the_favourite_that_all_speak_wins() -> None:
+def test_most_preferred_common_protocol_is_selected() -> None:
     cluster = Cluster()
     first = cluster.joined(cluster.join(protocols=(("a", b""), ("b", b""), ("c", b"")))).member_id
     cluster.join(protocols=(("c", b"x"), ("b", b"")))
@@ -94,7 +94,7 @@ def test_the_favourite_that_all_speak_wins() -> None:
     assert sorted(member.metadata for member in answer.members) == [b"mine", b"x", b"x"]
 
 
-def test_who_has_left_or_said_something_else_since_has_no_vote() -> None:
+def test_protocol_votes_follow_leaves_and_updates() -> None:
     cluster = Cluster()
     a, b, c = ("a", b""), ("b", b""), ("c", b"")
     first = cluster.joined(cluster.join(protocols=(a, b))).member_id
@@ -110,7 +110,7 @@ def test_who_has_left_or_said_something_else_since_has_no_vote() -> None:
     assert cluster.joined(cluster.join(protocols=(b,))).error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
 
 
-def test_changed_metadata_makes_a_rebalance() -> None:
+def test_changed_metadata_triggers_rebalance() -> None:
     cluster = Cluster()
     leader, other = cluster.settle(2)
     ticket = cluster.join(other, protocols=(("range", b"more topics"), ("sticky", b"s")))
@@ -119,14 +119,14 @@ def test_changed_metadata_makes_a_rebalance() -> None:
     assert cluster.joined(cluster.join(leader)).generation == 3
 
 
-def test_a_lost_join_answer_is_given_again() -> None:
+def test_repeated_join_gets_the_same_response() -> None:
     cluster = Cluster()
     first = cluster.joined(cluster.join())
     again = cluster.joined(cluster.join(first.member_id))
     assert again == first
 
 
-def test_a_second_join_of_the_same_member_sends_the_first_away() -> None:
+def test_second_join_of_a_member_fails_the_first() -> None:
     cluster = Cluster()
     leader, _ = cluster.settle(2)
     old = cluster.join(leader)
@@ -134,7 +134,7 @@ def test_a_second_join_of_the_same_member_sends_the_first_away() -> None:
     assert cluster.joined(old).error is ErrorCode.REBALANCE_IN_PROGRESS
 
 
-def test_sync_is_checked() -> None:
+def test_sync_validates_member_generation_and_protocol() -> None:
     cluster = Cluster()
     (member,) = cluster.settle(1)
     assert cluster.synced(cluster.sync("nobody")).error is ErrorCode.UNKNOWN_MEMBER_ID
@@ -143,7 +143,7 @@ def test_sync_is_checked() -> None:
     assert cluster.synced(cluster.sync(member, protocol="range")).assignment == member.encode()
 
 
-def test_who_may_commit() -> None:
+def test_commit_requires_current_member_and_generation() -> None:
     cluster = Cluster()
     commit = cluster.group.validate_commit
     assert commit("", None, -1, 0) is ErrorCode.NONE
@@ -155,12 +155,12 @@ def test_who_may_commit() -> None:
     assert commit("x", None, 1, 0) is ErrorCode.UNKNOWN_MEMBER_ID
     assert commit("", None, -1, 0) is ErrorCode.UNKNOWN_MEMBER_ID
     cluster.join()
-    assert commit(leader, None, 1, 0) is ErrorCode.NONE  # before it joins again it may save its place
+    assert commit(leader, None, 1, 0) is ErrorCode.NONE  # a member may commit before it rejoins
     cluster.did(cluster.group.mark_dead())
     assert commit(leader, None, 1, 0) is ErrorCode.COORDINATOR_NOT_AVAILABLE
 
 
-def test_a_stored_group_comes_back() -> None:
+def test_group_is_restored_from_its_record() -> None:
     cluster = Cluster()
     members = cluster.settle(2)
     stored = cluster.group.to_record()
@@ -174,14 +174,14 @@ def test_a_stored_group_comes_back() -> None:
     assert again.group.state is State.EMPTY
 
 
-def test_what_was_not_stored_is_decided_again() -> None:
+def test_forced_rebalance_makes_members_rejoin() -> None:
     cluster = Cluster()
     members = cluster.settle(2)
     cluster.did(cluster.group.force_rebalance(cluster.now))
     assert cluster.beat(members[0]) is ErrorCode.REBALANCE_IN_PROGRESS
 
 
-def test_death_answers_everybody() -> None:
+def test_dead_group_fails_waiting_and_new_requests() -> None:
     cluster = Cluster()
     leader, _ = cluster.settle(2)
     ticket = cluster.join(leader)

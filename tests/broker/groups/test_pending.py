@@ -1,4 +1,4 @@
-"""Offsets of open transactions: what a marker makes of them, read from the log."""
+"""Pending transactional offsets, and the effect of markers on them during replay."""
 
 from tierd.broker.groups.log_replay import GroupReplay
 from tierd.broker.groups.pending_offsets import PendingOffsets
@@ -25,7 +25,7 @@ def marker(at: int, kind: ControlType, producer: int) -> bytes:
     return encode_control_batch(at, kind, producer_id=producer, producer_epoch=1, timestamp_ms=1, coordinator_epoch=0)
 
 
-def test_what_is_open_is_told_apart_from_what_holds() -> None:
+def test_pending_offsets_are_invisible_until_committed() -> None:
     replay = GroupReplay("x")
     replay.feed(stored(0, A, 1) + stored(1, A, 5, 7) + stored(2, B, 6, 8))
     assert replay.commits == {A: commit(1)}
@@ -37,7 +37,7 @@ def test_what_is_open_is_told_apart_from_what_holds() -> None:
     assert (replay.commits, set(replay.pending.groups)) == ({A: commit(5)}, set())
 
 
-def test_the_record_written_last_holds_not_the_marker() -> None:
+def test_later_record_wins_regardless_of_marker_order() -> None:
     replay = GroupReplay("x")
     replay.feed(stored(0, A, 5, 7) + stored(1, A, 9) + marker(2, ControlType.COMMIT, 7))
     assert replay.commits == {A: commit(9)}
@@ -45,13 +45,13 @@ def test_the_record_written_last_holds_not_the_marker() -> None:
     assert replay.commits == {A: commit(6)}
 
 
-def test_a_deleted_offset_does_not_come_back() -> None:
+def test_commit_marker_does_not_restore_a_deleted_offset() -> None:
     replay = GroupReplay("x")
     replay.feed(stored(0, A, 5, 7) + stored(1, B, 5, 7) + stored(2, A, None) + marker(3, ControlType.COMMIT, 7))
     assert replay.commits == {B: commit(5)}
 
 
-def test_a_key_is_open_as_long_as_one_transaction_holds_it() -> None:
+def test_key_is_pending_while_any_transaction_has_it() -> None:
     pending = PendingOffsets()
     pending.put(1, [(A, commit(1))])
     pending.put(1, [(A, commit(2))])

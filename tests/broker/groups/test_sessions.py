@@ -1,4 +1,4 @@
-"""The state machine: what time does, and silence."""
+"""The classic group state machine: session and rebalance timeouts."""
 
 import random
 
@@ -10,7 +10,7 @@ from tierd.wire.errors import ErrorCode
 from .cluster import REBALANCE, SESSION, Cluster
 
 
-def test_an_id_given_out_holds_the_rebalance_until_it_lapses() -> None:
+def test_pending_member_id_delays_rebalance_until_it_expires() -> None:
     cluster = Cluster()
     (member,) = cluster.settle(1)
     waiting = cluster.joined(cluster.join(id_required=True)).member_id
@@ -22,7 +22,7 @@ def test_an_id_given_out_holds_the_rebalance_until_it_lapses() -> None:
     assert waiting not in cluster.group.members
 
 
-def test_who_does_not_join_again_in_time_is_out() -> None:
+def test_member_that_misses_the_rebalance_timeout_is_removed() -> None:
     cluster = Cluster()
     leader, lazy = cluster.settle(2)
     newcomer = cluster.join()
@@ -41,7 +41,7 @@ def test_a_leader_that_does_not_join_again_is_replaced() -> None:
     cluster = Cluster()
     _, other = cluster.settle(2)
     ticket = cluster.join(other)
-    assert ticket in cluster.answers  # a follower with the same metadata gets the same answer again
+    assert ticket in cluster.answers  # a follower with unchanged metadata gets the same response
     cluster.join()
     ticket = cluster.join(other)
     cluster.pass_time(SESSION)
@@ -49,7 +49,7 @@ def test_a_leader_that_does_not_join_again_is_replaced() -> None:
     assert len(cluster.joined(ticket).members) == 2
 
 
-def test_silence_ends_a_session() -> None:
+def test_session_expires_without_heartbeats() -> None:
     cluster = Cluster()
     members = cluster.settle(2)
     cluster.pass_time(SESSION - 1)
@@ -63,7 +63,7 @@ def test_silence_ends_a_session() -> None:
     assert cluster.group.to_record().members == ()
 
 
-def test_a_member_that_waits_is_not_silent() -> None:
+def test_member_waiting_for_sync_does_not_time_out() -> None:
     cluster = Cluster()
     leader, follower = cluster.settle(2)
     newcomer = cluster.join()
@@ -79,7 +79,7 @@ def test_a_member_that_waits_is_not_silent() -> None:
     assert ticket not in cluster.answers
 
 
-def test_who_never_syncs_is_out_after_the_rebalance_time() -> None:
+def test_member_that_never_syncs_is_removed() -> None:
     cluster = Cluster()
     leader = cluster.joined(cluster.join()).member_id
     other = cluster.join()
@@ -94,7 +94,7 @@ def test_who_never_syncs_is_out_after_the_rebalance_time() -> None:
     assert lazy not in cluster.group.members
 
 
-def test_the_first_rebalance_can_wait_for_more_members() -> None:
+def test_initial_delay_is_extended_by_new_members() -> None:
     cluster = Cluster(GroupLimits(initial_delay_ms=3_000))
     first = cluster.join()
     cluster.pass_time(2_000)
@@ -106,7 +106,7 @@ def test_the_first_rebalance_can_wait_for_more_members() -> None:
     assert len(cluster.joined(first).members) == 2
 
 
-def test_a_new_member_whose_join_takes_for_ever_is_forgotten() -> None:
+def test_new_member_is_removed_after_join_timeout() -> None:
     cluster = Cluster(GroupLimits(new_member_join_timeout_ms=20_000))
     cluster.settle(2)
     newcomer = cluster.join()
@@ -117,7 +117,7 @@ def test_a_new_member_whose_join_takes_for_ever_is_forgotten() -> None:
     assert cluster.joined(newcomer).error is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_a_client_that_hangs_up_while_waiting_falls_silent() -> None:
+def test_member_that_disconnects_while_joining_expires() -> None:
     cluster = Cluster()
     leader, _ = cluster.settle(2)
     ticket = cluster.join(leader)
@@ -127,7 +127,7 @@ def test_a_client_that_hangs_up_while_waiting_falls_silent() -> None:
     assert ticket not in cluster.answers
 
 
-def test_who_hangs_up_while_waiting_keeps_nobody_else_waiting_and_does_not_lead() -> None:
+def test_disconnected_joiner_neither_blocks_nor_leads() -> None:
     cluster = Cluster()
     leader, second, third = cluster.settle(3)
     before = cluster.group.generation
@@ -148,8 +148,8 @@ def test_who_hangs_up_while_waiting_keeps_nobody_else_waiting_and_does_not_lead(
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_whatever_happens_every_request_is_answered_and_silence_ends_it(seed: int) -> None:
-    """Random clients join, sync, beat, leave, hang up; then all are silent and the group is empty."""
+def test_random_requests_are_all_answered_and_group_empties(seed: int) -> None:
+    """Clients join, sync, heartbeat, leave and disconnect at random. Then they all stop, and the group empties."""
     dice = random.Random(seed)
     cluster = Cluster(GroupLimits(initial_delay_ms=dice.choice([0, 500])))
     waiting: set[str] = set()

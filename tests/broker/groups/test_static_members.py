@@ -1,4 +1,4 @@
-"""Members that keep their place through a restart (KIP-345)."""
+"""Static membership in classic groups (KIP-345)."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from .cluster import SESSION, Cluster
 
 
 @pytest.mark.parametrize("knows_skip", [True, False])
-def test_a_static_leader_that_restarts_disturbs_nobody(knows_skip: bool) -> None:
+def test_static_leader_restart_causes_no_rebalance(knows_skip: bool) -> None:
     cluster = Cluster()
     old = cluster.joined(cluster.join(instance="i")).member_id
     cluster.sync(old, {old: b"work"}, instance="i")
@@ -30,7 +30,7 @@ def test_a_static_leader_that_restarts_disturbs_nobody(knows_skip: bool) -> None
     assert cluster.joined(cluster.join(old, instance="unknown")).error is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_a_static_member_keeps_its_place_until_its_session_ends() -> None:
+def test_static_member_can_be_removed_by_instance_id() -> None:
     cluster = Cluster()
     static = cluster.joined(cluster.join(instance="i")).member_id
     newcomer = cluster.join()
@@ -43,7 +43,7 @@ def test_a_static_member_keeps_its_place_until_its_session_ends() -> None:
     assert cluster.group.leave("", "i", cluster.now)[0] is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-def test_only_static_members_that_are_away_are_waited_for() -> None:
+def test_group_with_only_absent_static_members_waits_for_their_sessions() -> None:
     cluster = Cluster()
     static = cluster.joined(cluster.join(instance="i")).member_id
     cluster.sync(static, {}, instance="i")

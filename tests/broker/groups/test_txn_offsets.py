@@ -1,4 +1,4 @@
-"""TxnOffsetCommit through the handlers: who may, what is seen when, and the same after a restart."""
+"""TxnOffsetCommit: validation, visibility and restarts."""
 
 from typing import Any
 
@@ -36,12 +36,12 @@ def txn_commit(version: int, offset: int, *, topic: str = "t1", producer: int = 
     return request(ApiKey.TXN_OFFSET_COMMIT, version, **(values | who))
 
 
-async def tried(rig: Rig, message: Any, version: int = 5) -> ErrorCode:
+async def commit_error(rig: Rig, message: Any, version: int = 5) -> ErrorCode:
     answer = await rig.ask(ApiKey.TXN_OFFSET_COMMIT, version, message)
     return ErrorCode(answer.topics[0].partitions[0].error_code)
 
 
-async def shown(rig: Rig) -> tuple[int, ErrorCode]:
+async def fetch_offset(rig: Rig) -> tuple[int, ErrorCode]:
     row = (await fetched(rig, [{"name": "t1", "partition_indexes": [0]}]))["t1", 0]
     return row.committed_offset, ErrorCode(row.error_code)
 
@@ -59,51 +59,52 @@ async def end(rig: Rig, *, commit: bool, producer: int = PRODUCER) -> None:
 
 
 @pytest.mark.parametrize("version", range(6))
-def test_an_offset_is_seen_once_its_transaction_is(version: int) -> None:
+def test_offset_becomes_visible_when_its_transaction_commits(version: int) -> None:
     async def scenario() -> None:
         verifier = OneTransaction()
         rig = Rig(verifier=verifier)
         await error_of_commit(rig, commit(9, 3))
-        assert await tried(rig, txn_commit(version, 8), version) is ErrorCode.NONE
+        assert await commit_error(rig, txn_commit(version, 8), version) is ErrorCode.NONE
         index = (await rig.coordinator.shard("g")).index
         assert verifier.asked == [(f"__consumer_offsets-{index}", version >= 5)]
         held = rig.coordinator.memory.held_bytes
         for again in (rig, rig.restart()):
-            assert await shown(again) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
-            rows = await fetched(again, [{"name": "t1", "partition_indexes": [0]}], 6)  # cannot ask for stable ones
+            assert await fetch_offset(again) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
+            # version 6 has no require_stable
+            rows = await fetched(again, [{"name": "t1", "partition_indexes": [0]}], 6)
             assert rows["t1", 0].committed_offset == 3
             assert again.coordinator.memory.held_bytes == held
         rig = again
         await end(rig, commit=True)
         for again in (rig, rig.restart()):
-            assert await shown(again) == (8, ErrorCode.NONE)
+            assert await fetch_offset(again) == (8, ErrorCode.NONE)
         await error_of_commit(again, commit(9, 9))
-        assert await shown(again) == (9, ErrorCode.NONE)
+        assert await fetch_offset(again) == (9, ErrorCode.NONE)
         assert again.coordinator.memory.held_bytes == rig.coordinator.memory.held_bytes
 
     run(scenario())
 
 
-def test_an_aborted_offset_leaves_nothing() -> None:
+def test_aborted_offset_is_discarded() -> None:
     async def scenario() -> None:
         rig = Rig(verifier=OneTransaction())
-        await tried(rig, txn_commit(5, 8))
-        await tried(rig, txn_commit(5, 9, producer=11))
+        await commit_error(rig, txn_commit(5, 8))
+        await commit_error(rig, txn_commit(5, 9, producer=11))
         await end(rig, commit=False)
-        assert await shown(rig) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
+        assert await fetch_offset(rig) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
         await end(rig, commit=False, producer=11)
-        assert await shown(rig) == (-1, ErrorCode.NONE)
+        assert await fetch_offset(rig) == (-1, ErrorCode.NONE)
         assert rig.coordinator.memory.held_bytes == 0
-        assert await shown(rig.restart()) == (-1, ErrorCode.NONE)
+        assert await fetch_offset(rig.restart()) == (-1, ErrorCode.NONE)
 
     run(scenario())
 
 
-def test_what_is_written_is_a_transactional_batch_of_the_producer() -> None:
+def test_offsets_are_written_as_a_transactional_batch() -> None:
     async def scenario() -> None:
         log = FakeLog()
         rig = Rig(log, verifier=OneTransaction())
-        await tried(rig, txn_commit(5, 8))
+        await commit_error(rig, txn_commit(5, 8))
         raw = bytes(log.batches[(await rig.coordinator.shard("g")).index])
         [(_, header)] = iter_batches(raw)
         assert (header.transactional, header.control, header.producer_id, header.producer_epoch) == (True, False, 7, 0)
@@ -115,7 +116,7 @@ def test_what_is_written_is_a_transactional_batch_of_the_producer() -> None:
 
 
 @pytest.mark.parametrize(
-    ("found", "version", "told"),
+    ("found", "version", "expected"),
     [
         (ErrorCode.TRANSACTION_ABORTABLE, 3, ErrorCode.INVALID_TXN_STATE),
         (ErrorCode.TRANSACTION_ABORTABLE, 4, ErrorCode.TRANSACTION_ABORTABLE),
@@ -126,53 +127,55 @@ def test_what_is_written_is_a_transactional_batch_of_the_producer() -> None:
         (ErrorCode.INVALID_PRODUCER_ID_MAPPING, 5, ErrorCode.INVALID_PRODUCER_ID_MAPPING),
     ],
 )
-def test_what_the_transaction_does_not_allow(found: ErrorCode, version: int, told: ErrorCode) -> None:
+def test_verification_errors_are_translated_by_version(found: ErrorCode, version: int, expected: ErrorCode) -> None:
     async def scenario() -> None:
         rig = Rig(verifier=OneTransaction(found))
-        assert await tried(rig, txn_commit(version, 8), version) is told
-        assert await shown(rig) == (-1, ErrorCode.NONE)
+        assert await commit_error(rig, txn_commit(version, 8), version) is expected
+        assert await fetch_offset(rig) == (-1, ErrorCode.NONE)
         assert not rig.log.batches
 
     run(scenario())
 
 
-def test_what_the_group_does_not_allow() -> None:
+def test_group_membership_is_validated() -> None:
     async def scenario() -> None:
         rig = Rig(verifier=OneTransaction())
-        assert await tried(rig, txn_commit(5, 8, group_id="")) is ErrorCode.INVALID_GROUP_ID
-        assert await tried(rig, txn_commit(5, 8, topic="nope")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        assert await tried(rig, txn_commit(5, 8, generation_id=3, member_id="m")) is ErrorCode.ILLEGAL_GENERATION
+        assert await commit_error(rig, txn_commit(5, 8, group_id="")) is ErrorCode.INVALID_GROUP_ID
+        assert await commit_error(rig, txn_commit(5, 8, topic="nope")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        assert await commit_error(rig, txn_commit(5, 8, generation_id=3, member_id="m")) is ErrorCode.ILLEGAL_GENERATION
         member = await lonely_member(rig)
-        assert await tried(rig, txn_commit(2, 8), 2) is ErrorCode.NONE  # too old to say who it is
-        assert await tried(rig, txn_commit(5, 8, generation_id=1, member_id="m")) is ErrorCode.UNKNOWN_MEMBER_ID
-        assert await tried(rig, txn_commit(5, 8, generation_id=9, member_id=member)) is ErrorCode.ILLEGAL_GENERATION
-        assert await tried(rig, txn_commit(5, 8, generation_id=1, member_id=member)) is ErrorCode.NONE
+        assert await commit_error(rig, txn_commit(2, 8), 2) is ErrorCode.NONE  # version 2 has no member id
+        assert await commit_error(rig, txn_commit(5, 8, generation_id=1, member_id="m")) is ErrorCode.UNKNOWN_MEMBER_ID
+        assert (
+            await commit_error(rig, txn_commit(5, 8, generation_id=9, member_id=member)) is ErrorCode.ILLEGAL_GENERATION
+        )
+        assert await commit_error(rig, txn_commit(5, 8, generation_id=1, member_id=member)) is ErrorCode.NONE
         rig.coordinator.close()
 
     run(scenario())
 
 
-def test_a_full_disk_and_too_many_offsets() -> None:
+def test_full_disk_and_memory_limit_reject_the_commit() -> None:
     async def scenario() -> None:
         rig = Rig(limits=GroupLimits(memory_bytes=700), verifier=OneTransaction())
         rig.log.full = True
-        assert await tried(rig, txn_commit(5, 8)) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+        assert await commit_error(rig, txn_commit(5, 8)) is ErrorCode.COORDINATOR_NOT_AVAILABLE
         assert rig.coordinator.memory.held_bytes == 0
         rig.log.full = False
-        assert await tried(rig, txn_commit(5, 8)) is ErrorCode.NONE
-        assert await tried(rig, txn_commit(5, 9)) is ErrorCode.NONE  # takes the place of the first
-        assert await tried(rig, txn_commit(5, 9, topic="t2")) is ErrorCode.POLICY_VIOLATION
+        assert await commit_error(rig, txn_commit(5, 8)) is ErrorCode.NONE
+        assert await commit_error(rig, txn_commit(5, 9)) is ErrorCode.NONE  # replaces the first
+        assert await commit_error(rig, txn_commit(5, 9, topic="t2")) is ErrorCode.POLICY_VIOLATION
 
     run(scenario())
 
 
-def test_offsets_of_open_transactions_go_with_their_topic() -> None:
+def test_pending_offsets_are_deleted_with_their_topic() -> None:
     async def scenario() -> None:
         rig = Rig(verifier=OneTransaction())
-        await tried(rig, txn_commit(5, 8))
+        await commit_error(rig, txn_commit(5, 8))
         assert await rig.coordinator.delete_topic_offsets("t1", rig.topics.ids["t1"]) == 1
         await end(rig, commit=True)
         for again in (rig, rig.restart()):
-            assert await shown(again) == (-1, ErrorCode.NONE)
+            assert await fetch_offset(again) == (-1, ErrorCode.NONE)
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""A broker with users for the tests of a file, and a client that has said nothing yet."""
+"""A SASL broker per test module, and an unauthenticated client."""
 
 from collections.abc import Iterator
 

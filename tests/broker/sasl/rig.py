@@ -1,4 +1,4 @@
-"""A broker with a SASL listener, users, and the tokens that a client of each mechanism sends."""
+"""A broker with a SASL listener and users, and the client side of each mechanism."""
 
 import base64
 import hashlib
@@ -31,7 +31,7 @@ HANDSHAKE, AUTHENTICATE = 17, 36
 
 
 class Issuer:
-    """Signs tokens; its keys are in *file*."""
+    """Signs JWTs and publishes its keys in *file*."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -65,7 +65,7 @@ def bearer(token: str, authzid: str = "") -> bytes:
 def asking(
     root: Path, clock: FakeClock | None = None, *, access: AccessSettings | None = None, **sasl: Any
 ) -> Iterator[tuple[Running, Issuer]]:
-    """A broker with users; it listens with SASL_PLAINTEXT."""
+    """Run a broker that has users and a SASL_PLAINTEXT listener."""
     issuer = Issuer(root / "jwks.json")
     oauth = OAuth(jwks=issuer.file, issuer="https://issuer", audience="other, tierd")
     asked = {"mechanisms": frozenset(MECHANISMS), "failure_delay_ms": 1, "oauth": oauth, **sasl}
@@ -75,8 +75,8 @@ def asking(
     broker.start()
     try:
         users = broker.broker.components.users
-        made = {key: new_credential(key[1], PASSWORD, iterations) for key, iterations in USERS.items()}
-        broker.run(users.change(made, ()))
+        credentials = {key: new_credential(key[1], PASSWORD, iterations) for key, iterations in USERS.items()}
+        broker.run(users.change(credentials, ()))
         yield broker, issuer
     finally:
         broker.stop()
@@ -91,7 +91,7 @@ def authenticate(client: Client, token: bytes, version: int = 2) -> Any:
 
 
 class Scram:
-    """The client's side, written from RFC 5802 alone."""
+    """The client side of SCRAM, implemented independently from RFC 5802."""
 
     def __init__(self, user: str, password: str, hash_name: str, nonce: str = "fyko+d2lbbFgONRv9qkxdawL") -> None:
         self._bare = f"n={user.replace('=', '=3D').replace(',', '=2C')},r={nonce}"
@@ -117,7 +117,7 @@ class Scram:
 
 
 def log_in(client: Client, mechanism: str, user: str = "alice", password: str = PASSWORD) -> Any:
-    """The last answer."""
+    """Authenticate and return the last response."""
     assert handshake(client, mechanism).error_code == 0
     if mechanism == "PLAIN":
         return authenticate(client, f"\0{user}\0{password}".encode())

@@ -1,4 +1,4 @@
-"""The same questions get the same answers from tierd and from Kafka."""
+"""tierd's SASL and SCRAM administration responses match those recorded from Kafka."""
 
 import json
 from collections.abc import Iterator
@@ -30,28 +30,28 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 
 @pytest.fixture(scope="module")
-def said(broker: Running) -> dict[str, Any]:
-    return cases.said_by(broker.address, broker.broker.listeners.addresses["SASL"])
+def responses(broker: Running) -> dict[str, Any]:
+    return cases.run_cases(broker.address, broker.broker.listeners.addresses["SASL"])
 
 
 @pytest.mark.parametrize("case", RECORDED)
-def test_what_kafka_says(said: dict[str, Any], case: str) -> None:
-    assert said[case] == RECORDED[case]
+def test_response_matches_kafka_recording(responses: dict[str, Any], case: str) -> None:
+    assert responses[case] == RECORDED[case]
 
 
-def test_both_passwords_of_a_user_may_come_at_once(broker: Running, said: dict[str, Any]) -> None:
-    """Kafka takes that for altering the same one twice, though its tool writes it so."""
+def test_both_mechanisms_of_a_user_can_be_set_in_one_request(broker: Running, responses: dict[str, Any]) -> None:
+    """Kafka rejects this as a duplicate, although its own tool sends such requests."""
     with Client(broker.address) as client:
-        wanted = [cases._kept("flo", mechanism) for mechanism in Mechanism]
+        wanted = [cases._upsertion("flo", mechanism) for mechanism in Mechanism]
         (row,) = client.call(cases.ALTER, 0, deletions=[], upsertions=wanted).results
         assert (row.user, row.error_code) == ("flo", 0)
-        wanted = [cases._kept("gus"), cases._kept("gus", 2, 1)]
+        wanted = [cases._upsertion("gus"), cases._upsertion("gus", 2, 1)]
         (row,) = client.call(cases.ALTER, 0, deletions=[], upsertions=wanted).results
-        assert (row.user, row.error_code) == ("gus", 93)  # all of a user's, or nothing
+        assert (row.user, row.error_code) == ("gus", 93)  # one invalid change cancels all for that user
         assert client.call(cases.DESCRIBE, 0, users=[{"name": "gus"}]).results[0].error_code == 91
 
 
-def test_each_listener_tells_of_its_own_address(broker: Running, said: dict[str, Any]) -> None:
+def test_each_listener_advertises_its_own_address(broker: Running, responses: dict[str, Any]) -> None:
     addresses = broker.broker.listeners.addresses
     with Client(broker.address) as client:
         (row,) = client.call(3, 9, topics=()).brokers

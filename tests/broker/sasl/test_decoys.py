@@ -1,4 +1,4 @@
-"""Nobody learns who exists: a name that nobody has looks as one that somebody has, also after a restart."""
+"""Decoy credentials make unknown users indistinguishable from real ones, also across restarts."""
 
 import asyncio
 from collections.abc import Iterator
@@ -12,18 +12,18 @@ from tierd.broker.network.sasl.scram import Credential, Mechanism, new_credentia
 from tierd.broker.partitions.registry import Registry
 
 SHA_256, SHA_512 = Mechanism
-KAFKAS = Credential(b"1k3x0q9zq8v7h2m4n5b6c7d8e9", 8192, b"s", b"k")  # as kafka-configs makes them
+KAFKA_STYLE = Credential(b"1k3x0q9zq8v7h2m4n5b6c7d8e9", 8192, b"s", b"k")  # as kafka-configs creates them
 
 
 @pytest.fixture
 def registry(tmp_path: Path) -> Iterator[Registry]:
     opened = Registry.open(tmp_path / "registry.sqlite")
-    write_credentials(opened, {("alice", SHA_256): new_credential(SHA_256, "x"), ("bob", SHA_512): KAFKAS}, ())
+    write_credentials(opened, {("alice", SHA_256): new_credential(SHA_256, "x"), ("bob", SHA_512): KAFKA_STYLE}, ())
     yield opened
     opened.close()
 
 
-async def shown(registry: Registry, *names: str) -> list[tuple[Credential, bool]]:
+async def look_up(registry: Registry, *names: str) -> list[tuple[Credential, bool]]:
     users = CredentialStore(registry)
     try:
         return [await users.credential_or_decoy(name, SHA_512) for name in names]
@@ -31,25 +31,25 @@ async def shown(registry: Registry, *names: str) -> list[tuple[Credential, bool]
         await users.close()
 
 
-def test_strangers_look_as_users_do(registry: Registry) -> None:
-    (bob, is_user), (eve, is_one_too) = asyncio.run(shown(registry, "bob", "eve"))
-    assert (bob, is_user, is_one_too) == (KAFKAS, True, False)
+def test_decoy_resembles_real_credentials(registry: Registry) -> None:
+    (bob, is_user), (eve, eve_is_user) = asyncio.run(look_up(registry, "bob", "eve"))
+    assert (bob, is_user, eve_is_user) == (KAFKA_STYLE, True, False)
     assert CredentialProfile.of(SHA_512, bob) == CredentialProfile.of(SHA_512, eve)
 
 
-def test_strangers_look_the_same_after_a_restart(registry: Registry) -> None:
-    (before, _), (after, _) = (asyncio.run(shown(registry, "eve"))[0] for _ in range(2))
+def test_decoy_is_stable_across_restarts(registry: Registry) -> None:
+    (before, _), (after, _) = (asyncio.run(look_up(registry, "eve"))[0] for _ in range(2))
     assert before.salt == after.salt
 
 
-def test_passwords_of_strangers_take_as_long_as_those_of_users(registry: Registry) -> None:
-    kept = {("alice", SHA_256): new_credential(SHA_256, "x"), ("bob", SHA_512): KAFKAS}
+def test_decoys_use_the_iteration_counts_of_real_users(registry: Registry) -> None:
+    kept = {("alice", SHA_256): new_credential(SHA_256, "x"), ("bob", SHA_512): KAFKA_STYLE}
     decoys = DecoyCredentials(kept, b"secret")
     found = {(mechanism, one.iterations) for mechanism, one in map(decoys.for_plain, map(str, range(100)))}
     assert found == {(SHA_256, 4096), (SHA_512, 8192)}
 
 
-def test_without_users_there_are_strangers_all_the_same() -> None:
+def test_decoys_exist_without_any_users() -> None:
     decoys = DecoyCredentials({}, b"secret")
     assert CredentialProfile.of(SHA_512, decoys.for_scram(SHA_512, "eve")) == CredentialProfile(SHA_512)
     assert decoys.for_plain("eve")[0] is SHA_256

@@ -1,4 +1,4 @@
-"""The gate of a SASL listener: who gets in by which mechanism, and everything that does not get in."""
+"""SASL authentication with each mechanism, and everything that is rejected."""
 
 import logging
 from pathlib import Path
@@ -24,14 +24,14 @@ def works(client: Client) -> bool:
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_a_user_gets_in_with_the_password(rig: Pair, client: Client, mechanism: str) -> None:
+def test_correct_password_authenticates(rig: Pair, client: Client, mechanism: str) -> None:
     answer = log_in(client, mechanism)
     assert (answer.error_code, answer.error_message, answer.session_lifetime.total_seconds()) == (0, "", 0)
     assert works(client)
     assert "User:alice" in principals(rig[0])
 
 
-def test_names_with_commas_and_either_hash(rig: Pair) -> None:
+def test_escaped_user_name_works_with_its_stored_mechanism(rig: Pair) -> None:
     for mechanism in ("PLAIN", "SCRAM-SHA-512"):
         with Client(rig[0].address) as client:
             assert log_in(client, mechanism, "bob,=").error_code == 0
@@ -41,7 +41,7 @@ def test_names_with_commas_and_either_hash(rig: Pair) -> None:
 
 
 @pytest.mark.parametrize("key", ["rsa", "ec"])
-def test_a_good_token_gets_in(rig: Pair, client: Client, key: str) -> None:
+def test_valid_token_authenticates(rig: Pair, client: Client, key: str) -> None:
     broker, issuer = rig
     handshake(client, "OAUTHBEARER")
     exp = broker.clock.now_ms() // 1000 + 10**9
@@ -54,7 +54,7 @@ def test_a_good_token_gets_in(rig: Pair, client: Client, key: str) -> None:
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
 @pytest.mark.parametrize("user", ["alice", "nobody", "User:alice", "alice\n"])
-def test_a_wrong_password_tells_nothing_of_the_user(
+def test_failure_does_not_reveal_whether_the_user_exists(
     rig: Pair, client: Client, mechanism: str, user: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     answer = log_in(client, mechanism, user, "guess me")
@@ -65,12 +65,12 @@ def test_a_wrong_password_tells_nothing_of_the_user(
         else f"Authentication failed during authentication due to invalid credentials with SASL mechanism {mechanism}"
     )
     assert client.closed()
-    (said,) = (record for record in caplog.records if record.levelno >= logging.WARNING)
-    assert said.__dict__["user"] == user.replace("\n", "\\n")
-    assert "guess me" not in str(said.__dict__)
+    (logged,) = (record for record in caplog.records if record.levelno >= logging.WARNING)
+    assert logged.__dict__["user"] == user.replace("\n", "\\n")
+    assert "guess me" not in str(logged.__dict__)
 
 
-def test_an_unknown_user_is_shown_the_same_salt_each_time(rig: Pair) -> None:
+def test_unknown_user_gets_the_same_salt_each_time(rig: Pair) -> None:
     salts = []
     for _ in range(2):
         with Client(rig[0].address) as client:
@@ -82,7 +82,7 @@ def test_an_unknown_user_is_shown_the_same_salt_each_time(rig: Pair) -> None:
 
 
 @pytest.mark.parametrize(
-    ("token", "told"),
+    ("token", "message"),
     [
         (b"alice\0x", "Invalid SASL/PLAIN response: expected 3 tokens, got 2"),
         (b"\0\0x", "Authentication failed: username not specified"),
@@ -96,11 +96,11 @@ def test_an_unknown_user_is_shown_the_same_salt_each_time(rig: Pair) -> None:
         (b"\0" * 300_000, "Invalid SASL/PLAIN response: expected 3 tokens, got 300001"),
     ],
 )
-def test_what_plain_refuses(client: Client, token: bytes, told: str) -> None:
+def test_malformed_plain_message_is_rejected(client: Client, token: bytes, message: str) -> None:
     handshake(client, "PLAIN")
     answer = authenticate(client, token)
     assert answer.error_code == 58
-    assert answer.error_message.startswith(told)
+    assert answer.error_message.startswith(message)
     assert client.closed()
 
 
@@ -119,14 +119,14 @@ def test_what_plain_refuses(client: Client, token: bytes, told: str) -> None:
         b"n,,n=" + b"a" * 5000 + b",r=abc",
     ],
 )
-def test_what_scram_refuses_at_once(client: Client, first: bytes) -> None:
+def test_malformed_scram_first_message_is_rejected(client: Client, first: bytes) -> None:
     handshake(client, "SCRAM-SHA-256")
     assert authenticate(client, first).error_code == 58
     assert client.closed()
 
 
 @pytest.mark.parametrize("change", ["nonce", "binding", "proof", "length", "base64", "twice"])
-def test_what_scram_refuses_in_the_end(client: Client, change: str) -> None:
+def test_invalid_scram_final_message_is_rejected(client: Client, change: str) -> None:
     handshake(client, "SCRAM-SHA-256")
     scram = Scram("alice", PASSWORD, "sha256")
     final = scram.final(authenticate(client, scram.first()).auth_bytes)
@@ -143,7 +143,7 @@ def test_what_scram_refuses_in_the_end(client: Client, change: str) -> None:
     assert client.closed()
 
 
-def test_what_was_heard_cannot_be_said_again(rig: Pair) -> None:
+def test_scram_exchange_cannot_be_replayed(rig: Pair) -> None:
     scram = Scram("alice", PASSWORD, "sha256")
     heard = []
     for attempt in range(2):
@@ -176,7 +176,7 @@ NOW = 1_900_000_000
         {"header": {"kid": "rsa"}},
     ],
 )
-def test_tokens_that_are_refused(rig: Pair, client: Client, claims: dict[str, object]) -> None:
+def test_token_with_invalid_claims_is_rejected(rig: Pair, client: Client, claims: dict[str, object]) -> None:
     handshake(client, "OAUTHBEARER")
     answer = authenticate(client, bearer(rig[1].token(**claims)))  # type: ignore[arg-type]
     assert (answer.error_code, answer.auth_bytes) == (0, b'{"status":"invalid_token"}')
@@ -185,7 +185,7 @@ def test_tokens_that_are_refused(rig: Pair, client: Client, claims: dict[str, ob
     assert client.closed()
 
 
-def test_tokens_that_are_no_tokens(rig: Pair) -> None:
+def test_malformed_or_unsigned_token_is_rejected(rig: Pair) -> None:
     good = rig[1].token()
     head, body, signature = good.split(".")
     for token in (f"{head}.{body}.", f"{head}.{body}.{'A' * len(signature)}", "a.b.c", "x" * 400_000, UNSIGNED):
@@ -202,7 +202,7 @@ def test_tokens_that_are_no_tokens(rig: Pair) -> None:
 UNSIGNED = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJjYXJvbCIsImV4cCI6NDAwMDAwMDAwMCwiaWF0IjoxfQ."
 
 
-def test_keys_that_are_renewed_count_at_once(rig: Pair) -> None:
+def test_reloaded_keys_apply_immediately(rig: Pair) -> None:
     broker, issuer = rig
     (listener,) = broker.broker.listeners._entrances
     assert listener.sasl is not None
@@ -217,7 +217,7 @@ def test_keys_that_are_renewed_count_at_once(rig: Pair) -> None:
     listener.sasl.tokens.renew()
 
 
-def test_nothing_else_gets_through_before(rig: Pair) -> None:
+def test_other_requests_before_authentication_close_the_connection(rig: Pair) -> None:
     with Client(rig[0].address) as client:
         assert client.call(VERSIONS, 3, client_software_name="a", client_software_version="1").error_code == 0
         client.send(METADATA, 9, topics=None)
@@ -238,14 +238,14 @@ def test_nothing_else_gets_through_before(rig: Pair) -> None:
         assert client.closed()
 
 
-def test_a_mechanism_that_is_not_enabled(rig: Pair, client: Client) -> None:
+def test_disabled_mechanism_is_rejected(rig: Pair, client: Client) -> None:
     answer = handshake(client, "GSSAPI")
     assert answer.error_code == 33
     assert answer.mechanisms == ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
     assert client.closed()
 
 
-def test_the_oldest_way_has_tokens_without_requests(rig: Pair, client: Client) -> None:
+def test_handshake_v0_uses_raw_tokens(rig: Pair, client: Client) -> None:
     handshake(client, "SCRAM-SHA-512", version=0)
     scram = Scram("alice", PASSWORD, "sha512")
     client.send_raw(len(scram.first()).to_bytes(4, "big") + scram.first())
@@ -255,7 +255,7 @@ def test_the_oldest_way_has_tokens_without_requests(rig: Pair, client: Client) -
     assert works(client)
 
 
-def test_once_in_sasl_is_over(client: Client) -> None:
+def test_sasl_requests_after_authentication_are_rejected(client: Client) -> None:
     log_in(client, "PLAIN")
     assert handshake(client, "PLAIN").error_code == 34
     answer = authenticate(client, b"\0alice\0x")
@@ -266,14 +266,14 @@ def test_once_in_sasl_is_over(client: Client) -> None:
     assert works(client)
 
 
-def test_a_large_request_is_for_who_is_known(client: Client) -> None:
+def test_request_size_limit_is_raised_after_authentication(client: Client) -> None:
     log_in(client, "PLAIN")
     names = [{"name": f"t{number:0100}"} for number in range(8_000)]
     answer = client.call(METADATA, 9, topics=names, allow_auto_topic_creation=False)
     assert len(answer.topics) == len(names)
 
 
-def test_who_loses_the_last_password_is_closed(rig: Pair) -> None:
+def test_deleting_a_users_last_credential_closes_its_connections(rig: Pair) -> None:
     broker, issuer = rig
     users = broker.broker.components.users
     kept = broker.run(users.credential("alice", Mechanism.SCRAM_SHA_256))
@@ -293,7 +293,7 @@ def test_who_loses_the_last_password_is_closed(rig: Pair) -> None:
         assert works(token)
 
 
-def test_a_failure_is_answered_late(tmp_path: Path) -> None:
+def test_failure_response_is_delayed(tmp_path: Path) -> None:
     with asking(tmp_path, failure_delay_ms=60_000) as (broker, _), Client(broker.address) as client:
         handshake(client, "PLAIN")
         client.send(36, 2, auth_bytes=b"\0alice\0wrong")
@@ -303,7 +303,7 @@ def test_a_failure_is_answered_late(tmp_path: Path) -> None:
         assert not client.has_answer()
 
 
-def test_sessions_end_unless_the_client_authenticates_again(tmp_path: Path) -> None:
+def test_session_expires_without_reauthentication(tmp_path: Path) -> None:
     clock = FakeClock()
     with asking(tmp_path, clock, max_reauth_ms=60_000) as (broker, issuer):
         with Client(broker.address) as client, Client(broker.address) as lazy, Client(broker.address) as token:
@@ -321,12 +321,12 @@ def test_sessions_end_unless_the_client_authenticates_again(tmp_path: Path) -> N
             lazy.send(METADATA, 9, topics=None)
             assert lazy.closed()
             clock.advance(50_000)
-            assert log_in(client, "SCRAM-SHA-256").error_code == 0  # late, but before anything else
+            assert log_in(client, "SCRAM-SHA-256").error_code == 0  # expired, but no other request came first
             assert works(client)
         assert broker.broker.counters.sessions_expired == 1
 
 
-def test_who_says_nothing_is_closed(tmp_path: Path) -> None:
+def test_idle_unauthenticated_connection_is_closed(tmp_path: Path) -> None:
     clock = FakeClock()
     with asking(tmp_path, clock) as (broker, _), Client(broker.address) as silent, Client(broker.address) as known:
         log_in(known, "PLAIN")

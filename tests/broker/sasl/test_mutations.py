@@ -1,4 +1,4 @@
-"""Mutated requests before a client is known: closed or refused, never a fault of the broker's, and others get in."""
+"""Fuzzing of SASL: mutated requests are rejected without a broker fault, and other clients still authenticate."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -32,7 +32,7 @@ def _changed(random: Random, raw: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_mutated_conversations(tmp_path: Path, seed: int) -> None:
+def test_mutated_requests_do_not_break_the_listener(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     with asking(tmp_path) as (broker, issuer):
         tokens = {
@@ -48,7 +48,7 @@ def test_mutated_conversations(tmp_path: Path, seed: int) -> None:
                 request_frame(36, random.choice([0, 1, 2]), 3, auth_bytes=token),
             ]
             spoiled = random.randrange(3)
-            # The length word stays right: what is in the frame is what this is about.
+            # Keep the length prefix valid, so that the frame's contents are parsed.
             body = _changed(random, talk[spoiled][4:])
             talk[spoiled] = len(body).to_bytes(4, "big") + body
             with Client(broker.address) as client:
@@ -58,7 +58,7 @@ def test_mutated_conversations(tmp_path: Path, seed: int) -> None:
             assert log_in(client, "SCRAM-SHA-256").error_code == 0
 
 
-def test_mutated_tokens_speak_for_nobody(tmp_path: Path) -> None:
+def test_mutated_tokens_never_authenticate(tmp_path: Path) -> None:
     random = Random(5)
     with asking(tmp_path) as (broker, issuer):
         (entrance,) = broker.broker.listeners._entrances
@@ -67,9 +67,9 @@ def test_mutated_tokens_speak_for_nobody(tmp_path: Path) -> None:
         good = bearer(issuer.token())
         head, middle = good.index(b"eyJ"), good.rindex(b".")
         for _ in range(2_000):
-            at = random.randrange(head, middle)  # the signature's last character has bits that mean nothing
+            at = random.randrange(head, middle)  # the signature's last character has unused bits
             bad = good[:at] + bytes([good[at] ^ 1 << random.randrange(7)]) + good[at + 1 :]
             exchange = OAuthBearerExchange(entrance.sasl.tokens)
-            with suppress(AuthenticationFailed):  # It may be no message at all any more.
+            with suppress(AuthenticationFailed):  # the message itself may be malformed
                 assert broker.run(exchange.step(bad)) == b'{"status":"invalid_token"}'
             assert exchange.user is None

@@ -1,4 +1,4 @@
-"""Strangers at a SASL listener: what they cost, and who is removed while logging in."""
+"""Limits on what unauthenticated clients can cost, and users deleted during authentication."""
 
 import asyncio
 import base64
@@ -17,7 +17,7 @@ from tierd.broker.network.sasl.credential_store import CredentialStore
 from tierd.broker.network.sasl.scram import Mechanism, new_credential
 
 
-def test_the_first_token_counts_and_what_it_costs_grows_with_its_length(rig: Pair) -> None:
+def test_first_bearer_token_is_used_and_parsing_is_linear(rig: Pair) -> None:
     good = rig[1].token()
     for rest, answered in ((b"", b""), (b"auth=Bearer x\x01", b"")):
         with Client(rig[0].address) as client:
@@ -26,12 +26,12 @@ def test_the_first_token_counts_and_what_it_costs_grows_with_its_length(rig: Pai
             assert authenticate(client, message).auth_bytes == answered
     with Client(rig[0].address) as client:
         handshake(client, "OAUTHBEARER")
-        # As large as it may be: tried from each of its pairs on it would keep everybody waiting for many minutes.
+        # A message of the maximum size. A backtracking regex would block the event loop for minutes.
         assert authenticate(client, b"n,,\x01" + b"auth=Bearer x\x01" * 35_000).error_code == 58
 
 
 @pytest.mark.parametrize("algorithm", [[], {}, None, 1, ["ES256"]])
-def test_a_token_may_say_anything_of_how_it_is_signed(rig: Pair, client: Client, algorithm: object) -> None:
+def test_invalid_alg_header_is_rejected(rig: Pair, client: Client, algorithm: object) -> None:
     header = base64.urlsafe_b64encode(json.dumps({"alg": algorithm, "kid": "ec"}).encode()).decode().rstrip("=")
     handshake(client, "OAUTHBEARER")
     answer = authenticate(client, bearer(f"{header}.{rig[1].token().partition('.')[2]}"))
@@ -40,7 +40,7 @@ def test_a_token_may_say_anything_of_how_it_is_signed(rig: Pair, client: Client,
 
 @pytest.fixture
 def eve(rig: Pair) -> CredentialStore:
-    """The users, one of whom is about to go."""
+    """The credential store, with a user eve that the test deletes."""
     users = rig[0].broker.components.users
     kept = new_credential(Mechanism.SCRAM_SHA_256, PASSWORD)
     rig[0].run(users.change({("eve", Mechanism.SCRAM_SHA_256): kept}, ()))
@@ -50,7 +50,7 @@ def eve(rig: Pair) -> CredentialStore:
 EVE = [("eve", Mechanism.SCRAM_SHA_256)]
 
 
-def test_who_is_removed_half_way_through_scram_does_not_get_in(rig: Pair, client: Client, eve: CredentialStore) -> None:
+def test_user_deleted_during_scram_is_rejected(rig: Pair, client: Client, eve: CredentialStore) -> None:
     handshake(client, "SCRAM-SHA-256")
     scram = Scram("eve", PASSWORD, "sha256")
     final = scram.final(authenticate(client, scram.first()).auth_bytes)
@@ -59,9 +59,7 @@ def test_who_is_removed_half_way_through_scram_does_not_get_in(rig: Pair, client
     assert client.closed()
 
 
-def test_who_is_removed_while_the_password_is_hashed_does_not_get_in(
-    rig: Pair, client: Client, eve: CredentialStore
-) -> None:
+def test_user_deleted_during_password_hashing_is_rejected(rig: Pair, client: Client, eve: CredentialStore) -> None:
     handshake(client, "PLAIN")
     hashes = threading.Event()
     eve._hashing.submit(hashes.wait, 60)
@@ -73,7 +71,9 @@ def test_who_is_removed_while_the_password_is_hashed_does_not_get_in(
     assert client.closed()
 
 
-def test_who_is_removed_is_closed_though_the_remover_has_left(rig: Pair, client: Client, eve: CredentialStore) -> None:
+def test_deleted_user_is_disconnected_even_if_the_request_is_cancelled(
+    rig: Pair, client: Client, eve: CredentialStore
+) -> None:
     log_in(client, "SCRAM-SHA-256", "eve")
 
     async def begun() -> None:
@@ -85,7 +85,7 @@ def test_who_is_removed_is_closed_though_the_remover_has_left(rig: Pair, client:
     assert client.closed()
 
 
-def test_who_tries_one_name_after_the_other_fills_no_log(
+def test_failure_log_lines_are_rate_limited(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit_log, "_MAX_LINES", 3)
@@ -96,6 +96,6 @@ def test_who_tries_one_name_after_the_other_fills_no_log(
                 clock.advance(60_000)
             with Client(broker.address) as client:
                 assert log_in(client, "PLAIN", f"nobody-{number}", "guess").error_code == 58
-    said = [record.__dict__ for record in caplog.records if record.msg.startswith("authentication failed")]
-    assert [one["user"] for one in said] == ["nobody-0", "nobody-1", "nobody-2", "nobody-9"]
-    assert said[-1]["left_out"] == 6
+    logged = [record.__dict__ for record in caplog.records if record.msg.startswith("authentication failed")]
+    assert [record_fields["user"] for record_fields in logged] == ["nobody-0", "nobody-1", "nobody-2", "nobody-9"]
+    assert logged[-1]["left_out"] == 6

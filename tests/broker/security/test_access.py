@@ -1,4 +1,4 @@
-"""Every API, with and without the rights for it, answers as a real Kafka (kafka-access.json, of kit/access)."""
+"""Every API responds like Kafka with and without permission. `kit.access` records kafka-access.json."""
 
 import json
 from collections.abc import Iterator
@@ -12,11 +12,11 @@ from tierd.broker.handler_table import build_guards
 from tierd.config.authorization import AccessSettings
 from tierd.wire.api_versions import API, ApiKey
 
-BESIDE = {ApiKey.PRODUCE, ApiKey.FETCH}
-"""Guarded inside their handlers."""
+CHECKED_IN_HANDLER = {ApiKey.PRODUCE, ApiKey.FETCH}
+"""These APIs are authorized inside their handlers."""
 OPEN = {"API_VERSIONS", "SASL_HANDSHAKE", "SASL_AUTHENTICATE"}
 UNTRIED = OPEN | {"WRITE_TXN_MARKERS"}
-"""Markers: the right to them is Kafka's own in the recording."""
+"""WriteTxnMarkers is not recorded, because Kafka itself needs that permission during the recording."""
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +27,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 
 @pytest.fixture(scope="module")
-def said(broker: Running) -> dict[str, dict[str, Any]]:
+def responses(broker: Running) -> dict[str, dict[str, Any]]:
     return access.said_by(broker.address)
 
 
@@ -35,15 +35,15 @@ RECORDED: dict[str, dict[str, Any]] = json.loads(access.RECORDING.read_text())
 
 
 @pytest.mark.parametrize("case", RECORDED)
-def test_rights_decide_as_in_kafka(said: dict[str, dict[str, Any]], case: str) -> None:
-    assert said[case] == RECORDED[case]
+def test_authorization_matches_kafka_recording(responses: dict[str, dict[str, Any]], case: str) -> None:
+    assert responses[case] == RECORDED[case]
 
 
 def test_all_cases_are_recorded() -> None:
     assert RECORDED.keys() == {case.name for case in access.cases()}
 
 
-def test_every_api_is_guarded_and_tried(broker: Running) -> None:
+def test_every_api_has_a_check_and_a_test_case(broker: Running) -> None:
     kept = broker.call(lambda: build_guards(broker.broker.components).keys())
-    assert {key.name for key in map(ApiKey, API.keys() - kept - BESIDE)} <= OPEN
+    assert {key.name for key in map(ApiKey, API.keys() - kept - CHECKED_IN_HANDLER)} <= OPEN
     assert {key.name for key in map(ApiKey, API.keys() - {case.key for case in access.cases()})} <= UNTRIED

@@ -1,4 +1,4 @@
-"""Each administrative act and each refusal is a line of JSON, and no line says a secret."""
+"""The audit log: one JSON line per administrative request or denial, without secrets."""
 
 import asyncio
 import json
@@ -32,12 +32,12 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_acts_are_told_with_who_and_outcome(tmp_path: Path) -> None:
+def test_admin_requests_are_recorded_with_principal_and_outcome(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     with running(tmp_path, access=AccessSettings(audit_file=path)) as broker, Client(broker.address) as client:
-        act_everything(client)
-    told = lines(path)
-    assert [(line["event"], line["outcome"]) for line in told] == [
+        send_admin_requests(client)
+    events = lines(path)
+    assert [(line["event"], line["outcome"]) for line in events] == [
         ("create topic", "OK"),
         ("create topic", "TOPIC_ALREADY_EXISTS"),
         ("create topic", "OK"),
@@ -50,25 +50,25 @@ def test_acts_are_told_with_who_and_outcome(tmp_path: Path) -> None:
         ("delete topic", "OK"),
     ]
     who = {"principal": "User:ANONYMOUS", "address": "127.0.0.1", "listener": "PLAINTEXT", "client_id": "test"}
-    assert all(who.items() <= line.items() for line in told)
-    assert told[0]["topic"] == "t"
-    assert told[2]["on_first_mention"] is True
-    assert (told[3]["resource"], told[3]["settings"]) == ("TOPIC:t", ["retention.ms"])
-    assert "123456" not in path.read_text(), "values stay out of it"
-    assert told[5]["partition"] == "t-0"
-    assert (told[6]["entity"], told[6]["limits"]) == ({"user": "x"}, {"producer_byte_rate": 1e6})
-    assert "ALLOW READ for User:x from * on TOPIC:LITERAL:t" in told[7]["rule"]
+    assert all(who.items() <= line.items() for line in events)
+    assert events[0]["topic"] == "t"
+    assert events[2]["on_first_mention"] is True
+    assert (events[3]["resource"], events[3]["settings"]) == ("TOPIC:t", ["retention.ms"])
+    assert "123456" not in path.read_text(), "setting values are not recorded"
+    assert events[5]["partition"] == "t-0"
+    assert (events[6]["entity"], events[6]["limits"]) == ({"user": "x"}, {"producer_byte_rate": 1e6})
+    assert "ALLOW READ for User:x from * on TOPIC:LITERAL:t" in events[7]["rule"]
     assert path.stat().st_mode & 0o777 == 0o640
 
 
-def act_everything(client: Client) -> None:
+def send_admin_requests(client: Client) -> None:
     client.create("t")
     client.create("t")
     client.call(ApiKey.METADATA, 9, topics=[{"name": "made"}], allow_auto_topic_creation=True)
     change = {"name": "retention.ms", "config_operation": 0, "value": "123456"}
     resource = {"resource_type": 2, "resource_name": "t", "configs": [change]}
-    for only_look in (True, False):
-        client.call(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, resources=[resource], validate_only=only_look)
+    for dry_run in (True, False):
+        client.call(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, resources=[resource], validate_only=dry_run)
     grown = {"name": "t", "count": 2, "assignments": None}
     client.call(ApiKey.CREATE_PARTITIONS, 3, topics=[grown], timeout=5000, validate_only=False)
     client.produce("t", batch(2))
@@ -91,23 +91,23 @@ def act_everything(client: Client) -> None:
     client.call(ApiKey.DELETE_TOPICS, 6, topics=[{"name": "t", "topic_id": None}], timeout=5000)
 
 
-def test_who_may_not_is_told_of_at_each_doubling(tmp_path: Path) -> None:
+def test_repeated_denials_are_recorded_at_each_doubling(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     held = AccessSettings(audit_file=path, authorizer=True)
     with running(tmp_path, access=held) as broker, Client(broker.address) as client:
         for _ in range(5):
             assert client.produce("t", batch(1)).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
         assert client.create("t").error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        client.call(ApiKey.METADATA, 9, topics=None)  # nobody has asked for a topic by name
-    told = lines(path)
-    assert [line["times"] for line in told if line.get("api") == "PRODUCE"] == [1, 2, 4]
-    (made,) = [line for line in told if line["event"] == "create topic"]
-    assert (made["topic"], made["outcome"]) == ("t", "TOPIC_AUTHORIZATION_FAILED")
-    (denied,) = [line for line in told if line.get("api") == "CREATE_TOPICS"]
+        client.call(ApiKey.METADATA, 9, topics=None)  # names no topic, so nothing is denied
+    events = lines(path)
+    assert [line["times"] for line in events if line.get("api") == "PRODUCE"] == [1, 2, 4]
+    (created,) = [line for line in events if line["event"] == "create topic"]
+    assert (created["topic"], created["outcome"]) == ("t", "TOPIC_AUTHORIZATION_FAILED")
+    (denied,) = [line for line in events if line.get("api") == "CREATE_TOPICS"]
     assert (denied["operation"], denied["resource"], denied["rule"]) == ("CREATE", "TOPIC:t", None)
 
 
-def test_a_renamed_file_is_begun_anew_and_a_lost_one_too(tmp_path: Path) -> None:
+def test_rotated_or_deleted_file_is_recreated(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     sink = AuditFileSink(path)
     sink.write("1")
@@ -119,7 +119,7 @@ def test_a_renamed_file_is_begun_anew_and_a_lost_one_too(tmp_path: Path) -> None
     sink.close()
 
 
-def test_a_file_that_cannot_be_written_stops_no_act(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_write_failure_is_logged_and_not_raised(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     folder = tmp_path / "audit"
     folder.mkdir()
     sink = AuditFileSink(folder / "audit.log")
@@ -136,7 +136,7 @@ def test_a_file_that_cannot_be_written_stops_no_act(tmp_path: Path, caplog: pyte
     sink.close()
 
 
-def test_a_start_without_its_audit_file_is_refused(broker: Running, tmp_path: Path) -> None:
+def test_startup_fails_if_the_audit_file_cannot_be_opened(broker: Running, tmp_path: Path) -> None:
     wanted = settings(tmp_path, access=AccessSettings(audit_file=tmp_path / "nowhere" / "audit.log"))
     with pytest.raises(StartRefused, match=r"tierd\.audit\.file"):
         broker.call(
@@ -146,7 +146,7 @@ def test_a_start_without_its_audit_file_is_refused(broker: Running, tmp_path: Pa
         )
 
 
-def test_whoever_asks_for_very_much_fills_no_disk(tmp_path: Path) -> None:
+def test_denials_are_rate_limited(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     clock = FakeClock()
     audit = Auditor([AuditFileSink(path)], clock)
@@ -155,27 +155,27 @@ def test_whoever_asks_for_very_much_fills_no_disk(tmp_path: Path) -> None:
         for number in range(2000):
             audit.denied(Denial(header, Operation.DESCRIBE, ResourceType.TOPIC, f"{minute}-{number}", None))
         clock.advance(60_000)
-    told = lines(path)
-    assert len(told) == 1200
-    assert [line["left_out"] for line in told if "left_out" in line] == [1400]
+    events = lines(path)
+    assert len(events) == 1200
+    assert [line["left_out"] for line in events if "left_out" in line] == [1400]
     audit.admin_request(header, "create topic", {"topic": "t"}, 0, None)
     assert lines(path)[-1]["left_out"] == 1400
     asyncio.run(audit.close())
 
 
-def test_whoever_tries_very_much_in_vain_fills_no_disk(tmp_path: Path) -> None:
+def test_failed_requests_are_rate_limited_and_truncated(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     with running(tmp_path, access=AccessSettings(audit_file=path)) as broker, Client(broker.address) as client:
         groups = ["x" * 1200 + str(number) for number in range(2000)]
         client.call(ApiKey.DELETE_GROUPS, 2, groups_names=groups)
         client.create("t")
-    told = lines(path)
-    assert [line["event"] for line in told] == ["delete group"] * 600 + ["create topic"]
-    assert told[-1]["left_out"] == 1400
-    assert max(len(line["group"]) for line in told[:-1]) < 1100
+    events = lines(path)
+    assert [line["event"] for line in events] == ["delete group"] * 600 + ["create topic"]
+    assert events[-1]["left_out"] == 1400
+    assert max(len(line["group"]) for line in events[:-1]) < 1100
 
 
-def test_who_leaves_before_the_answer_is_told_of(broker: Running, tmp_path: Path) -> None:
+def test_request_is_recorded_after_the_client_disconnects(broker: Running, tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     header = RequestHeader(int(ApiKey.DELETE_TOPICS), 6, 1, "x", Session(host="127.0.0.1"))
 
@@ -189,7 +189,7 @@ def test_who_leaves_before_the_answer_is_told_of(broker: Running, tmp_path: Path
         table = with_auditing({ApiKey.DELETE_TOPICS: delete, ApiKey.METADATA: delete}, audit, broker.partitions)
         waits = asyncio.ensure_future(table[ApiKey.DELETE_TOPICS](header, None))
         await asyncio.sleep(0)
-        waits.cancel()  # as a connection does when its client is gone
+        waits.cancel()  # as a connection does when its client disconnects
         durable.set()
         await audit.close()
 
@@ -198,7 +198,7 @@ def test_who_leaves_before_the_answer_is_told_of(broker: Running, tmp_path: Path
     assert (line["event"], line["topic"], line["outcome"]) == ("delete topic", "t", "OK")
 
 
-def test_a_full_disk_ends_neither_a_line_nor_the_daemon(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_auditing_continues_after_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "audit.log"
     path.symlink_to("/dev/full")
     sink = AuditFileSink(path)
@@ -213,7 +213,7 @@ def test_a_full_disk_ends_neither_a_line_nor_the_daemon(tmp_path: Path, caplog: 
     assert [record.levelname for record in caplog.records] == ["ERROR", "ERROR"]
 
 
-def test_a_certificate_that_is_refused_is_told_of_and_a_scan_is_not(tmp_path: Path) -> None:
+def test_rejected_certificate_is_recorded_but_port_scan_is_not(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     authority = Authority(tmp_path / "ca")
     tls = side(authority.sign("server"), ca=authority.file, client_auth="required")
@@ -237,14 +237,14 @@ def test_a_certificate_that_is_refused_is_told_of_and_a_scan_is_not(tmp_path: Pa
     assert "no certificate" in line["why"]
 
 
-def test_no_text_of_a_client_breaks_a_line(tmp_path: Path) -> None:
+def test_client_text_cannot_break_the_line_format(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     audit = Auditor([AuditFileSink(path)], FakeClock())
     nasty = 'x"\n\x00\u2028\ud800'
     header = RequestHeader(int(ApiKey.PRODUCE), 9, 1, nasty, Session(host="127.0.0.1"))
     audit.denied(Denial(header, Operation.WRITE, ResourceType.TOPIC, nasty, None))
-    audit.authentication_failed(header.session, nasty, "no such user", 1)
-    told = lines(path)
-    assert [line["event"] for line in told] == ["denied", "authentication"]
-    assert told[0]["client_id"] == told[1]["user"] == nasty
+    audit.authentication_failed(header.session, nasty, "unknown user", 1)
+    events = lines(path)
+    assert [line["event"] for line in events] == ["denied", "authentication"]
+    assert events[0]["client_id"] == events[1]["user"] == nasty
     asyncio.run(audit.close())

@@ -1,4 +1,4 @@
-"""What is remembered of clients has a bound, however many there are."""
+"""The per-client state of the authorizer and the quota manager is bounded."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,41 +29,41 @@ def session(number: int) -> Session:
     return Session(Principal("User", f"u{number}"))
 
 
-def test_uses_of_quotas(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quota_usage_tracking_is_bounded(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(manager, "_MAX_CLIENTS", 10)
-        held = ClientQuotaManager(registry, FakeClock(), windows=11, window_s=1)
+        subject = ClientQuotaManager(registry, FakeClock(), windows=11, window_s=1)
         limits = dict.fromkeys(("producer_byte_rate", "controller_mutation_rate"), 100.0)
-        await held.change([((("user", None),), limits)])
+        await subject.change([((("user", None),), limits)])
         for number in range(1000):
-            assert held.record(QuotaType.PRODUCED, 900, session(number), f"c{number}") == 0
-            assert held.record_mutations(1, session(number), None, strict=True)
-        assert max(len(held._rates), len(held._buckets), len(held._resolved)) <= 10
-        assert held.record(QuotaType.PRODUCED, 900, session(999), "another client of the same user") > 0
+            assert subject.record(QuotaType.PRODUCED, 900, session(number), f"c{number}") == 0
+            assert subject.record_mutations(1, session(number), None, strict=True)
+        assert max(len(subject._rates), len(subject._buckets), len(subject._resolved)) <= 10
+        assert subject.record(QuotaType.PRODUCED, 900, session(999), "another client of the same user") > 0
 
     run(scenario())
 
 
-def test_rights(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_caches_are_bounded(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(authorizer, "_MAX_CLIENTS", 10)
         monkeypatch.setattr(permissions, "_MAX_DECISIONS", 10)
-        held = Authorizer(registry, super_users=(), allow_without=True)
+        subject = Authorizer(registry, super_users=(), allow_without=True)
         for number in range(100):
-            rights = held.permissions(session(number))
+            rights = subject.permissions(session(number))
             for topic in range(100):
                 assert rights.may_read(f"t{topic}")
                 assert rights.may_write(f"t{topic}")
             assert max(len(rights._decisions), len(rights.read), len(rights.write)) <= 10
-        assert len(held._by_session) <= len(held._by_session_id) <= 10
-        assert held.permissions(session(5)) is held.permissions(session(5)), "equal sessions share what is known"
+        assert len(subject._by_session) <= len(subject._by_session_id) <= 10
+        assert subject.permissions(session(5)) is subject.permissions(session(5)), "equal sessions share a cache"
 
     run(scenario())
 
 
-def test_names_that_no_topic_has_are_not_kept(registry: Registry) -> None:
-    held = Authorizer(registry, super_users=(), allow_without=True)
-    rights = held.permissions(session(1))
+def test_overlong_resource_names_are_not_cached(registry: Registry) -> None:
+    subject = Authorizer(registry, super_users=(), allow_without=True)
+    rights = subject.permissions(session(1))
     for length in (249, 250, 1 << 20):
         assert rights.may_read("r" * length)
         assert rights.may_write("w" * length)
@@ -71,11 +71,11 @@ def test_names_that_no_topic_has_are_not_kept(registry: Registry) -> None:
     assert {len(name) for _, _, name in rights._decisions} == {249}
 
 
-def test_rules_and_limits(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acl_and_quota_counts_are_limited(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(authorizer, "MAX_ACLS", 3)
         monkeypatch.setattr(manager, "MAX_ENTITIES", 3)
-        held = Authorizer(registry, super_users=(), allow_without=True)
+        subject = Authorizer(registry, super_users=(), allow_without=True)
         acls = [
             AclBinding(
                 ResourceType.TOPIC,
@@ -88,17 +88,17 @@ def test_rules_and_limits(registry: Registry, monkeypatch: pytest.MonkeyPatch) -
             )
             for number in range(4)
         ]
-        await held.add(acls[:3])
+        await subject.add(acls[:3])
         with pytest.raises(TooManyAcls):
-            await held.add(acls)
-        await held.add(acls[:3])
+            await subject.add(acls)
+        await subject.add(acls[:3])
         limits = ClientQuotaManager(registry, FakeClock(), windows=11, window_s=1)
         entities = [((("user", f"u{number}"),), {"producer_byte_rate": 1.0}) for number in range(4)]
         await limits.change(entities[:3])
         with pytest.raises(TooManyQuotas):
             await limits.change(entities)
-        assert len(registry.acls()) == len(registry.quotas()) == 3, "durable once it is answered, and nothing else is"
+        assert len(registry.acls()) == len(registry.quotas()) == 3, "only accepted changes are persisted"
         await limits.close()
-        await held.close()
+        await subject.close()
 
     run(scenario())

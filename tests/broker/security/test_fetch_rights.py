@@ -1,4 +1,4 @@
-"""What a fetch in a session, or like the one before it, may do is asked each time."""
+"""Fetch sessions and the fetch fast path are authorized on every request."""
 
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,7 @@ BROKERS = AclBinding(
 )
 
 
-def held(tmp_path: Path, **settings: Any) -> Any:
+def with_authorizer(tmp_path: Path, **settings: Any) -> Any:
     return running(tmp_path, access=AccessSettings(authorizer=True, allow_without_acl=True), **settings)
 
 
@@ -54,8 +54,12 @@ def code(answer: Any) -> int:
     return int(answer.error_code) or int(answer.responses[0].partitions[0].error_code)
 
 
-def test_who_says_it_is_a_broker_takes_no_session_of_others(tmp_path: Path) -> None:
-    with held(tmp_path, fetch_session_slots=1) as broker, Client(broker.address) as one, Client(broker.address) as two:
+def test_fake_replica_id_cannot_evict_fetch_sessions(tmp_path: Path) -> None:
+    with (
+        with_authorizer(tmp_path, fetch_session_slots=1) as broker,
+        Client(broker.address) as one,
+        Client(broker.address) as two,
+    ):
         one.create("t")
         one.produce("t", batch(1))
         broker.run(broker.broker.components.authorizer.add([BROKERS]))
@@ -66,8 +70,8 @@ def test_who_says_it_is_a_broker_takes_no_session_of_others(tmp_path: Path) -> N
         assert code(fetched(one, session, 1)) == 0
 
 
-def test_the_short_way_asks_for_rights_and_for_the_topic_each_time(tmp_path: Path) -> None:
-    with held(tmp_path) as broker, Client(broker.address) as client, Client(broker.address) as other:
+def test_fetch_fast_path_rechecks_permissions_and_topic(tmp_path: Path) -> None:
+    with with_authorizer(tmp_path) as broker, Client(broker.address) as client, Client(broker.address) as other:
         client.create("t")
         client.produce("t", batch(1))
         session = fetched(client).session_id

@@ -1,4 +1,4 @@
-"""Small rules of the matcher that no comparison with Kafka shows."""
+"""Details of ACL evaluation that the comparison with Kafka does not cover."""
 
 import pytest
 
@@ -17,7 +17,7 @@ from tierd.broker.security.acl_index import AccessRequest, AclIndex, address_for
         ("", {""}),
     ],
 )
-def test_an_address_is_found_however_it_is_written(host: str, written: set[str]) -> None:
+def test_host_matches_in_every_address_form(host: str, written: set[str]) -> None:
     assert address_forms(host) == written
     for one in written:
         acl = AclBinding(
@@ -29,7 +29,7 @@ def test_an_address_is_found_however_it_is_written(host: str, written: set[str])
         assert (verdict.allowed, verdict.acl) == (True, acl)
 
 
-def test_the_rule_that_decides_is_told() -> None:
+def test_decision_names_the_deciding_acl() -> None:
     allow = AclBinding(ResourceType.TOPIC, PatternType.LITERAL, "*", "User:*", "*", Operation.ALL, PermissionType.ALLOW)
     deny = AclBinding(
         ResourceType.TOPIC, PatternType.PREFIXED, "se", "User:x", "*", Operation.READ, PermissionType.DENY

@@ -1,4 +1,4 @@
-"""Whose limit counts, in Kafka's order, and who shares one."""
+"""Quota entities: validation, precedence and sharing."""
 
 import pytest
 
@@ -26,7 +26,7 @@ ORDER: list[tuple[Entity, tuple[str | None, str | None]]] = [
 ]
 
 
-def test_the_most_special_limit_counts() -> None:
+def test_most_specific_quota_applies() -> None:
     limits = {entity: {QuotaType.PRODUCED.value: float(number)} for number, (entity, _) in enumerate(ORDER)}
     for number, (entity, whose) in enumerate(ORDER):
         assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") == ClientQuota(float(number), whose)
@@ -35,13 +35,13 @@ def test_the_most_special_limit_counts() -> None:
     assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") is None
 
 
-def test_a_limit_of_another_kind_does_not_hide_one() -> None:
+def test_quota_of_another_type_does_not_shadow_a_default() -> None:
     limits = {PAIR: {QuotaType.FETCHED.value: 1.0}, ORDER[-1][0]: {QuotaType.PRODUCED.value: 2.0}}
     assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") == ClientQuota(2.0, (None, "app"))
 
 
 @pytest.mark.parametrize("entity", [entity for entity, _ in ORDER])
-def test_an_entity_survives_as_text(entity: Entity) -> None:
+def test_entity_round_trips_as_text(entity: Entity) -> None:
     assert decode_entity(encode_entity(entity)) == entity
     assert validate_entity(entity) is None
 
@@ -49,7 +49,7 @@ def test_an_entity_survives_as_text(entity: Entity) -> None:
 @pytest.mark.parametrize(
     "entity", [(), (("group", "x"),), (("user", ""),), (("user", "a"), ("user", "b")), (("ip", "127.0.0.1"),)]
 )
-def test_what_has_no_limits(entity: Entity) -> None:
+def test_invalid_entities_are_rejected(entity: Entity) -> None:
     assert validate_entity(entity) is not None
 
 
@@ -67,5 +67,5 @@ def test_what_has_no_limits(entity: Entity) -> None:
         ("connection_creation_rate", 1.0, False),
     ],
 )
-def test_values(key: str, value: float, good: bool) -> None:
+def test_quota_values_are_validated(key: str, value: float, good: bool) -> None:
     assert (validate_value(key, value) is None) is good

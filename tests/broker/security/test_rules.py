@@ -1,4 +1,4 @@
-"""Access rules on the wire: made, found, removed, kept, and in force at once, also for requests that are recognised."""
+"""ACLs over a socket: creation, filters, deletion, persistence and immediate effect, also on the fast paths."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,8 +18,8 @@ from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 ANYBODY, HOST = "User:ANONYMOUS", "127.0.0.1"
-MASTER = "127.0.0.2"
-HELD = AccessSettings(authorizer=True)
+ADMIN_HOST = "127.0.0.2"
+ENFORCED = AccessSettings(authorizer=True)
 ALLOW, DENY = PermissionType.ALLOW, PermissionType.DENY
 
 
@@ -36,17 +36,17 @@ def rule(
     return AclBinding(kind, pattern, name, principal, host, operation, permission)
 
 
-MASTERS = [
-    rule(kind, name, host=MASTER)
+ADMIN_ACLS = [
+    rule(kind, name, host=ADMIN_HOST)
     for kind, name in ((ResourceType.CLUSTER, "kafka-cluster"), (ResourceType.TOPIC, "*"), (ResourceType.GROUP, "*"))
 ]
 
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Running]:
-    """Who comes from MASTER may do everything, others nothing."""
-    with running(tmp_path, access=HELD) as broker:
-        give(broker, *MASTERS)
+    """Clients that connect from ADMIN_HOST may do everything, and others nothing."""
+    with running(tmp_path, access=ENFORCED) as broker:
+        add_acls(broker, *ADMIN_ACLS)
         yield broker
 
 
@@ -56,7 +56,7 @@ def authorizer(broker: Running) -> Authorizer:
     return found
 
 
-def give(broker: Running, *acls: AclBinding) -> None:
+def add_acls(broker: Running, *acls: AclBinding) -> None:
     broker.run(authorizer(broker).add(acls))
 
 
@@ -133,24 +133,26 @@ FOUR = (A, AB, STAR, GROUP)
         ({"permission_type": DENY}, {AB}),
     ],
 )
-def test_rules_are_found_by_all_their_parts(broker: Running, fields: dict[str, Any], wanted: set[AclBinding]) -> None:
-    with Client(broker.address, MASTER) as client:
+def test_describe_and_delete_filter_on_every_field(
+    broker: Running, fields: dict[str, Any], wanted: set[AclBinding]
+) -> None:
+    with Client(broker.address, ADMIN_HOST) as client:
         assert created(client, *FOUR, A) == [ErrorCode.NONE] * 5
-        assert found(client, **fields) - set(MASTERS) == wanted
+        assert found(client, **fields) - set(ADMIN_ACLS) == wanted
         answer = client.call(ApiKey.DELETE_ACLS, 3, filters=[_filter(**fields)])
         assert len(answer.filter_results[0].matching_acls) >= len(wanted)
         assert not authorizer(broker).acls & wanted
         assert authorizer(broker).acls >= set(FOUR) - wanted
 
 
-def test_rules_live_through_a_restart_and_not_through_their_end(tmp_path: Path) -> None:
-    with running(tmp_path, access=HELD) as broker:
-        give(broker, *MASTERS, *FOUR)
-    with running(tmp_path, access=HELD) as broker, Client(broker.address, MASTER) as client:
-        assert found(client) == {*MASTERS, *FOUR}
+def test_acl_changes_survive_restart(tmp_path: Path) -> None:
+    with running(tmp_path, access=ENFORCED) as broker:
+        add_acls(broker, *ADMIN_ACLS, *FOUR)
+    with running(tmp_path, access=ENFORCED) as broker, Client(broker.address, ADMIN_HOST) as client:
+        assert found(client) == {*ADMIN_ACLS, *FOUR}
         client.call(ApiKey.DELETE_ACLS, 3, filters=[_filter(principal_filter="User:bob")])
-    with running(tmp_path, access=HELD) as broker, Client(broker.address, MASTER) as client:
-        assert found(client) == {*MASTERS, *FOUR} - {AB}
+    with running(tmp_path, access=ENFORCED) as broker, Client(broker.address, ADMIN_HOST) as client:
+        assert found(client) == {*ADMIN_ACLS, *FOUR} - {AB}
 
 
 @pytest.mark.parametrize(
@@ -165,13 +167,13 @@ def test_rules_live_through_a_restart_and_not_through_their_end(tmp_path: Path) 
         rule(ResourceType.TOPIC, "x", principal="bob"),
     ],
 )
-def test_what_is_no_rule_is_refused_and_the_others_are_made(broker: Running, wrong: AclBinding) -> None:
-    with Client(broker.address, MASTER) as client:
+def test_invalid_acl_is_rejected_and_valid_ones_are_created(broker: Running, wrong: AclBinding) -> None:
+    with Client(broker.address, ADMIN_HOST) as client:
         assert created(client, A, wrong) == [ErrorCode.NONE, ErrorCode.INVALID_REQUEST]
-        assert found(client) == {*MASTERS, A}
+        assert found(client) == {*ADMIN_ACLS, A}
 
 
-def test_without_an_authorizer_there_are_no_rules(tmp_path: Path) -> None:
+def test_acl_apis_are_disabled_without_an_authorizer(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         assert created(client, A) == [ErrorCode.SECURITY_DISABLED]
         answer = client.call(ApiKey.DESCRIBE_ACLS, 3, **_filter())
@@ -184,10 +186,10 @@ def test_without_an_authorizer_there_are_no_rules(tmp_path: Path) -> None:
         assert answer.topics[0].topic_authorized_operations == answer.cluster_authorized_operations == -(1 << 31)
 
 
-def test_a_right_that_goes_is_missed_by_the_next_request(broker: Running) -> None:
-    with Client(broker.address, MASTER) as master, Client(broker.address) as client:
-        master.create("t")
-        give(
+def test_acl_change_applies_to_the_next_request(broker: Running) -> None:
+    with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
+        admin.create("t")
+        add_acls(
             broker,
             rule(ResourceType.TOPIC, "t", Operation.WRITE, host=HOST),
             rule(ResourceType.TOPIC, "t", Operation.READ),
@@ -195,20 +197,20 @@ def test_a_right_that_goes_is_missed_by_the_next_request(broker: Running) -> Non
         for _ in range(3):
             assert client.produce("t", batch(1)).error_code == ErrorCode.NONE
             assert client.fetch("t", 0).error_code == ErrorCode.NONE
-        created(master, rule(ResourceType.TOPIC, "t", Operation.ALL, DENY, host=HOST))
+        created(admin, rule(ResourceType.TOPIC, "t", Operation.ALL, DENY, host=HOST))
         assert client.produce("t", batch(1)).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
         assert client.fetch("t", 0).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        assert master.fetch("t", 0).error_code == ErrorCode.NONE
-        master.call(ApiKey.DELETE_ACLS, 3, filters=[_filter(permission_type=DENY)])
+        assert admin.fetch("t", 0).error_code == ErrorCode.NONE
+        admin.call(ApiKey.DELETE_ACLS, 3, filters=[_filter(permission_type=DENY)])
         assert client.produce("t", batch(1)).error_code == ErrorCode.NONE
         assert client.fetch("t", 0).error_code == ErrorCode.NONE
 
 
-def test_one_denied_topic_does_not_keep_the_others(broker: Running) -> None:
-    with Client(broker.address, MASTER) as master, Client(broker.address) as client:
-        master.create("mine")
-        master.create("theirs")
-        give(broker, rule(ResourceType.TOPIC, "mi", pattern=PatternType.PREFIXED))
+def test_denied_topic_does_not_affect_other_topics(broker: Running) -> None:
+    with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
+        admin.create("mine")
+        admin.create("theirs")
+        add_acls(broker, rule(ResourceType.TOPIC, "mi", pattern=PatternType.PREFIXED))
         data = [{"name": name, "partition_data": [{"index": 0, "records": batch(1)}]} for name in ("theirs", "mine")]
         answer = client.call(ApiKey.PRODUCE, 9, transactional_id=None, acks=-1, timeout=5000, topic_data=data)
         codes = {topic.name: topic.partition_responses[0].error_code for topic in answer.responses}
@@ -221,10 +223,10 @@ def test_one_denied_topic_does_not_keep_the_others(broker: Running) -> None:
         assert broker.log("theirs").log_end == 0
 
 
-def test_who_may_not_use_a_transactional_id_adds_no_partition_to_it(broker: Running) -> None:
-    with Client(broker.address, MASTER) as master, Client(broker.address) as client:
-        master.create("t")
-        give(broker, rule(ResourceType.TOPIC, "t"))
+def test_produce_requires_permission_on_the_transactional_id(broker: Running) -> None:
+    with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
+        admin.create("t")
+        add_acls(broker, rule(ResourceType.TOPIC, "t"))
         fields = {"attributes": TRANSACTIONAL, "producer_id": 5, "producer_epoch": 0, "base_sequence": 0}
         records = batch(1, **fields)
         row = client.produce("t", records, version=12, transactional_id="tx")
@@ -232,7 +234,7 @@ def test_who_may_not_use_a_transactional_id_adds_no_partition_to_it(broker: Runn
         assert broker.log("t").log_end == 0
 
 
-def test_who_may_not_end_others_transactions_is_told_so_of_each(broker: Running) -> None:
+def test_unauthorized_write_txn_markers_fails_each_partition(broker: Running) -> None:
     marker = {
         "producer_id": 1,
         "producer_epoch": 0,
@@ -240,16 +242,16 @@ def test_who_may_not_end_others_transactions_is_told_so_of_each(broker: Running)
         "coordinator_epoch": 0,
         "topics": [{"name": "t", "partition_indexes": [0, 1]}],
     }
-    with Client(broker.address, MASTER) as master, Client(broker.address) as client:
-        told = []
-        for asker in (client, master):
+    with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
+        outcomes = []
+        for asker in (client, admin):
             answer = asker.call(ApiKey.WRITE_TXN_MARKERS, 1, markers=[marker])
-            told.append([part.error_code for part in answer.markers[0].topics[0].partitions])
-        assert told[0] == [ErrorCode.CLUSTER_AUTHORIZATION_FAILED] * 2
-        assert told[1] == [ErrorCode.UNKNOWN_TOPIC_OR_PARTITION] * 2
+            outcomes.append([part.error_code for part in answer.markers[0].topics[0].partitions])
+        assert outcomes[0] == [ErrorCode.CLUSTER_AUTHORIZATION_FAILED] * 2
+        assert outcomes[1] == [ErrorCode.UNKNOWN_TOPIC_OR_PARTITION] * 2
 
 
-def test_rights_of_very_many_topics_are_looked_at_in_turns(broker: Running) -> None:
+def test_authorizing_many_topics_does_not_block_other_clients(broker: Running) -> None:
     names = [{"name": f"t{number}", "topic_id": None} for number in range(20_000)]
     with Client(broker.address) as client, Client(broker.address) as other:
         client.send(ApiKey.METADATA, 12, topics=names, allow_auto_topic_creation=True)
@@ -261,14 +263,14 @@ def test_rights_of_very_many_topics_are_looked_at_in_turns(broker: Running) -> N
 
 
 @pytest.mark.parametrize("version", [12, 18])
-def test_a_fetch_session_outlives_no_right(broker: Running, version: int) -> None:
-    """What a session has been told before is asked again each time."""
-    with Client(broker.address, MASTER) as master, Client(broker.address) as client:
+def test_fetch_session_is_reauthorized_on_every_request(broker: Running, version: int) -> None:
+    """Partitions cached in the session are authorized again on each request."""
+    with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
         for name in ("t", "u"):
-            master.create(name)
-            master.produce(name, batch(1))
-        give(broker, rule(ResourceType.TOPIC, "t", Operation.READ))
-        ids = {row.name: row.topic_id for row in master.call(ApiKey.METADATA, 12, topics=None).topics}
+            admin.create(name)
+            admin.produce(name, batch(1))
+        add_acls(broker, rule(ResourceType.TOPIC, "t", Operation.READ))
+        ids = {row.name: row.topic_id for row in admin.call(ApiKey.METADATA, 12, topics=None).topics}
         want = {"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1000, "current_leader_epoch": -1}
         topics = [{"topic": name, "topic_id": ids[name], "partitions": [want]} for name in ("t", "u")]
         limits = {"replica_id": -1, "max_wait": 0, "min_bytes": 1, "max_bytes": 10_000, "isolation_level": 0}
@@ -278,9 +280,9 @@ def test_a_fetch_session_outlives_no_right(broker: Running, version: int) -> Non
         seen = []
         for epoch in range(1, 5):
             if epoch == 2:
-                give(broker, rule(ResourceType.TOPIC, "u", Operation.READ))
+                add_acls(broker, rule(ResourceType.TOPIC, "u", Operation.READ))
             if epoch == 3:
-                give(broker, rule(ResourceType.TOPIC, "*", Operation.READ, DENY))
+                add_acls(broker, rule(ResourceType.TOPIC, "*", Operation.READ, DENY))
             asked = {"session_id": first.session_id, "session_epoch": epoch, "topics": ()}
             seen.append(codes(client.call(ApiKey.FETCH, version, **asked, **limits)))
         assert denied in seen[0]
@@ -293,7 +295,7 @@ def codes(answer: Any) -> list[ErrorCode]:
     return [part.error_code for topic in answer.responses for part in topic.partitions]
 
 
-def test_super_users_need_no_rule(tmp_path: Path) -> None:
+def test_super_users_need_no_acls(tmp_path: Path) -> None:
     held = AccessSettings(authorizer=True, super_users=(Principal.parse(ANYBODY),))
     with running(tmp_path, access=held) as broker, Client(broker.address) as client:
         assert created(client, rule(ResourceType.TOPIC, "t", permission=DENY)) == [ErrorCode.NONE]

@@ -1,4 +1,4 @@
-"""The pause stands in every answer whose version has a place for it, and nothing else changes."""
+"""The throttle time is set in every response version that has the field, and nothing else changes."""
 
 import dataclasses
 
@@ -18,7 +18,7 @@ EVERY = [
     for version in range(served.first, served.last + 1)
     if key not in (ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.API_VERSIONS)
 ]
-PAUSE_MS = 1234
+THROTTLE_MS = 1234
 
 
 def read(key: int, version: int, raw: bytes) -> object:
@@ -26,10 +26,10 @@ def read(key: int, version: int, raw: bytes) -> object:
     return get_reader(load_response_schema(key, version))(DecodeCursor(memoryview(raw), head))
 
 
-def pause_of(key: int, version: int, raw: bytes) -> int | None:
-    """In ms, and that nothing else is changed."""
+def patched_throttle_ms(key: int, version: int, raw: bytes) -> int | None:
+    """Patch the response, check that only the throttle time changed, and return it in milliseconds."""
     assert isinstance(raw, bytes)
-    changed = with_throttle_time(key, version, raw, PAUSE_MS)
+    changed = with_throttle_time(key, version, raw, THROTTLE_MS)
     assert isinstance(changed, bytes)
     before, after = read(key, version, raw), read(key, version, changed)
     if not hasattr(after, "throttle_time"):
@@ -40,20 +40,20 @@ def pause_of(key: int, version: int, raw: bytes) -> int | None:
 
 
 @pytest.mark.parametrize(("key", "version"), EVERY)
-def test_control_answers(key: ApiKey, version: int) -> None:
+def test_throttle_time_is_set_in_control_responses(key: ApiKey, version: int) -> None:
     raw = encode_control(7, version, make_response(key, version))
     has = "throttle_time" in [shape.name for shape in field_specs(load_response_schema(key, version))]
-    assert pause_of(key, version, raw) == (PAUSE_MS if has else None)
+    assert patched_throttle_ms(key, version, raw) == (THROTTLE_MS if has else None)
 
 
 @pytest.mark.parametrize("version", range(3, API[ApiKey.PRODUCE].last + 1))
-def test_produce(version: int) -> None:
+def test_throttle_time_is_set_in_produce_responses(version: int) -> None:
     topic: str | bytes = "t" if version < 13 else b"0123456789abcdef"
     rows = [(topic, [PartitionProduced(0, 0, 5, None, 0), PartitionProduced(1, 3, message="why")])]
-    assert pause_of(ApiKey.PRODUCE, version, encode_produce_response(7, version, rows)) == PAUSE_MS
+    assert patched_throttle_ms(ApiKey.PRODUCE, version, encode_produce_response(7, version, rows)) == THROTTLE_MS
 
 
 @pytest.mark.parametrize("version", range(4, API[ApiKey.FETCH].last + 1))
-def test_fetch(version: int) -> None:
+def test_throttle_time_is_set_in_fetch_responses(version: int) -> None:
     (raw,) = encode_fetch_response(7, version, [])
-    assert pause_of(ApiKey.FETCH, version, raw) == PAUSE_MS
+    assert patched_throttle_ms(ApiKey.FETCH, version, raw) == THROTTLE_MS

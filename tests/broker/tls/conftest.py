@@ -1,4 +1,4 @@
-"""An authority and a server's certificate, for all tests of a file."""
+"""A certificate authority and a server certificate per test module."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A TLS listener on loopback, and clients of it."""
+"""A TLS listener on loopback, and clients for it."""
 
 import asyncio
 import logging
@@ -17,7 +17,7 @@ from tierd.broker.network.server import Server
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.config.listeners import Tls
 
-logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # its complaints about clients that are cut off
+logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # silence its messages about aborted clients
 
 
 def side(own: Signed, **more: object) -> TlsListenerConfig:

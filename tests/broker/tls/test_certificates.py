@@ -1,4 +1,4 @@
-"""Whose certificate it is, which are refused, which files are of no use, and renewal."""
+"""Client certificate principals, rejected certificates, invalid files and reloading."""
 
 import asyncio
 import ssl
@@ -16,7 +16,7 @@ from tierd.config.listeners import Tls
 
 
 @pytest.mark.parametrize("least", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_whose_certificate_it_is(authority: Authority, own: Signed, least: ssl.TLSVersion) -> None:
+def test_client_certificate_determines_the_principal(authority: Authority, own: Signed, least: ssl.TLSVersion) -> None:
     async def scenario() -> None:
         seen = []
 
@@ -43,7 +43,7 @@ def test_whose_certificate_it_is(authority: Authority, own: Signed, least: ssl.T
     run(scenario())
 
 
-def test_who_shows_no_certificate_or_a_foreign_one_is_refused(
+def test_missing_untrusted_or_expired_certificate_is_rejected(
     authority: Authority, own: Signed, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
@@ -59,13 +59,13 @@ def test_who_shows_no_certificate_or_a_foreign_one_is_refused(
             assert served.connections == 0
 
     run(scenario())
-    said = refused(caplog)
-    assert "sent no certificate" in said
-    assert "the client's certificate was rejected: unable to get local issuer certificate" in said
-    assert "the client's certificate was rejected: certificate has expired" in said
+    reasons = refused(caplog)
+    assert "sent no certificate" in reasons
+    assert "the client's certificate was rejected: unable to get local issuer certificate" in reasons
+    assert "the client's certificate was rejected: certificate has expired" in reasons
 
 
-def test_renewed_files_are_for_the_next_connection(authority: Authority, tmp_path: Path) -> None:
+def test_reloaded_certificate_applies_to_new_connections(authority: Authority, tmp_path: Path) -> None:
     async def scenario() -> None:
         own = authority.sign("first", file="renewed")
         tls = side(own)
@@ -86,7 +86,7 @@ def test_renewed_files_are_for_the_next_connection(authority: Authority, tmp_pat
     run(scenario())
 
 
-def test_names_of_certificates_do_not_matter_where_sasl_says_who_it_is(authority: Authority, own: Signed) -> None:
+def test_mapping_rules_are_ignored_on_sasl_listeners(authority: Authority, own: Signed) -> None:
     async def scenario() -> None:
         settings = Tls(
             certificate=own.certificate,
@@ -111,7 +111,7 @@ def subject(writer: asyncio.StreamWriter) -> str:
     return str(dict(pair for row in rows for pair in row)["commonName"])
 
 
-def test_files_that_are_of_no_use_are_named(authority: Authority, own: Signed, tmp_path: Path) -> None:
+def test_error_names_the_unusable_file(authority: Authority, own: Signed, tmp_path: Path) -> None:
     locked = authority.sign("locked", password="secret")
     (tmp_path / "empty.pem").touch()
     for files, reason in (

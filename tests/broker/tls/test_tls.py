@@ -1,4 +1,4 @@
-"""TLS on loopback: handshakes that work and that do not, requests and answers of all sizes, slow and rude peers."""
+"""TLS on loopback: handshakes, requests and responses of all sizes, and slow or misbehaving peers."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ from tierd.storage.view import FileSpan, LogSlice
 MIB = 1024 * 1024
 
 
-def test_requests_and_answers_of_all_sizes(authority: Authority, own: Signed) -> None:
+def test_requests_and_responses_of_all_sizes(authority: Authority, own: Signed) -> None:
     async def scenario() -> None:
         async with serving(echo, side(own)) as (served, _, port), secured(port, authority.client()) as (reader, writer):
             for size in (0, 1, 100, 16_383, 16_384, 16_385, 70_000, 3 * MIB, 5):
@@ -39,7 +39,7 @@ def test_requests_and_answers_of_all_sizes(authority: Authority, own: Signed) ->
     run(scenario())
 
 
-def test_a_large_answer_comes_from_its_file(authority: Authority, own: Signed, tmp_path: Path) -> None:
+def test_large_response_is_sent_from_a_file(authority: Authority, own: Signed, tmp_path: Path) -> None:
     data = os.urandom(9 * MIB)
     (tmp_path / "log").write_bytes(data)
     released: list[bool] = []
@@ -66,7 +66,7 @@ def test_a_large_answer_comes_from_its_file(authority: Authority, own: Signed, t
     assert len(released) == 4
 
 
-def test_who_reads_slowly_gets_everything(authority: Authority, own: Signed, tmp_path: Path) -> None:
+def test_slow_reader_receives_the_whole_response(authority: Authority, own: Signed, tmp_path: Path) -> None:
     data = os.urandom(4 * MIB)
     (tmp_path / "log").write_bytes(data)
 
@@ -106,7 +106,9 @@ def test_who_reads_slowly_gets_everything(authority: Authority, own: Signed, tmp
         (os.urandom(2000), ""),
     ],
 )
-def test_garbage_on_a_tls_port(own: Signed, sent: bytes, reason: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_non_tls_data_fails_the_handshake(
+    own: Signed, sent: bytes, reason: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async def scenario() -> None:
         async with serving(echo, side(own)) as (served, host, port), client(host, port) as (reader, writer):
             writer.write(sent)
@@ -120,7 +122,7 @@ def test_garbage_on_a_tls_port(own: Signed, sent: bytes, reason: str, caplog: py
     assert reason in refused(caplog)
 
 
-def test_tls_on_a_plain_port(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
+def test_tls_on_a_plaintext_port_is_diagnosed(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         served = Server(echo, limited(), FakeClock(), READERS)
         _, port = served.listen("127.0.0.1", 0)
@@ -130,10 +132,10 @@ def test_tls_on_a_plain_port(authority: Authority, caplog: pytest.LogCaptureFixt
         await served.stop(0)
 
     run(scenario())
-    assert "HTTP or TLS spoken to a plain Kafka port?" in refused(caplog)
+    assert "is the client using HTTP or TLS on a plaintext Kafka port?" in refused(caplog)
 
 
-def test_old_versions_of_tls_are_refused(authority: Authority, own: Signed, caplog: pytest.LogCaptureFixture) -> None:
+def test_old_tls_versions_are_rejected(authority: Authority, own: Signed, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         context = authority.client()
         with pytest.warns(DeprecationWarning, match="TLSv1"):
@@ -151,7 +153,7 @@ def test_old_versions_of_tls_are_refused(authority: Authority, own: Signed, capl
     assert "does not support TLS 1.2" in refused(caplog)
 
 
-def test_who_begins_a_handshake_and_does_not_end_it_is_closed(own: Signed, caplog: pytest.LogCaptureFixture) -> None:
+def test_unfinished_handshake_times_out(own: Signed, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         clock = FakeClock()
         async with serving(echo, side(own), clock, max_connections=3) as (served, host, port):
@@ -160,7 +162,7 @@ def test_who_begins_a_handshake_and_does_not_end_it_is_closed(own: Signed, caplo
                 await until(lambda: served.accepted == 2)
                 served._sweep()
                 async with client(host, port) as (third, _), client(host, port) as (fourth, _):
-                    assert await fourth.read() == b""  # those who shake hands count as connections
+                    assert await fourth.read() == b""  # handshakes count against the connection limit
                     clock.advance(HANDSHAKE_TIMEOUT_MS + 1)
                     served._sweep()
                     for reader in (silent, half, third):
@@ -168,10 +170,10 @@ def test_who_begins_a_handshake_and_does_not_end_it_is_closed(own: Signed, caplo
             assert served.counters.handshakes_failed == 3
 
     run(scenario())
-    assert refused(caplog).count("timed out after 10 s") == 2  # the first and the second: 3 is said with the fourth
+    assert refused(caplog).count("timed out after 10 s") == 2  # repeats are logged at each doubling: 1, 2, 4
 
 
-def test_requests_that_wait_for_room_get_it_also_through_tls(authority: Authority, own: Signed) -> None:
+def test_request_memory_limit_applies_to_tls(authority: Authority, own: Signed) -> None:
     async def scenario() -> None:
         most = 0
 
@@ -198,7 +200,7 @@ def test_requests_that_wait_for_room_get_it_also_through_tls(authority: Authorit
     run(scenario())
 
 
-def test_a_peer_that_stops_in_the_middle_makes_room(authority: Authority, own: Signed) -> None:
+def test_stalled_request_is_closed_and_releases_memory(authority: Authority, own: Signed) -> None:
     async def scenario() -> None:
         clock = FakeClock()
         async with serving(echo, side(own), clock) as (served, _, port):
@@ -215,7 +217,7 @@ def test_a_peer_that_stops_in_the_middle_makes_room(authority: Authority, own: S
     run(scenario())
 
 
-def test_a_peer_that_leaves_while_its_answer_is_made_is_noticed(authority: Authority, own: Signed) -> None:
+def test_disconnect_cancels_the_running_handler(authority: Authority, own: Signed) -> None:
     async def scenario() -> None:
         begun = asyncio.Event()
         gone = asyncio.Event()
@@ -237,8 +239,8 @@ def test_a_peer_that_leaves_while_its_answer_is_made_is_noticed(authority: Autho
     run(scenario())
 
 
-def test_records_that_nothing_tells_of_are_taken(authority: Authority, own: Signed) -> None:
-    """Many small requests in one TLS record, of which each is answered later: the rest is in OpenSSL's hands."""
+def test_requests_buffered_in_openssl_are_served(authority: Authority, own: Signed) -> None:
+    """One TLS record holds many requests with asynchronous handlers, so the rest waits in OpenSSL's buffer."""
 
     async def scenario() -> None:
         async def later(body: bytes) -> Reply:
@@ -256,7 +258,7 @@ def test_records_that_nothing_tells_of_are_taken(authority: Authority, own: Sign
     run(scenario())
 
 
-def test_stop_says_goodbye(authority: Authority, own: Signed) -> None:
+def test_shutdown_closes_tls_connections_cleanly(authority: Authority, own: Signed) -> None:
     async def scenario() -> None:
         async with serving(echo, side(own)) as (served, _, port), secured(port, authority.client()) as (reader, writer):
             writer.write(framed(b"a"))
@@ -267,7 +269,7 @@ def test_stop_says_goodbye(authority: Authority, own: Signed) -> None:
     run(scenario())
 
 
-def test_hellos_that_are_broken_in_many_ways(authority: Authority, own: Signed) -> None:
+def test_mutated_client_hellos_do_not_break_the_listener(authority: Authority, own: Signed) -> None:
     hello = ssl.MemoryBIO()
     side_of_client = authority.client().wrap_bio(ssl.MemoryBIO(), hello, server_hostname="localhost")
     with suppress(ssl.SSLWantReadError):
@@ -300,7 +302,7 @@ def test_hellos_that_are_broken_in_many_ways(authority: Authority, own: Signed) 
     run(scenario())
 
 
-def test_records_of_one_byte_do_not_keep_others_waiting(authority: Authority, own: Signed) -> None:
+def test_one_byte_records_do_not_starve_other_clients(authority: Authority, own: Signed) -> None:
     async def scenario() -> None:
         context = authority.client()
         async with serving(echo, side(own)) as (_, _, port), secured(port, context) as (slow, crumbs):

@@ -1,4 +1,4 @@
-"""The coordinator over a log in memory and partitions in memory, each of which can fail, wait for a disk, or be cut."""
+"""A transaction coordinator on an in-memory log and partitions, which can fail, delay fsync or crash."""
 
 import asyncio
 import itertools
@@ -26,11 +26,11 @@ S = State
 
 
 class Cut(Exception):
-    """The process ends here."""
+    """A simulated crash."""
 
 
 class Steps:
-    """Counts what becomes durable; the process ends at step *dies_at*, before or just after it."""
+    """Counts durable writes, and crashes just before or after write number *dies_at*."""
 
     def __init__(self, dies_at: int | None = None, *, after: bool = False) -> None:
         self.dies_at = dies_at
@@ -51,7 +51,7 @@ class Steps:
 
 
 class MemoryLog:
-    """`__transaction_state`."""
+    """An in-memory `__transaction_state`."""
 
     def __init__(self) -> None:
         self.raw: dict[int, bytearray] = {}
@@ -59,18 +59,18 @@ class MemoryLog:
         self.fails: TierdError | None = None
         self.unreadable = False
         self.slow: list[asyncio.Future[None]] | None = None
-        """When a list: each append waits for its disk here."""
+        """If set, each append adds a future here and waits for it, as for an fsync."""
         self.made = False
         self.wrong: dict[int, tuple[str, ...]] = {}
         self.durable: list[bool] = []
-        """What was asked of each append."""
+        """The *durable* argument of each append."""
 
     def count(self) -> int | None:
         return PARTITIONS if self.made else None
 
     async def ensure(self) -> int:
         if self.unreadable and not self.made:
-            raise DiskFull("no room for the topic")
+            raise DiskFull("no space for the topic")
         self.made = True
         return PARTITIONS
 
@@ -103,7 +103,7 @@ class MemoryLog:
             yield raw[position : position + header.size_bytes]
 
     def records(self) -> list[tuple[str, TransactionMetadata | None]]:
-        """Of all partitions, each in its order."""
+        """Return the records of all partitions, each in log order."""
         found = []
         for raw in self.raw.values():
             for position, header in iter_batches(bytes(raw)):
@@ -119,12 +119,12 @@ class MemoryLog:
 
 
 class MemoryMarkers:
-    """Every partition there is; what is told of an outcome twice is written once."""
+    """Records the markers of all partitions. A repeated marker is recorded once."""
 
     def __init__(self) -> None:
         self.steps = Steps()
         self.written: dict[TopicPartition, list[tuple[int, int, bool]]] = {}
-        """Producer id, epoch, whether it commits."""
+        """(producer id, epoch, is commit) for each partition."""
         self.errors: dict[TopicPartition, ErrorCode] = {}
         self.asked = 0
         self.epochs: list[int] = []
@@ -145,7 +145,7 @@ class MemoryMarkers:
 
 
 class Rig:
-    """`restart` begins again with the same log and partitions."""
+    """`restart` returns a new coordinator on the same log and partitions."""
 
     def __init__(
         self,
@@ -184,7 +184,7 @@ class Rig:
         await asyncio.wait({self.running})
 
     async def until(self, transactional_id: str, *states: State) -> TransactionMetadata:
-        """Wait until the id is in one of *states*; raises what broke the coordinator."""
+        """Wait until the id is in one of *states*. Raise any unexpected error of the coordinator."""
         while True:
             if self.broken:
                 raise self.broken[0]
@@ -195,7 +195,7 @@ class Rig:
 
 
 def run(work: Callable[[Rig], Coroutine[Any, Any, None]], **limits: int) -> None:
-    """*work* with a coordinator that is stopped afterwards."""
+    """Run *work* with a coordinator, and stop it afterwards."""
 
     async def whole() -> None:
         rig = Rig(**limits)

@@ -1,4 +1,4 @@
-"""Records of `__transaction_state`: what a real Kafka wrote parses and comes out again, byte for byte."""
+"""The `__transaction_state` record codec, checked against records written by Kafka."""
 
 import contextlib
 import random
@@ -27,7 +27,7 @@ def recorded() -> Iterator[tuple[bytes, bytes]]:
             yield record.key, record.value
 
 
-def test_recorded_records_come_out_byte_for_byte() -> None:
+def test_kafka_records_round_trip_byte_for_byte() -> None:
     states = set()
     for key, value in recorded():
         name = decode_key(key, "")
@@ -58,11 +58,11 @@ PARTITIONS = st.frozensets(st.builds(TopicPartition, st.text("ab.", min_size=1, 
         client_version=st.integers(0, 2),
     )
 )
-def test_any_transaction_comes_back(made: TransactionMetadata) -> None:
-    assert decode_transaction(encode_transaction(made), "") == made
+def test_any_transaction_round_trips(txn: TransactionMetadata) -> None:
+    assert decode_transaction(encode_transaction(txn), "") == txn
 
 
-def test_damage_is_refused_or_read_as_something_never_more() -> None:
+def test_mutations_raise_only_corrupt_file() -> None:
     dice = random.Random(7)
     samples = list(recorded())
     for _ in range(10_000):
@@ -73,7 +73,7 @@ def test_damage_is_refused_or_read_as_something_never_more() -> None:
             assert decode_transaction(bytes(value), "somewhere").state in State
 
 
-def test_every_truncation_is_refused() -> None:
+def test_every_truncated_value_is_rejected() -> None:
     for _, value in list(recorded())[:10]:
         for size in range(len(value)):
             with pytest.raises(CorruptFile):

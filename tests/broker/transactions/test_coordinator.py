@@ -1,4 +1,4 @@
-"""The coordinator: how transactions end, stops at every step, time."""
+"""The transaction coordinator: completion, crash recovery, timeouts and verification."""
 
 import asyncio
 import itertools
@@ -15,15 +15,15 @@ from .rig import PARTITIONS, TIMEOUT_MS, A, B, Cut, Rig, S, Steps, begin, refusa
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_a_transaction(commit: bool) -> None:
+def test_end_writes_markers_and_is_idempotent(commit: bool) -> None:
     async def work(rig: Rig) -> None:
         producer = await begin(rig)
-        told = await rig.transactions.end("x", producer, commit=commit, version=TV2)
-        assert told == (producer.id, 1)
+        identity = await rig.transactions.end("x", producer, commit=commit, version=TV2)
+        assert identity == (producer.id, 1)
         prepared, done = (S.PREPARE_COMMIT, S.COMPLETE_COMMIT) if commit else (S.PREPARE_ABORT, S.COMPLETE_ABORT)
-        assert rig.log.states() == [S.EMPTY, S.ONGOING, prepared, done]  # Answered once all is done.
+        assert rig.log.states() == [S.EMPTY, S.ONGOING, prepared, done]  # the response waited for completion
         assert rig.markers.written == {A: [(producer.id, 1, commit)], B: [(producer.id, 1, commit)]}
-        assert await rig.transactions.end("x", producer, commit=commit, version=TV2) == told  # a retry
+        assert await rig.transactions.end("x", producer, commit=commit, version=TV2) == identity  # a retry
         assert await refusal(rig.transactions.end("x", producer, commit=not commit, version=TV2)) is (
             ErrorCode.INVALID_TXN_STATE
         )
@@ -42,7 +42,7 @@ def test_older_clients_keep_their_epoch() -> None:
     run(work)
 
 
-def test_an_abort_of_nothing_raises_the_epoch() -> None:
+def test_aborting_an_empty_transaction_bumps_the_epoch() -> None:
     async def work(rig: Rig) -> None:
         producer = Producer(*await rig.transactions.init("x", TIMEOUT_MS, None))
         assert await rig.transactions.end("x", producer, commit=False, version=TV2) == (producer.id, 1)
@@ -52,7 +52,7 @@ def test_an_abort_of_nothing_raises_the_epoch() -> None:
     run(work)
 
 
-def test_a_second_producer_aborts_what_the_first_has_open() -> None:
+def test_new_producer_aborts_the_open_transaction() -> None:
     async def work(rig: Rig) -> None:
         first = await begin(rig)
         busy = ErrorCode.CONCURRENT_TRANSACTIONS
@@ -69,7 +69,7 @@ def test_a_second_producer_aborts_what_the_first_has_open() -> None:
     run(work)
 
 
-def test_markers_are_written_until_all_are_there() -> None:
+def test_markers_are_retried_until_all_are_written() -> None:
     async def work(rig: Rig) -> None:
         producer = await begin(rig)
         rig.markers.errors[B] = ErrorCode.KAFKA_STORAGE_ERROR
@@ -89,7 +89,7 @@ def test_markers_are_written_until_all_are_there() -> None:
 
 
 @pytest.mark.parametrize("error", [ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH])
-def test_a_topic_that_is_gone_or_further_on_needs_no_marker(error: ErrorCode) -> None:
+def test_deleted_topic_or_newer_epoch_needs_no_marker(error: ErrorCode) -> None:
     async def work(rig: Rig) -> None:
         producer = await begin(rig)
         rig.markers.errors[B] = error
@@ -101,8 +101,8 @@ def test_a_topic_that_is_gone_or_further_on_needs_no_marker(error: ErrorCode) ->
 
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("after", [True, False])
-def test_a_stop_at_every_step(commit: bool, after: bool) -> None:
-    """Whatever was durable when the process ended: the next start makes the same of it, whole or not at all."""
+def test_crash_at_every_step_keeps_the_transaction_atomic(commit: bool, after: bool) -> None:
+    """Whatever was durable at the crash, the transaction ends atomically after the restart."""
 
     async def once(dies_at: int) -> bool:
         rig = Rig()
@@ -119,7 +119,7 @@ def test_a_stop_at_every_step(commit: bool, after: bool) -> None:
         stored = rig.log.states()
         again = await rig.restart()
         try:
-            await _goes_on(again, producer, stored, commit=commit, decided=decided)
+            await _check_recovery(again, producer, stored, commit=commit, decided=decided)
         finally:
             await again.stop()
         assert again.broken == []
@@ -134,14 +134,16 @@ def test_a_stop_at_every_step(commit: bool, after: bool) -> None:
     asyncio.run(asyncio.wait_for(whole(), 60))
 
 
-async def _goes_on(rig: Rig, producer: Producer, stored: list[State | None], *, commit: bool, decided: bool) -> None:
+async def _check_recovery(
+    rig: Rig, producer: Producer, stored: list[State | None], *, commit: bool, decided: bool
+) -> None:
     found = await rig.transactions.describe("x")
     last = stored[-1] if stored else None
     if last is S.ONGOING:
         assert not decided
         assert rig.markers.written == {}
         assert found is not None
-        # Its producer has not heard and asks (again).
+        # The producer got no response and retries.
         owner = Producer(found.producer_id, found.producer_epoch)
         await rig.transactions.end("x", owner, commit=commit, version=TV2)
     elif found is None or found.state is S.EMPTY:
@@ -156,7 +158,7 @@ async def _goes_on(rig: Rig, producer: Producer, stored: list[State | None], *, 
     assert await rig.transactions.init("x", TIMEOUT_MS, None) == (done.producer_id, 2)
 
 
-def test_a_start_ends_what_was_decided_with_its_own_epoch() -> None:
+def test_startup_completes_prepared_transactions_with_new_coordinator_epoch() -> None:
     async def work(rig: Rig) -> None:
         producer = await begin(rig)
         rig.markers.errors[B] = ErrorCode.KAFKA_STORAGE_ERROR
@@ -171,7 +173,7 @@ def test_a_start_ends_what_was_decided_with_its_own_epoch() -> None:
     run(work)
 
 
-def test_what_cannot_be_read_at_the_start_is_ended_when_it_can(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prepared_transaction_completes_once_its_partition_loads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierd.broker.transactions.coordinator.CHECK_S", 0.001)
 
     async def work(rig: Rig) -> None:
@@ -185,14 +187,14 @@ def test_what_cannot_be_read_at_the_start_is_ended_when_it_can(monkeypatch: pyte
             await asyncio.sleep(0)
         rig.log.unreadable = False
         again.clock.advance(100)
-        while B not in again.markers.written:  # nobody asks
+        while B not in again.markers.written:  # without any client request
             await asyncio.sleep(0)
         await again.stop()
 
     run(work)
 
 
-def test_a_transaction_that_takes_too_long_is_aborted() -> None:
+def test_timed_out_transaction_is_aborted() -> None:
     async def work(rig: Rig) -> None:
         producer = await begin(rig)
         rig.clock.advance(TIMEOUT_MS)
@@ -210,7 +212,7 @@ def test_a_transaction_that_takes_too_long_is_aborted() -> None:
     run(work)
 
 
-def test_what_fails_over_and_over_is_said_seldom(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_failures_are_logged_at_each_doubling(caplog: pytest.LogCaptureFixture) -> None:
     async def work(rig: Rig) -> None:
         await begin(rig)
         rig.clock.advance(TIMEOUT_MS + 1)
@@ -222,13 +224,13 @@ def test_what_fails_over_and_over_is_said_seldom(caplog: pytest.LogCaptureFixtur
         await rig.until("x", S.COMPLETE_ABORT)
 
     run(work)
-    said = [
+    counts = [
         vars(record)["times"] for record in caplog.records if record.message == "cannot abort timed-out transaction"
     ]
-    assert said == [1, 2, 4, 8]
+    assert counts == [1, 2, 4, 8]
 
 
-def test_the_time_goes_on_while_tierd_is_stopped() -> None:
+def test_timeout_applies_across_a_restart() -> None:
     async def work(rig: Rig) -> None:
         await begin(rig)
         again = await rig.restart()
@@ -241,7 +243,7 @@ def test_the_time_goes_on_while_tierd_is_stopped() -> None:
     run(work)
 
 
-def test_what_produce_is_told() -> None:
+def test_verification_returns_errors_per_partition() -> None:
     async def work(rig: Rig) -> None:
         verify = rig.transactions.verify
         mapping, fenced = ErrorCode.INVALID_PRODUCER_ID_MAPPING, ErrorCode.PRODUCER_FENCED

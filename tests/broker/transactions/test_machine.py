@@ -1,4 +1,4 @@
-"""What becomes of a transactional id: Kafka's tables, and whatever order things come in, no epoch has two owners."""
+"""Transaction state transitions: Kafka's tables, and a model check that no epoch ever has two owners."""
 
 import itertools
 from dataclasses import replace
@@ -48,7 +48,7 @@ def end(
 
 
 def code(old: TransactionMetadata | None, epoch: int, commit: bool, version: int = TV2) -> ErrorCode | str:
-    """What EndTxn answers: an error, `same` when nothing changes, `bump` when the epoch goes up."""
+    """Return EndTxn's outcome: an error, `same` if nothing changes, `bump` if the epoch increases, else `end`."""
     try:
         value = end(old, epoch, commit, version)
     except TransactionError as error:
@@ -81,8 +81,10 @@ S = State
         (S.COMPLETE_COMMIT, True, "same", ITS),
     ],
 )
-def test_end_of_version_2(state: State, commit: bool, retried: ErrorCode | str, current: ErrorCode | str) -> None:
-    """KIP-890: a retry carries the epoch before the end raised it."""
+def test_end_txn_transitions_in_version_2(
+    state: State, commit: bool, retried: ErrorCode | str, current: ErrorCode | str
+) -> None:
+    """KIP-890: a retry carries the epoch from before the bump."""
     assert code(transaction(state), 4, commit) == retried
     assert code(transaction(state), 5, commit) == current
     assert code(transaction(state), 6, commit) == PF
@@ -106,18 +108,18 @@ def test_end_of_version_2(state: State, commit: bool, retried: ErrorCode | str, 
         (S.COMPLETE_COMMIT, True, "same"),
     ],
 )
-def test_end_of_older_clients(state: State, commit: bool, current: ErrorCode | str) -> None:
-    """The epoch stays, and a retry looks like the request itself."""
+def test_end_txn_transitions_for_older_clients(state: State, commit: bool, current: ErrorCode | str) -> None:
+    """The epoch does not change, so a retry is identical to the original request."""
     assert code(transaction(state, version=TV1), 5, commit, TV1) == current
     assert code(transaction(state, version=TV1), 4, commit, TV1) == PF
 
 
-def test_an_end_of_older_clients_is_no_retry_of_version_2() -> None:
-    """Who had epoch 4 was shut out by who has 5, and must not be given 5."""
+def test_old_epoch_after_version_1_end_is_not_a_retry() -> None:
+    """The producer with epoch 4 was fenced by the one with epoch 5, and must not be given 5."""
     assert code(transaction(S.COMPLETE_COMMIT, version=TV1), 4, True) == PF
 
 
-def test_an_id_that_is_not_known() -> None:
+def test_unknown_producer_id_is_rejected() -> None:
     mapping = ErrorCode.INVALID_PRODUCER_ID_MAPPING
     assert code(None, 0, True) == code(None, 0, True, TV1) == mapping
     with pytest.raises(TransactionError) as refused:
@@ -128,7 +130,7 @@ def test_an_id_that_is_not_known() -> None:
     assert refused.value.code is mapping
 
 
-def test_when_epochs_run_out_the_end_switches_to_another_producer_id() -> None:
+def test_end_txn_switches_producer_id_when_epochs_are_exhausted() -> None:
     ongoing = transaction(S.ONGOING, LAST_EPOCH)
     prepared = end(ongoing, LAST_EPOCH, True)
     assert (prepared.producer_id, prepared.producer_epoch) == (7, MAX_EPOCH)  # Markers carry it.
@@ -143,54 +145,54 @@ def test_when_epochs_run_out_the_end_switches_to_another_producer_id() -> None:
     assert code(again, LAST_EPOCH, True) == ErrorCode.INVALID_PRODUCER_ID_MAPPING
 
 
-def test_a_first_init() -> None:
-    made = state_machine.init(None, Producer(3, 3), 60_000, fresh, T)
-    assert (made.client_identity, made.state, made.timeout_ms) == ((99, 0), S.EMPTY, 60_000)
+def test_first_init_assigns_a_new_producer_id() -> None:
+    result = state_machine.init(None, Producer(3, 3), 60_000, fresh, T)
+    assert (result.client_identity, result.state, result.timeout_ms) == ((99, 0), S.EMPTY, 60_000)
 
 
 @pytest.mark.parametrize("state", [S.EMPTY, S.COMPLETE_ABORT, S.COMPLETE_COMMIT])
-def test_init_raises_the_epoch(state: State) -> None:
+def test_init_bumps_the_epoch(state: State) -> None:
     old = transaction(state, last_epoch=4)
     for given in (None, Producer(7, 5)):
-        made = state_machine.init(old, given, 10, fresh, T + 1)
-        assert (made.client_identity, made.state, made.timeout_ms, made.partitions) == (
+        result = state_machine.init(old, given, 10, fresh, T + 1)
+        assert (result.client_identity, result.state, result.timeout_ms, result.partitions) == (
             (7, 6),
             S.EMPTY,
             10,
             frozenset(),
         )
-        assert is_valid_transition(old.state, made.state)
-        # The same request once more: only who went on may have the same epoch again.
+        assert is_valid_transition(old.state, result.state)
+        # On a repeated request, only a resuming producer gets the same epoch again.
         if given is None:
-            assert state_machine.init(made, None, 10, fresh, T).client_identity == (7, 7)
+            assert state_machine.init(result, None, 10, fresh, T).client_identity == (7, 7)
             with pytest.raises(TransactionError, match="epoch 5"):
-                state_machine.init(made, Producer(7, 5), 10, fresh, T)
+                state_machine.init(result, Producer(7, 5), 10, fresh, T)
         else:
-            assert state_machine.init(made, given, 10, fresh, T).client_identity == (7, 6)
+            assert state_machine.init(result, given, 10, fresh, T).client_identity == (7, 6)
     assert state_machine.init(old, Producer(7, 4), 10, fresh, T).client_identity == (7, 5)
 
 
 @pytest.mark.parametrize("given", [Producer(7, 3), Producer(7, 6), Producer(8, 5), Producer(8, LAST_EPOCH)])
-def test_init_shuts_out_who_is_not_the_newest(given: Producer) -> None:
+def test_init_fences_stale_producers(given: Producer) -> None:
     with pytest.raises(TransactionError) as refused:
         state_machine.init(transaction(last_epoch=4), given, 10, fresh, T)
     assert refused.value.code is PF
 
 
 @pytest.mark.parametrize("given", [None, Producer(7, LAST_EPOCH)])
-def test_init_with_no_epoch_left(given: Producer | None) -> None:
-    made = state_machine.init(transaction(epoch=LAST_EPOCH), given, 10, fresh, T)
-    assert made.client_identity == (99, 0)
+def test_init_switches_producer_id_when_epochs_are_exhausted(given: Producer | None) -> None:
+    result = state_machine.init(transaction(epoch=LAST_EPOCH), given, 10, fresh, T)
+    assert result.client_identity == (99, 0)
     retried = Producer(7, LAST_EPOCH)
     if given is None:
         with pytest.raises(TransactionError):
-            state_machine.init(made, retried, 10, fresh, T)
+            state_machine.init(result, retried, 10, fresh, T)
     else:
-        assert state_machine.init(made, retried, 10, fresh, T).client_identity == (99, 0)
+        assert state_machine.init(result, retried, 10, fresh, T).client_identity == (99, 0)
 
 
 @pytest.mark.parametrize("version", [TV1, TV2])
-def test_init_aborts_what_goes_on(version: int) -> None:
+def test_init_aborts_the_open_transaction(version: int) -> None:
     ongoing = transaction(S.ONGOING, version=version)
     aborting = state_machine.init(ongoing, None, 10, fresh, T)
     assert (aborting.state, aborting.producer_epoch, aborting.partitions) == (S.PREPARE_ABORT, 6, frozenset({A}))
@@ -203,7 +205,7 @@ def test_init_aborts_what_goes_on(version: int) -> None:
         state_machine.add(done, Producer(7, 5), [A], version, T)
     assert refused.value.code is PF
     assert code(done, 5, True, version) == (ITS if version == TV2 else PF)
-    # The one whose transaction it was may go on, until another one has a newer epoch.
+    # The transaction's producer may resume until another one gets a newer epoch.
     assert state_machine.init(done, Producer(7, 5), 10, fresh, T).client_identity == (7, 6)
     newer = state_machine.init(done, None, 10, fresh, T)
     assert newer.client_identity == (7, 7)
@@ -213,13 +215,13 @@ def test_init_aborts_what_goes_on(version: int) -> None:
 
 
 @pytest.mark.parametrize("epoch", [LAST_EPOCH, MAX_EPOCH])
-def test_fencing_stops_at_the_last_epoch(epoch: int) -> None:
+def test_fencing_does_not_exceed_the_maximum_epoch(epoch: int) -> None:
     done = state_machine.complete(state_machine.fence(transaction(S.ONGOING, epoch), T), T)
     assert (done.producer_id, done.producer_epoch) == (7, MAX_EPOCH)
     assert state_machine.init(done, None, 10, fresh, T).client_identity == (99, 0)
 
 
-def test_add() -> None:
+def test_add_starts_or_extends_a_transaction() -> None:
     owner = Producer(7, 5)
     begun = state_machine.add(transaction(), owner, [A], TV2, T + 1)
     assert (begun.state, begun.partitions, begun.started_ms) == (S.ONGOING, frozenset({A}), T + 1)
@@ -234,7 +236,7 @@ def test_add() -> None:
         assert refused.value.code is BUSY
 
 
-def test_verify() -> None:
+def test_verify_returns_partitions_not_in_the_transaction() -> None:
     ongoing = transaction(S.ONGOING)
     assert state_machine.verify(ongoing, Producer(7, 5), [A, B]) == {B}
     assert state_machine.verify(transaction(), Producer(7, 5), [A]) == {A}
@@ -248,7 +250,7 @@ def test_verify() -> None:
         assert refused.value.code is why
 
 
-def test_time() -> None:
+def test_timeout_and_expiration_boundaries() -> None:
     ongoing = transaction(S.ONGOING)
     assert not state_machine.is_timed_out(ongoing, T + 60_000)
     assert state_machine.is_timed_out(ongoing, T + 60_001)
@@ -261,20 +263,20 @@ def test_time() -> None:
         assert state_machine.is_expired(transaction(state), T + 100, 100)
 
 
-def test_a_fence_that_took_the_last_epoch_leaves_another_id_to_go_on_with() -> None:
+def test_producer_fenced_at_the_maximum_epoch_gets_a_new_id() -> None:
     fenced = state_machine.complete(state_machine.fence(transaction(S.ONGOING, LAST_EPOCH), T), T)
     assert fenced.producer_epoch == MAX_EPOCH
     assert code(fenced, LAST_EPOCH, False) == PF
-    made = state_machine.init(fenced, Producer(7, LAST_EPOCH), 10, fresh, T)
-    assert made.client_identity[1] == 0
-    assert made.client_identity[0] != 7
-    assert state_machine.init(made, Producer(7, LAST_EPOCH), 10, fresh, T).client_identity == made.client_identity, (
-        "a retry of the same request"
-    )
+    result = state_machine.init(fenced, Producer(7, LAST_EPOCH), 10, fresh, T)
+    assert result.client_identity[1] == 0
+    assert result.client_identity[0] != 7
+    assert (
+        state_machine.init(result, Producer(7, LAST_EPOCH), 10, fresh, T).client_identity == result.client_identity
+    ), "a retry of the same request"
 
 
 class Sequences(RuleBasedStateMachine):
-    """Several clients with one transactional id, answers lost, time-outs and restarts, near the end of the epochs."""
+    """Several clients share a transactional id near epoch exhaustion, with lost responses, timeouts and restarts."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -283,7 +285,7 @@ class Sequences(RuleBasedStateMachine):
         self.value: TransactionMetadata | None = None
         self.now_ms = T
         self.owner: dict[tuple[int, int], int] = {}
-        """Which client was told which producer id and epoch."""
+        """The client that received each (producer id, epoch)."""
         self.has: dict[int, tuple[int, int]] = {}
 
     @rule(epoch=st.sampled_from([0, LAST_EPOCH - 3, LAST_EPOCH - 1, LAST_EPOCH]))
@@ -301,13 +303,13 @@ class Sequences(RuleBasedStateMachine):
         assert is_valid_transition(old.state, value.state)
         assert value.producer_id != old.producer_id or value.producer_epoch >= old.producer_epoch
         if old.is_prepared:
-            assert value.is_complete, "what is decided is ended before anything else"
+            assert value.is_complete, "a prepared transaction must complete first"
             assert value.is_commit is old.is_commit
 
-    def give(self, client: int, told: tuple[int, int]) -> None:
-        assert self.owner.setdefault(told, client) == client, f"{told} has two owners"
-        assert told[1] <= LAST_EPOCH
-        self.has[client] = told
+    def give(self, client: int, identity: tuple[int, int]) -> None:
+        assert self.owner.setdefault(identity, client) == client, f"{identity} has two owners"
+        assert identity[1] <= LAST_EPOCH
+        self.has[client] = identity
 
     @rule(client=st.integers(0, 2), new=st.booleans(), lost=st.booleans())
     @precondition(lambda self: self.value is not None)
@@ -374,7 +376,7 @@ class Sequences(RuleBasedStateMachine):
         self.now_ms += by_ms
 
     @invariant()
-    def what_is_stored_comes_back(self) -> None:
+    def state_round_trips(self) -> None:
         if self.value is not None:
             stored = decode_transaction(encode_transaction(self.value), "")
             assert stored == replace(self.value, last_epoch=None)

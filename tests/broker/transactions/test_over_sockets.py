@@ -100,7 +100,7 @@ def produce(client: Client, producer: Any, *, version: int, sequence: int = 0, p
 
 
 @pytest.mark.parametrize("version", range(API[ApiKey.INIT_PRODUCER_ID].last + 1))
-def test_init_of_every_version(client: Client, version: int) -> None:
+def test_init_producer_id_in_every_version(client: Client, version: int) -> None:
     first, second = init(client, version=version), init(client, version=version)
     assert (first.error_code, first.producer_epoch, second.producer_epoch) == (NONE, 0, 1)
     assert first.producer_id == second.producer_id
@@ -119,7 +119,7 @@ def test_init_of_every_version(client: Client, version: int) -> None:
 
 
 @pytest.mark.parametrize("version", range(4))
-def test_add_partitions_of_clients(client: Client, version: int) -> None:
+def test_add_partitions_in_client_versions(client: Client, version: int) -> None:
     producer = init(client)
     assert add(client, producer, 0, 1, version=version) == [NONE, NONE]
     unknown, untried = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.OPERATION_NOT_ATTEMPTED
@@ -134,7 +134,7 @@ def test_add_partitions_of_clients(client: Client, version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [4, 5])
-def test_add_partitions_of_brokers(client: Client, version: int) -> None:
+def test_add_partitions_in_inter_broker_versions(client: Client, version: int) -> None:
     producer = init(client)
 
     def ask(*partitions: int, verify: bool) -> list[ErrorCode]:
@@ -157,7 +157,7 @@ def test_add_partitions_of_brokers(client: Client, version: int) -> None:
 
 
 @pytest.mark.parametrize("version", range(API[ApiKey.ADD_OFFSETS_TO_TXN].last + 1))
-def test_add_offsets(broker: Running, client: Client, version: int) -> None:
+def test_add_offsets_in_every_version(broker: Running, client: Client, version: int) -> None:
     producer = init(client)
 
     def ask(group: str, **who: Any) -> int:
@@ -181,7 +181,7 @@ def test_add_offsets(broker: Running, client: Client, version: int) -> None:
 
 
 @pytest.mark.parametrize("version", range(API[ApiKey.END_TXN].last + 1))
-def test_end_of_every_version(broker: Running, client: Client, version: int) -> None:
+def test_end_txn_in_every_version(broker: Running, client: Client, version: int) -> None:
     producer = init(client)
     assert end(client, producer, version=version).error_code == ErrorCode.INVALID_TXN_STATE
     assert add(client, producer, 0) == [NONE]
@@ -204,7 +204,7 @@ def test_end_of_every_version(broker: Running, client: Client, version: int) -> 
     assert end(client, producer, version=version, name="").error_code == ErrorCode.INVALID_REQUEST
 
 
-def test_version_2_needs_no_add(broker: Running, client: Client) -> None:
+def test_produce_adds_partitions_in_transaction_version_2(broker: Running, client: Client) -> None:
     producer = init(client)
     assert produce(client, producer, version=12, partition=1) == NONE
     answer = end(client, producer, version=5, commit=False)
@@ -214,7 +214,7 @@ def test_version_2_needs_no_add(broker: Running, client: Client) -> None:
 
 
 def describe(client: Client, *names: str) -> Any:
-    """Read by our own reader: kio's takes a start of -1, there is none, for damage."""
+    """Use tierd's own reader, because kio's rejects a start time of -1."""
     client.send(DESCRIBE, 0, transactional_ids=names)
     raw = client.frame()
     schema = load_response_schema(DESCRIBE, 0)
@@ -222,7 +222,7 @@ def describe(client: Client, *names: str) -> Any:
     return get_reader(schema)(DecodeCursor(memoryview(raw), position)).transaction_states
 
 
-def test_what_tools_see(client: Client) -> None:
+def test_describe_and_list_transactions(client: Client) -> None:
     producer = init(client)
     init(client, "y")
     add(client, producer, 1, 0)
@@ -260,7 +260,7 @@ def test_what_tools_see(client: Client) -> None:
     assert list(unknown.unknown_state_filters) == ["Odd"]
 
 
-def test_an_open_transaction_lives_through_a_restart(tmp_path: Path) -> None:
+def test_open_transaction_survives_restart(tmp_path: Path) -> None:
     with running(tmp_path, **one_partition()) as started, Client(started.address) as client:
         client.create("t", 2)
         producer = init(client)
@@ -278,8 +278,8 @@ def test_an_open_transaction_lives_through_a_restart(tmp_path: Path) -> None:
         assert not topic.partitions[0].tiered
 
 
-def test_an_adopted_coordinator_goes_on(tmp_path: Path) -> None:
-    """The recorded directories of a real Kafka: its ids, their epochs and the transaction that hangs."""
+def test_transaction_state_written_by_kafka_is_adopted(tmp_path: Path) -> None:
+    """Start on directories recorded from Kafka, which contain transactional ids and a hanging transaction."""
     data = tmp_path / "data"
     data.mkdir(parents=True)
     for path in (golden("kafka") / "clean").iterdir():
@@ -314,7 +314,7 @@ def test_confluent_commits_and_aborts(broker: Running, client: Client) -> None:
     assert fetched.last_stable_offset == fetched.high_watermark == 8
 
 
-def test_confluent_is_fenced_by_another_one(broker: Running, client: Client) -> None:
+def test_confluent_producer_is_fenced_by_a_newer_one(broker: Running, client: Client) -> None:
     conf = {"bootstrap.servers": "{}:{}".format(*broker.address), "transactional.id": "x", "log_level": 0}
     first, second = confluent_kafka.Producer(conf), confluent_kafka.Producer(conf)
     first.init_transactions(30)

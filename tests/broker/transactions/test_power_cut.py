@@ -1,6 +1,6 @@
-"""The power goes at every step of transactions over two partitions, where all that is answered is on the disk.
+"""Power loss at every step of two-partition transactions, with fsync before each acknowledgement.
 
-Whatever was told is true afterwards, each transaction is whole or not at all, and none stays open.
+Afterwards every acknowledged outcome holds, each transaction is atomic, and none stays open.
 """
 
 from collections.abc import Iterator
@@ -30,17 +30,17 @@ OUTCOMES = (True, False, True)
 
 
 @dataclass
-class Told:
-    """What the client was told."""
+class Acknowledged:
+    """The results that the client received."""
 
     ended: dict[int, bool] = field(default_factory=dict)
-    """By number of the transaction: committed or aborted."""
+    """Whether each transaction was committed, by its number."""
     producers: list[tuple[int, int]] = field(default_factory=list)
 
 
 @contextmanager
 def booted(root: Path, disk: ModelDisk, dies_after: int | None = None) -> Iterator[tuple[Running, Client]]:
-    """A broker and its client until the power goes, so many steps later; raises PowerCut then."""
+    """Run a broker and a client. Raise PowerCut after *dies_after* disk operations."""
     durable = {"tierd.acks.durability": "disk"}
     config = settings(root, set_overrides=durable, transactions=TransactionSettings(topic_partitions=1))
     broker = Running(config, None, SystemClock())
@@ -56,7 +56,7 @@ def booted(root: Path, disk: ModelDisk, dies_after: int | None = None) -> Iterat
     except AssertionError as error:
         if disk.dies_at is None or disk.steps < disk.dies_at:
             raise
-        raise PowerCut from error  # what a broker says in the very moment reaches nobody
+        raise PowerCut from error  # a response sent during the power cut is lost
     finally:
         with suppress(PowerCut):
             broker.run(broker.broker.stop(quick=True))
@@ -68,7 +68,7 @@ def booted(root: Path, disk: ModelDisk, dies_after: int | None = None) -> Iterat
 
 
 def init(client: Client) -> tuple[int, int]:
-    """What every client does when it begins: waits until the open transaction is ended."""
+    """Call InitProducerId as clients do, retrying until any open transaction has ended."""
     while True:
         answer = client.call(ApiKey.INIT_PRODUCER_ID, 5, transactional_id="x", transaction_timeout=60_000)
         if answer.error_code != ErrorCode.CONCURRENT_TRANSACTIONS:
@@ -84,9 +84,9 @@ def produce(client, raw, partition):
             return code
 
 
-def work(client: Client, told: Told) -> None:
+def work(client: Client, acked: Acknowledged) -> None:
     producer_id, epoch = init(client)
-    told.producers.append((producer_id, epoch))
+    acked.producers.append((producer_id, epoch))
     for number, commit in enumerate(OUTCOMES):
         for partition in range(PARTITIONS):
             raw = batch(
@@ -97,13 +97,13 @@ def work(client: Client, told: Told) -> None:
             ApiKey.END_TXN, 5, transactional_id="x", producer_id=producer_id, producer_epoch=epoch, committed=commit
         )
         assert ended.error_code == ErrorCode.NONE
-        told.ended[number] = commit
+        acked.ended[number] = commit
         producer_id, epoch = ended.producer_id, ended.producer_epoch
-        told.producers.append((producer_id, epoch))
+        acked.producers.append((producer_id, epoch))
 
 
 def visible(broker: Running, partition: int) -> set[int]:
-    """Numbers of the transactions that a reader of committed records sees; none may be open."""
+    """Return the numbers of the transactions that a read_committed consumer sees. None may be open."""
     log = broker.log("t", partition)
     open_: dict[int, list[int]] = {}
     seen: set[int] = set()
@@ -120,46 +120,46 @@ def visible(broker: Running, partition: int) -> set[int]:
     return seen
 
 
-def check(broker: Running, client: Client, told: Told) -> None:
+def check(broker: Running, client: Client, acked: Acknowledged) -> None:
     producer = init(client)
-    assert all(known[0] != producer[0] or known[1] < producer[1] for known in told.producers)
+    assert all(known[0] != producer[0] or known[1] < producer[1] for known in acked.producers)
     seen = [visible(broker, partition) for partition in range(PARTITIONS)]
     assert seen[0] == seen[1]
-    for number, commit in told.ended.items():
+    for number, commit in acked.ended.items():
         assert (number in seen[0]) is commit
     assert seen[0] <= {number for number, commit in enumerate(OUTCOMES) if commit}
 
 
 def model(root: Path) -> ModelDisk:
-    """All but the registry, whose commits survive."""
+    """Model all files except the registry, whose commits survive."""
     return ModelDisk(root, foreign=lambda path: root / "state" in path.parents)
 
 
-def lived(root: Path, told: Told, dies_after: int | None) -> ModelDisk:
-    """The topic is there; then transactions, until the power goes after so many steps."""
+def run_until_power_cut(root: Path, acked: Acknowledged, dies_after: int | None) -> ModelDisk:
+    """Create the topic, then run transactions until the power is cut after *dies_after* operations."""
     root.mkdir()
     disk = model(root)
     with booted(root, disk) as (_, client):
         client.create("t", PARTITIONS)
-        init(client)  # makes the coordinator's topic
+        init(client)  # creates the coordinator's topic
     with suppress(PowerCut), booted(root, disk, dies_after) as (_, client):
-        work(client, told)
+        work(client, acked)
     return disk
 
 
 @pytest.mark.parametrize("part", range(3))
-def test_whole_or_not_at_all(tmp_path: Path, part: int) -> None:
-    whole = lived(tmp_path / "whole", Told(), None)
+def test_transactions_are_atomic_across_power_loss(tmp_path: Path, part: int) -> None:
+    whole = run_until_power_cut(tmp_path / "whole", Acknowledged(), None)
     decided = 0
     for dies_after in range(1 + 4 * part, whole.steps, 12):
-        root, told = tmp_path / f"life{dies_after}", Told()
-        disk = lived(root, told, dies_after)
+        root, acked = tmp_path / f"life{dies_after}", Acknowledged()
+        disk = run_until_power_cut(root, acked, dies_after)
         disk.lose_unsynced(Random(dies_after) if dies_after % 2 else None)
         try:
             with booted(root, model(root)) as (broker, client):
-                check(broker, client, told)
+                check(broker, client, acked)
         except Exception as error:
             error.add_note(f"step {dies_after}: {disk.trace[-8:]}")
             raise
-        decided += len(told.ended)
+        decided += len(acked.ended)
     assert decided > 0

@@ -1,4 +1,4 @@
-"""Clients at work side by side while the disk takes its time: log and memory agree, and each epoch has one owner."""
+"""Concurrent clients on a slow disk: the log and memory agree, and each epoch has one owner."""
 
 import asyncio
 import dataclasses
@@ -16,7 +16,7 @@ NAMES = ("x", "y")
 CLIENTS, REQUESTS = 4, 60
 
 
-class World:
+class Simulation:
     def __init__(self, rig: Rig, dice: Random) -> None:
         self._rig = rig
         self._dice = dice
@@ -29,15 +29,15 @@ class World:
         clients = [asyncio.create_task(self._client(number)) for number in range(CLIENTS)]
         while not all(client.done() for client in clients):
             await asyncio.sleep(0)
-            self._weather()
+            self._inject_faults()
             if self._dice.random() < 0.002:
-                self._dice.choice(clients[1:]).cancel()  # its connection is gone; one stays to the end
+                self._dice.choice(clients[1:]).cancel()  # a disconnect; the first client always stays
         for client in clients:
             assert client.cancelled() or client.exception() is None, client
-        await self._calm()
+        await self._clear_faults()
 
-    def _weather(self) -> None:
-        """Some of what was written gets to the disk; a partition fails, or works again."""
+    def _inject_faults(self) -> None:
+        """Complete some pending fsyncs, and sometimes fail or restore a partition."""
         for future in self._disk:
             if not future.done() and self._dice.random() < 0.3:
                 future.set_result(None)
@@ -45,7 +45,7 @@ class World:
         if self._dice.random() < (0.05 if errors else 0.001):
             self._rig.markers.errors = {} if errors else {self._dice.choice((A, B)): ErrorCode.KAFKA_STORAGE_ERROR}
 
-    async def _calm(self) -> None:
+    async def _clear_faults(self) -> None:
         self._rig.log.slow, self._rig.markers.errors = None, {}
         for future in self._disk:
             if not future.done():
@@ -84,13 +84,13 @@ class World:
 @pytest.mark.parametrize("seed", range(20))
 def test_log_and_memory_agree(seed: int) -> None:
     async def work(rig: Rig) -> None:
-        await World(rig, Random(seed)).live()
+        await Simulation(rig, Random(seed)).live()
         listed = await rig.transactions.list_all()
         assert dict(rig.log.records()) == {
             name: dataclasses.replace(value, last_epoch=None) for name, value in listed.items()
         }
         markers = [(tp, *marker[:2]) for tp, written in rig.markers.written.items() for marker in written]
         assert len(markers) > 10
-        assert len(markers) == len(set(markers)), "one epoch ended twice, each time another way"
+        assert len(markers) == len(set(markers)), "an epoch has both a commit and an abort marker"
 
     run(work)

@@ -1,4 +1,4 @@
-"""What the coordinator keeps: durable before it is told, bounded, and as it was when a disk fails."""
+"""The transaction store: durability before responding, memory limits and disk failures."""
 
 import asyncio
 
@@ -16,7 +16,7 @@ from .rig import TIMEOUT_MS, A, B, Rig, S, begin, refusal, run
 
 
 async def slow(rig: Rig) -> list[asyncio.Future[None]]:
-    """From here on nothing is durable before its future is set."""
+    """Make each later append wait until the test completes its future."""
     rig.log.slow = []
     return rig.log.slow
 
@@ -26,7 +26,7 @@ async def appended(disk: list[asyncio.Future[None]], count: int) -> None:
         await asyncio.sleep(0)
 
 
-def test_nothing_is_told_before_it_is_durable() -> None:
+def test_response_waits_for_durability() -> None:
     async def work(rig: Rig) -> None:
         producer = Producer(*await rig.transactions.init("x", TIMEOUT_MS, None))
         disk = await slow(rig)
@@ -52,18 +52,18 @@ def test_nothing_is_told_before_it_is_durable() -> None:
     run(work)
 
 
-def test_no_decision_is_less_durable_than_what_it_decides_on() -> None:
+def test_state_is_as_durable_as_the_transactions_data() -> None:
     async def work(rig: Rig) -> None:
         await rig.transactions.end("x", await begin(rig, "x"), commit=True, version=TV2)
         rig.on_disk.add(B)
         await rig.transactions.end("y", await begin(rig, "y"), commit=True, version=TV2)
-        # A new epoch always, so that it is not given out twice; the end never for its own sake: it would come again.
+        # A new epoch is always fsynced so that it is never reissued. COMPLETE never is, because it can be redone.
         assert rig.log.durable == [True, False, False, False, True, True, True, False]
 
     run(work)
 
 
-def test_a_client_that_goes_away_leaves_log_and_memory_alike() -> None:
+def test_cancelled_request_still_completes_its_change() -> None:
     async def work(rig: Rig) -> None:
         producer = Producer(*await rig.transactions.init("x", TIMEOUT_MS, None))
         disk = await slow(rig)
@@ -78,20 +78,20 @@ def test_a_client_that_goes_away_leaves_log_and_memory_alike() -> None:
     run(work)
 
 
-def test_a_disk_that_fails_changes_nothing() -> None:
+def test_failed_write_leaves_state_unchanged() -> None:
     async def work(rig: Rig) -> None:
-        away = ErrorCode.COORDINATOR_NOT_AVAILABLE
+        unavailable = ErrorCode.COORDINATOR_NOT_AVAILABLE
         producer = Producer(*await rig.transactions.init("x", TIMEOUT_MS, None))
         disk = await slow(rig)
         adding = asyncio.create_task(rig.transactions.add("x", producer, [A], version=TV2))
         await appended(disk, 1)
         disk[0].set_exception(StorageFailed("the disk is gone"))
-        assert await refusal(adding) is away
+        assert await refusal(adding) is unavailable
         assert not rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
         rig.log.slow = None
         rig.log.fails = DiskFull("below the reserve")
-        assert await refusal(rig.transactions.add("x", producer, [A], version=TV2)) is away
-        assert await refusal(rig.transactions.init("new", TIMEOUT_MS, None)) is away
+        assert await refusal(rig.transactions.add("x", producer, [A], version=TV2)) is unavailable
+        assert await refusal(rig.transactions.init("new", TIMEOUT_MS, None)) is unavailable
         assert await rig.transactions.describe("new") is None
         assert set(await rig.transactions.list_all()) == {"x"}
         rig.log.fails = None
@@ -100,7 +100,7 @@ def test_a_disk_that_fails_changes_nothing() -> None:
     run(work)
 
 
-def test_a_full_disk_delays_the_end_only() -> None:
+def test_full_disk_only_delays_completion() -> None:
     async def work(rig: Rig) -> None:
         producer = await begin(rig)
         rig.markers.errors[A] = ErrorCode.KAFKA_STORAGE_ERROR
@@ -116,17 +116,17 @@ def test_a_full_disk_delays_the_end_only() -> None:
     run(work)
 
 
-def test_a_topic_that_cannot_be_read_or_made() -> None:
+def test_unavailable_state_topic_returns_coordinator_not_available() -> None:
     async def work(rig: Rig) -> None:
         rig.log.unreadable = True
-        away = ErrorCode.COORDINATOR_NOT_AVAILABLE
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is away
-        assert await rig.transactions.verify(VerificationQuery("x", 1, 0, [A]), add=True) == {A: away}
+        unavailable = ErrorCode.COORDINATOR_NOT_AVAILABLE
+        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable
+        assert await rig.transactions.verify(VerificationQuery("x", 1, 0, [A]), add=True) == {A: unavailable}
         rig.log.made = True
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is away
-        assert await refusal(rig.transactions.list_all()) is away
+        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable
+        assert await refusal(rig.transactions.list_all()) is unavailable
         rig.log.unreadable = False
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is away  # not read again at once
+        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable  # not read again at once
         rig.clock.advance(100)
         await begin(rig)
         assert set(await rig.transactions.list_all()) == {"x"}
@@ -134,7 +134,7 @@ def test_a_topic_that_cannot_be_read_or_made() -> None:
     run(work)
 
 
-def test_ids_that_nobody_uses_are_forgotten() -> None:
+def test_unused_transactional_ids_expire() -> None:
     async def work(rig: Rig) -> None:
         names = [f"x{number}" for number in range(40)]
         for name in names:
@@ -143,7 +143,7 @@ def test_ids_that_nobody_uses_are_forgotten() -> None:
         rig.clock.advance(max(1_000_000, EXPIRY_MS))
         await rig.transactions.init("used", TIMEOUT_MS, None)
         await rig.transactions.step()
-        await rig.until("open", S.COMPLETE_ABORT)  # It took too long; that was a use.
+        await rig.until("open", S.COMPLETE_ABORT)  # the timeout abort counts as a use
         assert set(await rig.transactions.list_all()) == {"open", "used"}
         again = await rig.restart()
         assert set(await again.transactions.list_all()) == {"open", "used"}
@@ -155,15 +155,15 @@ def test_ids_that_nobody_uses_are_forgotten() -> None:
 
 def test_memory_is_bounded() -> None:
     async def work(rig: Rig) -> None:
-        told = [await rig.transactions.init(f"x{number}", TIMEOUT_MS, None) for number in range(9)]
+        identities = [await rig.transactions.init(f"x{number}", TIMEOUT_MS, None) for number in range(9)]
         full = ErrorCode.POLICY_VIOLATION
         assert await refusal(rig.transactions.init("x9", TIMEOUT_MS, None)) is full
         await rig.transactions.init("x8", TIMEOUT_MS, None)
         many = [TopicPartition("t", number) for number in range(9)]
-        owner = Producer(*told[0])
+        owner = Producer(*identities[0])
         assert await refusal(rig.transactions.add("x0", owner, many, version=TV2)) is full
         await rig.transactions.add("x0", owner, [A], version=TV2)
-        await rig.transactions.end("x0", owner, commit=True, version=TV2)  # What is begun can always be ended.
+        await rig.transactions.end("x0", owner, commit=True, version=TV2)  # an open transaction can always be ended
         rig.clock.advance(max(1_000_000, EXPIRY_MS))
         await rig.transactions.step()
         assert await rig.transactions.list_all() == {}
@@ -174,7 +174,7 @@ def test_memory_is_bounded() -> None:
     run(work, memory_bytes=10_000)
 
 
-def test_many_at_once_have_one_owner() -> None:
+def test_concurrent_inits_get_distinct_epochs() -> None:
     async def work(rig: Rig) -> None:
         disk = await slow(rig)
 
@@ -186,10 +186,10 @@ def test_many_at_once_have_one_owner() -> None:
                 await asyncio.sleep(0)
 
         settling = asyncio.create_task(settle())
-        told = await asyncio.gather(*(rig.transactions.init("x", TIMEOUT_MS, None) for _ in range(20)))
+        identities = await asyncio.gather(*(rig.transactions.init("x", TIMEOUT_MS, None) for _ in range(20)))
         settling.cancel()
-        assert sorted(epoch for _, epoch in told) == list(range(20))
-        assert len({producer_id for producer_id, _ in told}) == 1
-        assert max(epoch for _, epoch in told) <= LAST_EPOCH
+        assert sorted(epoch for _, epoch in identities) == list(range(20))
+        assert len({producer_id for producer_id, _ in identities}) == 1
+        assert max(epoch for _, epoch in identities) <= LAST_EPOCH
 
     run(work)

@@ -1,4 +1,4 @@
-"""A consumer of the classic protocol, as a client sees it: joins, leads if it is told to, syncs, sends heartbeats."""
+"""A simulated classic consumer that joins, assigns if it is the leader, syncs and sends heartbeats."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ PARTITIONS = 3
 
 
 class ClassicConsumer:
-    """`reads` is by topic name. An eager one gives everything up before it joins again."""
+    """`reads` holds its partitions by topic name. An eager consumer revokes all of them before it rejoins."""
 
     def __init__(self, rig: Rig, *topics: str, eager: bool = True, protocol: str = "range", **more: Any) -> None:
         self.rig, self.topics, self.eager, self.protocol, self.more = rig, topics, eager, protocol, more
@@ -22,16 +22,16 @@ class ClassicConsumer:
     async def ask_to_join(self, **fields: Any) -> Any:
         if self.eager:
             self.reads = {}
-        return await self.rig.ask(ApiKey.JOIN_GROUP, 9, join(9, self.id, **self.said(**fields)))
+        return await self.rig.ask(ApiKey.JOIN_GROUP, 9, join(9, self.id, **self.join_fields(**fields)))
 
-    def said(self, **fields: Any) -> dict[str, Any]:
-        """What it says in a join."""
+    def join_fields(self, **fields: Any) -> dict[str, Any]:
+        """Return the fields of its JoinGroup request."""
         metadata = subscription(*self.topics, owned=self.reads)
         usual = {"protocols": [{"name": self.protocol, "metadata": metadata}], "session_timeout": ms(10_000)}
         return self.more | usual | fields
 
     async def join(self) -> Any:
-        """All of it, until it reads."""
+        """Join and sync until the consumer has an assignment."""
         answer = await self.ask_to_join()
         if answer.error_code == ErrorCode.MEMBER_ID_REQUIRED:
             self.id = answer.member_id

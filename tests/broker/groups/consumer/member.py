@@ -1,4 +1,4 @@
-"""A member of a consumer group, as a client sees it."""
+"""A simulated KIP-848 consumer."""
 
 import importlib
 import uuid
@@ -14,7 +14,7 @@ BEAT, DESCRIBE = ApiKey.CONSUMER_GROUP_HEARTBEAT, ApiKey.CONSUMER_GROUP_DESCRIBE
 
 
 class Consumer:
-    """A member that does what it is told; `reads` is by topic name."""
+    """A member that applies the assignments it receives. `reads` holds its partitions by topic name."""
 
     def __init__(self, rig: Rig, name: str, *topics: str, version: int = 1, **more: Any) -> None:
         self.rig, self.name, self.epoch, self.version = rig, name, 0, version
@@ -23,13 +23,13 @@ class Consumer:
         self.more = more
 
     async def beat(self, *, obey: bool = True, **fields: Any) -> Any:
-        """Says what it reads; unless *obey* it then does not do what it is told."""
+        """Send a heartbeat with the owned partitions. Apply the response only if *obey* is set."""
         values = {"group_id": "g", "member_id": self.name, "member_epoch": self.epoch, "rebalance_timeout": ms(60_000)}
         owned = [
             {"topic_id": uuid_of(self.rig, topic), "partitions": tuple(sorted(parts))}
             for topic, parts in self.reads.items()
         ]
-        told = {
+        subscription_fields = {
             "instance_id": None,
             "rack_id": None,
             "subscribed_topic_names": self.topics or None,
@@ -37,7 +37,7 @@ class Consumer:
             "server_assignor": None,
             "topic_partitions": rows(owned, self.version),
         }
-        asked = build(load_request_schema(BEAT, self.version), **(values | told | self.more | fields))
+        asked = build(load_request_schema(BEAT, self.version), **(values | subscription_fields | self.more | fields))
         answer = await self.rig.ask(BEAT, self.version, asked, "client")
         if answer.error_code == ErrorCode.NONE and obey:
             self.epoch = answer.member_epoch

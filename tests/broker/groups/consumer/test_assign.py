@@ -1,4 +1,4 @@
-"""Assignors: everything is assigned, once, to who subscribes, evenly, and stays where it was."""
+"""Server-side assignors: complete, unique, balanced and sticky assignments."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,7 +12,7 @@ IDS = {f"t{n}": Uuid(bytes([n + 1]) * 16) for n in range(4)}
 
 
 def members(**topics: str) -> dict[str, ConsumerMember]:
-    """By name: the digits of the topics that each reads."""
+    """Build members by name. Each digit of a value is a subscribed topic."""
     return {
         name: ConsumerMember(id=name, topics=frozenset(f"t{digit}" for digit in digits))
         for name, digits in topics.items()
@@ -34,18 +34,18 @@ topics = st.dictionaries(st.sampled_from(sorted(IDS)), st.integers(1, 9))
 
 
 @given(groups, topics, st.sampled_from(["uniform", "range", None]), groups, topics)
-def test_every_partition_goes_to_one_who_reads_it(
+def test_every_partition_is_assigned_to_exactly_one_subscriber(
     wanted: dict[str, frozenset[str]],
-    there: dict[str, int],
+    topic_sizes: dict[str, int],
     assignor: str | None,
     wanted_before: dict[str, frozenset[str]],
-    there_before: dict[str, int],
+    topic_sizes_before: dict[str, int],
 ) -> None:
-    def made(subscribed: dict[str, frozenset[str]]) -> dict[str, ConsumerMember]:
+    def build_members(subscribed: dict[str, frozenset[str]]) -> dict[str, ConsumerMember]:
         return {name: ConsumerMember(id=name, topics=read, assignor=assignor) for name, read in subscribed.items()}
 
-    before = assign(made(wanted_before), {}, layouts(**there_before).get)
-    known, group = layouts(**there), made(wanted)
+    before = assign(build_members(wanted_before), {}, layouts(**topic_sizes_before).get)
+    known, group = layouts(**topic_sizes), build_members(wanted)
     after = assign(group, before, known.get)
     assert after.keys() == group.keys()
     given_out = [place for places in after.values() for place in places]
@@ -57,10 +57,10 @@ def test_every_partition_goes_to_one_who_reads_it(
     if assignor != "range" and len(set(wanted.values())) == 1:
         loads = counts(after).values()
         assert max(loads) - min(loads) <= 1
-    assert assign(group, after, known.get) == after, "a second time nothing moves"
+    assert assign(group, after, known.get) == after, "reassignment is stable"
 
 
-def test_uniform_moves_no_more_than_it_must() -> None:
+def test_uniform_moves_as_few_partitions_as_possible() -> None:
     known = layouts(t0=9)
     before = assign(members(a="0", b="0"), {}, known.get)
     after = assign(members(a="0", b="0", c="0"), before, known.get)
@@ -72,7 +72,7 @@ def test_uniform_moves_no_more_than_it_must() -> None:
     assert left["c"] >= after["c"]
 
 
-def test_uniform_evens_out_what_only_some_may_read() -> None:
+def test_uniform_balances_differing_subscriptions() -> None:
     known = layouts(t0=4, t1=4)
     both = assign(members(a="01", b="1"), {}, known.get)
     assert counts(both) == {"a": 4, "b": 4}
@@ -80,7 +80,7 @@ def test_uniform_evens_out_what_only_some_may_read() -> None:
     assert counts(assign(members(a="01", b="01", c="0"), before, known.get)) == {"a": 3, "b": 3, "c": 2}
 
 
-def test_range_gives_runs_of_each_topic_to_the_same_members() -> None:
+def test_range_copartitions_topics() -> None:
     known = layouts(t0=5, t1=5)
     group = {
         name: ConsumerMember(id=name, topics=frozenset({"t0", "t1"}), assignor="range", instance_id=instance)
@@ -92,7 +92,7 @@ def test_range_gives_runs_of_each_topic_to_the_same_members() -> None:
     assert runs == {"z": {"t0": [0, 1], "t1": [0, 1]}, "a": {"t0": [2, 3], "t1": [2, 3]}, "b": {"t0": [4], "t1": [4]}}
 
 
-def test_the_assignor_that_most_want_is_taken() -> None:
+def test_most_requested_assignor_is_selected() -> None:
     def wanting(*names: str | None) -> dict[str, ConsumerMember]:
         return {str(n): ConsumerMember(id=str(n), assignor=name) for n, name in enumerate(names)}
 
@@ -102,7 +102,7 @@ def test_the_assignor_that_most_want_is_taken() -> None:
     assert select_assignor(wanting("range", "uniform", "range")) == "range"
 
 
-def test_a_thousand_members_and_ten_thousand_partitions() -> None:
+def test_uniform_scales_to_ten_thousand_partitions() -> None:
     known = {"t0": TopicLayout(IDS["t0"], 10_000)}
     group = members(**{f"m{n:04}": "0" for n in range(1_000)})
     found = assign(group, {}, known.get)

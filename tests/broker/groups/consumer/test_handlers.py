@@ -1,4 +1,4 @@
-"""ConsumerGroupHeartbeat and ConsumerGroupDescribe as clients see them: answers, refusals, limits."""
+"""ConsumerGroupHeartbeat and ConsumerGroupDescribe: responses, errors and limits."""
 
 import dataclasses
 import datetime
@@ -18,7 +18,7 @@ from wire.frames import recorded
 
 
 @pytest.mark.parametrize("version", [0, 1])
-def test_a_lonely_member_reads_everything_at_once(version: int) -> None:
+def test_single_member_is_assigned_all_partitions_at_once(version: int) -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one" if version else "", "t1", "t2", "absent", version=version)
@@ -35,8 +35,8 @@ def test_a_lonely_member_reads_everything_at_once(version: int) -> None:
     run(scenario())
 
 
-def test_the_recorded_consumer_gets_the_recorded_answers() -> None:
-    """But for the epoch, with which Kafka begins at 2."""
+def test_heartbeat_responses_match_kafka_recordings() -> None:
+    """The only difference is the first epoch, which is 2 in Kafka."""
 
     async def scenario() -> None:
         rig = Rig()
@@ -54,7 +54,7 @@ def test_the_recorded_consumer_gets_the_recorded_answers() -> None:
     run(scenario())
 
 
-def test_what_was_recorded_of_a_classic_group() -> None:
+def test_describing_a_classic_group_matches_kafka_recordings() -> None:
     async def scenario() -> None:
         rig = Rig()
         await error_of_commit(rig, commit(9, 5, group_id="pc"))
@@ -67,7 +67,7 @@ def test_what_was_recorded_of_a_classic_group() -> None:
     run(scenario())
 
 
-def test_epochs_fence_and_a_lost_answer_is_forgiven() -> None:
+def test_wrong_epoch_is_fenced_unless_the_response_was_lost() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1")
@@ -107,7 +107,7 @@ def test_epochs_fence_and_a_lost_answer_is_forgiven() -> None:
         ({"member_epoch": -1}, ErrorCode.UNKNOWN_MEMBER_ID),
     ],
 )
-def test_bad_heartbeats_are_told_why_and_make_no_group(fields: dict[str, Any], error: ErrorCode) -> None:
+def test_invalid_heartbeat_is_rejected_and_creates_no_group(fields: dict[str, Any], error: ErrorCode) -> None:
     async def scenario() -> None:
         rig = Rig()
         answer = await Consumer(rig, "one", "t1").beat(obey=False, **fields)
@@ -119,7 +119,7 @@ def test_bad_heartbeats_are_told_why_and_make_no_group(fields: dict[str, Any], e
     run(scenario())
 
 
-def test_a_group_has_its_limits() -> None:
+def test_size_and_memory_limits_are_enforced() -> None:
     async def scenario() -> None:
         rig = Rig(limits=GroupLimits(consumer_max_size=1))
         await Consumer(rig, "one", "t1").beat()
@@ -145,7 +145,7 @@ def test_a_group_has_its_limits() -> None:
     run(scenario())
 
 
-def test_nothing_changes_that_cannot_be_written() -> None:
+def test_failed_write_leaves_the_group_unchanged() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1"), Consumer(rig, "two", "t1")

@@ -1,4 +1,4 @@
-"""A group that goes from the classic protocol to the consumer protocol and back, with its members in it."""
+"""Online upgrade of a classic group to the KIP-848 protocol, and the downgrade back."""
 
 from typing import Any
 
@@ -13,21 +13,21 @@ from tierd.wire.errors import ErrorCode
 from .classic import ClassicConsumer
 from .member import Consumer, shown
 
-BEHIND = ErrorCode.REBALANCE_IN_PROGRESS
+REBALANCING = ErrorCode.REBALANCE_IN_PROGRESS
 
 
 def all_once(*members: Any) -> bool:
-    """Whether together they read each partition of t1, none of them twice."""
+    """Return whether each partition of t1 has exactly one owner among *members*."""
     return sorted(n for member in members for n in member.reads.get("t1", ())) == [0, 1, 2]
 
 
 async def settle(*members: ClassicConsumer | Consumer) -> None:
-    """Until nobody is told anything new."""
+    """Send heartbeats until no member's assignment changes."""
     for _ in range(10):
         moved = False
         for member in members:
             if isinstance(member, ClassicConsumer):
-                if await member.heartbeat() == BEHIND:
+                if await member.heartbeat() == REBALANCING:
                     assert (await member.join()).error_code == ErrorCode.NONE
                     moved = True
             else:
@@ -36,11 +36,11 @@ async def settle(*members: ClassicConsumer | Consumer) -> None:
                 moved |= before != (member.epoch, member.reads)
         if not moved:
             return
-    raise AssertionError("they do not come to rest")
+    raise AssertionError("the group does not stabilize")
 
 
 @pytest.mark.parametrize("eager", [True, False])
-def test_up_and_down_with_every_partition_read_by_one(eager: bool) -> None:
+def test_upgrade_and_downgrade_keep_one_owner_per_partition(eager: bool) -> None:
     async def scenario() -> None:
         rig = Rig()
         old = ClassicConsumer(rig, "t1", eager=eager)
@@ -50,7 +50,7 @@ def test_up_and_down_with_every_partition_read_by_one(eager: bool) -> None:
         new = Consumer(rig, "new", "t1")
         answer = await new.beat()
         assert answer.error_code == ErrorCode.NONE
-        assert new.reads == {}, "what the other reads is not given away yet"
+        assert new.reads == {}, "the partitions have not been revoked yet"
         group = await shown(rig)
         assert {member.member_id: member.member_type for member in group.members} == {old.id: 0, "new": 1}
         rig = old.rig = new.rig = rig.restart()
@@ -59,9 +59,9 @@ def test_up_and_down_with_every_partition_read_by_one(eager: bool) -> None:
         assert old.reads
         assert new.reads
         await new.beat(member_epoch=-1)
-        assert (await shown(rig)).error_code == ErrorCode.GROUP_ID_NOT_FOUND, "it is a classic one again"
+        assert (await shown(rig)).error_code == ErrorCode.GROUP_ID_NOT_FOUND, "the group was downgraded"
         rig = old.rig = rig.restart()
-        assert await old.heartbeat() == ErrorCode.NONE, "after a start it goes on with what it reads"
+        assert await old.heartbeat() == ErrorCode.NONE, "it keeps its assignment after a restart"
         await old.join()
         assert all_once(old)
         assert (await fetched(rig))["t1", 0].committed_offset == 5
@@ -70,14 +70,14 @@ def test_up_and_down_with_every_partition_read_by_one(eager: bool) -> None:
     run(scenario())
 
 
-def test_the_last_consumer_leaves_and_the_others_are_called_back() -> None:
+def test_downgrade_makes_classic_members_rejoin() -> None:
     async def scenario() -> None:
         rig = Rig()
         old, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1")
         await old.join()
         await settle(old, new)
         await new.beat(member_epoch=-1)
-        assert await old.heartbeat() == BEHIND
+        assert await old.heartbeat() == REBALANCING
         await old.join()
         assert all_once(old)
         rig.close()
@@ -85,7 +85,7 @@ def test_the_last_consumer_leaves_and_the_others_are_called_back() -> None:
     run(scenario())
 
 
-def test_new_members_of_both_kinds_come_to_a_mixed_group() -> None:
+def test_mixed_group_accepts_members_of_both_protocols() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1")
@@ -103,7 +103,7 @@ def test_new_members_of_both_kinds_come_to_a_mixed_group() -> None:
     run(scenario())
 
 
-def test_a_classic_member_commits_by_its_generation() -> None:
+def test_classic_member_commits_with_its_generation() -> None:
     async def scenario() -> None:
         rig = Rig()
         old, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1")
@@ -111,7 +111,8 @@ def test_a_classic_member_commits_by_its_generation() -> None:
         await settle(old, new)
         who: Any = {"member_id": old.id, "generation_id_or_member_epoch": old.generation}
         assert await error_of_commit(rig, commit(8, 7, **who), version=8) == ErrorCode.NONE
-        for later, error in ((-1, ErrorCode.NONE), (1, ErrorCode.ILLEGAL_GENERATION)):  # it has read that since then
+        # it has owned the partition since that epoch
+        for later, error in ((-1, ErrorCode.NONE), (1, ErrorCode.ILLEGAL_GENERATION)):
             other: Any = who | {"generation_id_or_member_epoch": old.generation + later}
             assert await error_of_commit(rig, commit(9, 7, **other)) == error
         assert await old.heartbeat(old.generation + 1) == ErrorCode.ILLEGAL_GENERATION
@@ -124,14 +125,14 @@ def test_a_classic_member_commits_by_its_generation() -> None:
     run(scenario())
 
 
-def test_who_does_not_come_back_is_sent_away() -> None:
+def test_classic_member_that_does_not_rejoin_is_removed() -> None:
     async def scenario() -> None:
         rig = Rig()
         old, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1")
         await old.join()
         await new.beat()
-        assert await old.heartbeat() == BEHIND
-        for _ in range(12):  # alive, but it never joins: its rebalance time-out is a minute
+        assert await old.heartbeat() == REBALANCING
+        for _ in range(12):  # it sends heartbeats but misses its 60 s rebalance timeout
             await rig.pass_time(6_000)
             await old.heartbeat()
             await new.beat()
@@ -142,7 +143,7 @@ def test_who_does_not_come_back_is_sent_away() -> None:
     run(scenario())
 
 
-def test_silence_is_measured_by_its_own_session() -> None:
+def test_classic_member_keeps_its_own_session_timeout() -> None:
     async def scenario() -> None:
         rig = Rig()
         old, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1")
@@ -157,7 +158,7 @@ def test_silence_is_measured_by_its_own_session() -> None:
     run(scenario())
 
 
-def test_a_static_member_changes_its_protocol_and_keeps_its_place() -> None:
+def test_static_member_keeps_assignment_when_switching_protocol() -> None:
     async def scenario() -> None:
         rig = Rig()
         old = ClassicConsumer(rig, "t1", group_instance_id="i")
@@ -178,12 +179,12 @@ def test_a_static_member_changes_its_protocol_and_keeps_its_place() -> None:
     run(scenario())
 
 
-def test_what_is_no_consumer_or_speaks_in_riddles_stays_as_it_is() -> None:
+def test_incompatible_groups_and_members_are_not_migrated() -> None:
     async def scenario() -> None:
         rig = Rig()
         first = await rig.ask(ApiKey.JOIN_GROUP, 3, join(3))
         new = Consumer(rig, "new", "t1")
-        assert await new.error() == ErrorCode.GROUP_ID_NOT_FOUND, "its subscription is not understood"
+        assert await new.error() == ErrorCode.GROUP_ID_NOT_FOUND, "its subscription cannot be parsed"
         assert first.error_code == ErrorCode.NONE
         rig.close()
         rig = Rig()
@@ -205,14 +206,14 @@ def test_what_is_no_consumer_or_speaks_in_riddles_stays_as_it_is() -> None:
     run(scenario())
 
 
-def test_a_join_that_waits_is_told_to_come_again() -> None:
+def test_upgrade_is_attempted_while_a_join_is_waiting() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = ClassicConsumer(rig, "t1")
         await one.join()
         two = ClassicConsumer(rig, "t1")
         two.id = (await two.ask_to_join()).member_id
-        waits = rig.start(ApiKey.JOIN_GROUP, 9, join(9, two.id))  # for `one`, which has not heard of it
+        waits = rig.start(ApiKey.JOIN_GROUP, 9, join(9, two.id))  # waits for `one` to rejoin
         await rig.pass_time(0)
         assert not waits.done()
         new = Consumer(rig, "new", "t1")
@@ -224,7 +225,7 @@ def test_a_join_that_waits_is_told_to_come_again() -> None:
     run(scenario())
 
 
-def test_what_waited_in_the_classic_group_is_counted_no_more() -> None:
+def test_upgrade_releases_the_memory_of_waiting_joins() -> None:
     async def scenario() -> None:
         rig = Rig()
         await ClassicConsumer(rig, "t1").join()
@@ -232,11 +233,11 @@ def test_what_waited_in_the_classic_group_is_counted_no_more() -> None:
         for _ in range(3):
             one = ClassicConsumer(rig, "t1")
             one.id = (await one.ask_to_join()).member_id
-            said = [{"name": "range", "metadata": subscription("t1", owned={}) + bytes(5_000)}]
-            waits.append(rig.start(ApiKey.JOIN_GROUP, 9, join(9, one.id, protocols=said)))
+            metadata = [{"name": "range", "metadata": subscription("t1", owned={}) + bytes(5_000)}]
+            waits.append(rig.start(ApiKey.JOIN_GROUP, 9, join(9, one.id, protocols=metadata)))
             await rig.pass_time(0)
         await Consumer(rig, "new", "t1").beat()
-        assert {int((await one).error_code) for one in waits} == {int(BEHIND)}
+        assert {int((await one).error_code) for one in waits} == {int(REBALANCING)}
         (group,) = (await rig.coordinator.shard("g")).consumers.values()
         assert rig.coordinator.memory.held_bytes == group.held_bytes()
         rig.close()
@@ -244,7 +245,7 @@ def test_what_waited_in_the_classic_group_is_counted_no_more() -> None:
     run(scenario())
 
 
-def test_a_fenced_static_member_does_not_take_its_place_back() -> None:
+def test_fenced_static_member_cannot_rejoin() -> None:
     async def scenario() -> None:
         rig = Rig()
         old, new = ClassicConsumer(rig, "t1", group_instance_id="i"), Consumer(rig, "new", "t1")
@@ -261,11 +262,11 @@ def test_a_fenced_static_member_does_not_take_its_place_back() -> None:
     run(scenario())
 
 
-def test_a_static_member_that_comes_back_hears_the_protocol_of_the_group() -> None:
+def test_returning_static_member_gets_the_groups_protocol() -> None:
     async def scenario() -> None:
         rig = Rig()
-        said = subscription("t1", owned={})
-        both = [{"name": "range", "metadata": said}, {"name": "coop", "metadata": said}]
+        metadata = subscription("t1", owned={})
+        both = [{"name": "range", "metadata": metadata}, {"name": "coop", "metadata": metadata}]
         old, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1", instance_id="i")
         old.id = (await old.ask_to_join(protocols=both)).member_id
         old.generation = (await old.ask_to_join(protocols=both)).generation_id
@@ -287,7 +288,7 @@ def test_a_static_member_that_comes_back_hears_the_protocol_of_the_group() -> No
     run(scenario())
 
 
-def test_members_that_do_not_fit_one_record_stay_in_a_group_of_the_newer_protocol() -> None:
+def test_group_too_large_for_one_record_is_not_downgraded() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1")
@@ -296,28 +297,28 @@ def test_members_that_do_not_fit_one_record_stay_in_a_group_of_the_newer_protoco
         rig.log.max_batch_bytes = 8_000
         for _ in range(3):
             more = ClassicConsumer(rig, "t1")
-            said = [{"name": "range", "metadata": subscription("t1", owned={}) + bytes(3_000)}]
-            more.id = (await more.ask_to_join(protocols=said)).member_id
-            assert (await more.ask_to_join(protocols=said)).error_code == ErrorCode.NONE
+            metadata = [{"name": "range", "metadata": subscription("t1", owned={}) + bytes(3_000)}]
+            more.id = (await more.ask_to_join(protocols=metadata)).member_id
+            assert (await more.ask_to_join(protocols=metadata)).error_code == ErrorCode.NONE
         assert await new.error(member_epoch=-1) == ErrorCode.NONE
         assert len((await shown(rig)).members) == 4
-        await rig.pass_time(11_000)  # and their sessions end as ever
+        await rig.pass_time(11_000)  # sessions still expire
         assert (await shown(rig)).members == ()
         rig.close()
 
     run(scenario())
 
 
-def test_a_static_member_that_comes_back_in_the_middle_lets_all_join() -> None:
+def test_downgrade_during_reconciliation_triggers_rebalance() -> None:
     async def scenario() -> None:
         rig = Rig()
         old, new = ClassicConsumer(rig, "t1"), Consumer(rig, "new", "t1", instance_id="i")
         await old.join()
-        await new.beat()  # it is to read what the other still does
+        await new.beat()  # its target includes partitions that `old` still owns
         back = ClassicConsumer(rig, "t1", group_instance_id="i")
-        waits = rig.start(ApiKey.JOIN_GROUP, 9, join(9, "", **back.said()))
+        waits = rig.start(ApiKey.JOIN_GROUP, 9, join(9, "", **back.join_fields()))
         await rig.pass_time(0)
-        assert await old.heartbeat() == ErrorCode.ILLEGAL_GENERATION, "it never came to the latest"
+        assert await old.heartbeat() == ErrorCode.ILLEGAL_GENERATION, "it never reached the latest epoch"
         await old.ask_to_join()
         assert (await waits).error_code == ErrorCode.NONE
         rig.close()

@@ -1,4 +1,4 @@
-"""What commits, tools for administrators, the classic protocol and expiry make of consumer groups."""
+"""KIP-848 groups in the offset and admin APIs, with classic clients, and under offset expiration."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 
-def test_only_members_in_their_epoch_may_commit_and_ask() -> None:
+def test_offset_commit_and_fetch_require_the_member_epoch() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1")
@@ -32,17 +32,19 @@ def test_only_members_in_their_epoch_may_commit_and_ask() -> None:
             rows: Any = [{"name": "t1", "partition_indexes": (0,)}]
             group = {"group_id": "g", "topics": rows, "member_id": member, "member_epoch": epoch}
             message = request(ApiKey.OFFSET_FETCH, 9, groups=[group], require_stable=True)
-            told = (await rig.ask(ApiKey.OFFSET_FETCH, 9, message)).groups[0]
-            assert (told.error_code, len(told.topics)) == (code, 0 if code else 1), (member, epoch)
+            result = (await rig.ask(ApiKey.OFFSET_FETCH, 9, message)).groups[0]
+            assert (result.error_code, len(result.topics)) == (code, 0 if code else 1), (member, epoch)
         await one.beat(member_epoch=-1)
-        assert await error_of_commit(rig, commit(9, 6)) == ErrorCode.NONE, "an administrator, nobody is in it"
+        assert await error_of_commit(rig, commit(9, 6)) == ErrorCode.NONE, (
+            "an admin client may commit to an empty group"
+        )
         assert (await fetched(rig))["t1", 0].committed_offset == 6
         rig.close()
 
     run(scenario())
 
 
-def test_a_commit_that_crosses_a_new_epoch_holds_for_what_was_kept() -> None:
+def test_older_epoch_may_commit_partitions_owned_since_then() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1")
@@ -65,7 +67,7 @@ def test_a_commit_that_crosses_a_new_epoch_holds_for_what_was_kept() -> None:
     run(scenario())
 
 
-def test_a_group_is_shown_to_administrators() -> None:
+def test_admin_apis_show_consumer_groups() -> None:
     async def scenario() -> None:
         rig = Rig()
         await Consumer(rig, "one", "t1", "t2", rack_id="r", instance_id="i").beat()
@@ -95,7 +97,7 @@ def test_a_group_is_shown_to_administrators() -> None:
     run(scenario())
 
 
-def test_the_two_protocols_take_turns_where_members_do_not_understand_each_other() -> None:
+def test_empty_group_can_switch_protocol() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1")
@@ -117,13 +119,13 @@ def test_the_two_protocols_take_turns_where_members_do_not_understand_each_other
         assert await one.error() == ErrorCode.NONE
         rig = one.rig = rig.restart()
         assert (await listed(rig))["g"].group_type == "consumer"
-        assert (await fetched(rig))["t1", 0].committed_offset == 5, "offsets stay through all that"
+        assert (await fetched(rig))["t1", 0].committed_offset == 5, "offsets survive the switches"
         rig.close()
 
     run(scenario())
 
 
-def test_offsets_expire_after_the_group_is_left() -> None:
+def test_offsets_expire_after_the_last_member_leaves() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t2")
@@ -136,7 +138,7 @@ def test_offsets_expire_after_the_group_is_left() -> None:
             await one.beat()
         rig.clock.advance(KEEP_MS % 40_000_000)
         await expiry(rig).step()
-        assert set(await fetched(rig)) == {("t2", 0)}, "it is not read any more"
+        assert set(await fetched(rig)) == {("t2", 0)}, "t1 is not subscribed"
         await one.beat(member_epoch=-1)
         rig.clock.advance(KEEP_MS - 1)
         await expiry(rig).step()
@@ -149,7 +151,7 @@ def test_offsets_expire_after_the_group_is_left() -> None:
     run(scenario())
 
 
-def test_an_administrator_sends_members_away() -> None:
+def test_admin_client_removes_members() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1"), Consumer(rig, "two", "t1", instance_id="i")

@@ -1,4 +1,4 @@
-"""Members that subscribe by pattern: the broker looks which topics match, again and again."""
+"""Regex subscriptions of KIP-848 groups."""
 
 import pytest
 
@@ -10,14 +10,14 @@ from tierd.broker.common.regex import Pattern
 from tierd.broker.groups.consumer.regex_subscriptions import RegexMatchCache
 from tierd.wire.errors import ErrorCode
 
-LOOK_MS = 1_000
+REFRESH_MS = 1_000
 
 
 def everything(topic: str) -> bool:
     return True
 
 
-def test_whole_names_match_as_far_as_one_sees_them() -> None:
+def test_regex_matches_full_names_of_visible_topics() -> None:
     topics = FakeTopics()
     topics.ids |= {name: Uuid(bytes([number]) * 16) for number, name in enumerate(("orders", "orders-v2", "t"), 3)}
     patterns = RegexMatchCache(topics)
@@ -25,15 +25,15 @@ def test_whole_names_match_as_far_as_one_sees_them() -> None:
     assert matching("orders") == {"orders"}
     assert matching(".*(?:orders|t1).*") == {"orders", "orders-v2", "t1"}
     assert patterns.resolver(lambda topic: topic != "t2")("t.?") == {"t", "t1"}
-    assert matching("(?=t)t") == frozenset(), "another broker may have let it in"
+    assert matching("(?=t)t") == frozenset(), "another broker may have accepted this regex"
     del topics.ids["orders"]
     topics.ids["t3"] = Uuid(b"3" * 16)
     assert patterns.resolver(everything)("orders") == frozenset()
     assert patterns.resolver(everything)("t.?") == {"t", "t1", "t2", "t3"}
 
 
-def test_names_are_matched_once_however_many_patterns_and_looks_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a few hundred members, each with its own pattern, keep the loop from everybody else."""
+def test_each_regex_tests_each_topic_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a few hundred members with different regexes would block the event loop."""
     matched: list[str] = []
 
     class Counted(Pattern):
@@ -54,7 +54,7 @@ def test_names_are_matched_once_however_many_patterns_and_looks_there_are(monkey
     assert len(matched) == 1000 * (len(topics.names()) - 1) + 1
 
 
-def test_a_member_reads_what_matches_and_what_comes_to_match() -> None:
+def test_regex_subscription_picks_up_new_topics() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", subscribed_topic_regex="t1|new.*")
@@ -62,8 +62,8 @@ def test_a_member_reads_what_matches_and_what_comes_to_match() -> None:
         assert one.reads == {"t1": {0, 1, 2}}
         rig.topics.ids["new-1"] = Uuid(b"n" * 16)
         await one.beat()
-        assert "new-1" not in one.reads, "nobody has looked since"
-        await rig.pass_time(LOOK_MS)
+        assert "new-1" not in one.reads, "the regex has not been refreshed yet"
+        await rig.pass_time(REFRESH_MS)
         await one.beat()
         assert one.reads == {"t1": {0, 1, 2}, "new-1": {0, 1, 2}}
         (member,) = (await shown(rig)).members
@@ -73,7 +73,7 @@ def test_a_member_reads_what_matches_and_what_comes_to_match() -> None:
     run(scenario())
 
 
-def test_names_and_a_pattern_add_up_until_the_pattern_is_taken_back() -> None:
+def test_names_and_regex_combine_until_regex_is_removed() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1", subscribed_topic_regex="t2")
@@ -88,7 +88,7 @@ def test_names_and_a_pattern_add_up_until_the_pattern_is_taken_back() -> None:
     run(scenario())
 
 
-def test_a_restart_keeps_the_pattern_and_moves_nobody() -> None:
+def test_regex_subscription_survives_restart_without_rebalance() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = (Consumer(rig, name, subscribed_topic_regex="t.") for name in ("one", "two"))

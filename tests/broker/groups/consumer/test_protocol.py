@@ -1,4 +1,4 @@
-"""Random members of a group, some slow, some gone: nobody reads what another reads, and all is read in the end."""
+"""Randomized simulation of a KIP-848 group with lost responses, expired members and growing topics."""
 
 import random
 
@@ -22,12 +22,12 @@ TOPICS = ("t0", "t1", "t2")
 
 
 def nothing(pattern: str) -> frozenset[str]:
-    """Members of these groups name their topics."""
+    """Resolve no regex: these members subscribe by name."""
     return frozenset()
 
 
-class World:
-    """The group, the topics, and what each member really reads."""
+class Simulation:
+    """The group, the topics, and the partitions that each member actually consumes."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -48,10 +48,10 @@ class World:
         for key, value in diff_records("g", self.state, state):
             self.replay.apply(key, value, "log")
         self.state = state
-        assert self.replay.groups["g"] == state, "a reader of the log sees the same"
+        assert self.replay.groups["g"] == state, "replaying the log gives the same state"
 
     def beat(self, member_id: str, *, lose_answer: bool = False) -> None:
-        """The member says what it reads, then does what it is told, giving up before taking."""
+        """Report the member's partitions and apply the response."""
         epoch = self.epochs[member_id]
         topics = self.subscribed[member_id] if epoch == JOINING else None
         owned = NO_PARTITIONS if epoch == JOINING else self.reading[member_id]
@@ -68,7 +68,7 @@ class World:
         self.check()
 
     def check(self) -> None:
-        """Of those who are still believed, no two read the same."""
+        """Check that no two current members consume the same partition."""
         known = [places for member_id, places in self.reading.items() if member_id in self.state.members]
         assert sum(map(len, known)) == len(frozenset().union(*known))
 
@@ -98,7 +98,8 @@ class World:
         elif what < 0.12:
             member_id = self.random.choice(known)
             if member_id in self.state.members:
-                self.become(remove_members(self.state, {member_id}))  # its session is over; it stops reading by itself
+                # its session expired, and it stops consuming by itself
+                self.become(remove_members(self.state, {member_id}))
                 self.reading[member_id] = NO_PARTITIONS
         elif what < 0.15:
             topic = self.random.choice(TOPICS)
@@ -115,19 +116,19 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_no_partition_is_read_twice_and_all_are_read_in_the_end(seed: int) -> None:
-    world = World(seed)
+def test_partitions_never_have_two_owners_and_all_get_assigned(seed: int) -> None:
+    simulation = Simulation(seed)
     for _ in range(150):
-        world.step()
-    world.settle()
-    assert world.refusals <= {ErrorCode.FENCED_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID}
-    assert world.state.name == ("Stable" if world.epochs else "Empty")
+        simulation.step()
+    simulation.settle()
+    assert simulation.refusals <= {ErrorCode.FENCED_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID}
+    assert simulation.state.name == ("Stable" if simulation.epochs else "Empty")
     wanted = {
         (layout.topic_id, n)
-        for topic in frozenset().union(*world.subscribed.values())
-        if (layout := world.layout(topic)) is not None
+        for topic in frozenset().union(*simulation.subscribed.values())
+        if (layout := simulation.layout(topic)) is not None
         for n in range(layout.partitions)
     }
-    assert frozenset().union(*world.reading.values()) == wanted
-    for member_id, member in world.state.members.items():
-        assert (member.epoch, member.assigned) == (world.state.epoch, world.reading[member_id])
+    assert frozenset().union(*simulation.reading.values()) == wanted
+    for member_id, member in simulation.state.members.items():
+        assert (member.epoch, member.assigned) == (simulation.state.epoch, simulation.reading[member_id])

@@ -1,4 +1,4 @@
-"""Who reads what while members come, go, fall silent and come back."""
+"""Reconciliation in KIP-848 groups as members join, leave, expire and return."""
 
 from broker.groups.consumer.member import Consumer, named, shown, uuid_of
 from broker.groups.rig import Rig, ms, run
@@ -7,7 +7,7 @@ from tierd.wire.errors import ErrorCode
 SESSION_MS = 45_000
 
 
-def test_a_second_member_waits_until_the_first_has_given_up() -> None:
+def test_new_member_waits_until_partitions_are_revoked() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1"), Consumer(rig, "two", "t1")
@@ -16,15 +16,15 @@ def test_a_second_member_waits_until_the_first_has_given_up() -> None:
         assert (answer.member_epoch, two.reads) == (2, {})
         assert (await shown(rig)).group_state == "Reconciling"
         before = dict(one.reads)
-        told = await one.beat(obey=False)
-        assert (told.member_epoch, len(named(rig, told.assignment)["t1"])) == (1, 2)
+        response = await one.beat(obey=False)
+        assert (response.member_epoch, len(named(rig, response.assignment)["t1"])) == (1, 2)
         first, _ = (await shown(rig)).members
-        assert named(rig, first.assignment) == before, "it is shown with what it has not given up yet"
+        assert named(rig, first.assignment) == before, "partitions being revoked are still listed"
         await two.beat()
-        assert two.reads == {}, "the first still reads it"
+        assert two.reads == {}, "the first member still owns them"
         one.reads = before
-        assert (await one.beat(obey=False)).assignment is not None, "said again while it reads what it must not"
-        one.reads = named(rig, told.assignment)
+        assert (await one.beat(obey=False)).assignment is not None, "resent until the member has revoked"
+        one.reads = named(rig, response.assignment)
         assert (await one.beat()).member_epoch == 2
         await two.beat()
         assert sorted(one.reads["t1"] | two.reads["t1"]) == [0, 1, 2]
@@ -34,24 +34,24 @@ def test_a_second_member_waits_until_the_first_has_given_up() -> None:
     run(scenario())
 
 
-def test_the_middle_of_a_rebalance_outlives_a_restart() -> None:
+def test_reconciliation_survives_restart() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1"), Consumer(rig, "two", "t1")
         await one.beat()
         await two.beat()
-        told = await one.beat(obey=False)
+        response = await one.beat(obey=False)
         before = await shown(rig)
         rig = one.rig = two.rig = rig.restart()
         assert await shown(rig) == before
         await two.beat()
         assert two.reads == {}
-        one.reads = named(rig, told.assignment)
+        one.reads = named(rig, response.assignment)
         assert (await one.beat()).member_epoch == 2
         await two.beat()
         assert sorted(one.reads["t1"] | two.reads["t1"]) == [0, 1, 2]
         rig = one.rig = two.rig = rig.restart()
-        assert (await shown(rig)).group_epoch == 2, "nothing has changed, nobody is disturbed"
+        assert (await shown(rig)).group_epoch == 2, "a restart does not bump the epoch"
         assert (await one.beat()).member_epoch == 2
         await rig.pass_time(SESSION_MS)
         assert await one.error() == ErrorCode.UNKNOWN_MEMBER_ID
@@ -61,7 +61,7 @@ def test_the_middle_of_a_rebalance_outlives_a_restart() -> None:
     run(scenario())
 
 
-def test_who_is_silent_is_sent_away_and_the_other_reads_on() -> None:
+def test_expired_member_is_removed_and_partitions_reassigned() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1"), Consumer(rig, "two", "t1")
@@ -84,7 +84,7 @@ def test_who_is_silent_is_sent_away_and_the_other_reads_on() -> None:
     run(scenario())
 
 
-def test_who_does_not_give_up_in_time_is_sent_away() -> None:
+def test_member_that_misses_the_revocation_deadline_is_removed() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1", rebalance_timeout=ms(20_000)), Consumer(rig, "two", "t1")
@@ -102,7 +102,7 @@ def test_who_does_not_give_up_in_time_is_sent_away() -> None:
     run(scenario())
 
 
-def test_leaving_gives_everything_free_at_once() -> None:
+def test_leaving_releases_partitions_immediately() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1"), Consumer(rig, "two", "t1")
@@ -120,7 +120,7 @@ def test_leaving_gives_everything_free_at_once() -> None:
     run(scenario())
 
 
-def test_a_static_member_comes_back_to_its_place() -> None:
+def test_static_member_gets_its_assignment_back() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1", instance_id="i")
@@ -135,7 +135,7 @@ def test_a_static_member_comes_back_to_its_place() -> None:
         assert await newer.error() == ErrorCode.UNRELEASED_INSTANCE_ID
         assert (await one.beat(obey=False, member_epoch=-2)).member_epoch == -2
         rig = one.rig = two.rig = newer.rig = rig.restart()
-        assert (await two.beat()).member_epoch == epoch, "nobody else is disturbed"
+        assert (await two.beat()).member_epoch == epoch, "the other member's epoch is unchanged"
         answer = await newer.beat()
         assert (answer.member_epoch, newer.reads) == (epoch, place)
         assert await one.error() == ErrorCode.FENCED_INSTANCE_ID
@@ -149,20 +149,20 @@ def test_a_static_member_comes_back_to_its_place() -> None:
     run(scenario())
 
 
-def test_a_static_member_that_did_not_hear_the_answer_joins_again() -> None:
+def test_static_member_can_rejoin_after_a_lost_response() -> None:
     async def scenario() -> None:
         rig = Rig()
         one, two = Consumer(rig, "one", "t1", instance_id="i"), Consumer(rig, "two", "t1", instance_id="j")
         assert (await one.beat(obey=False)).member_epoch == 1
         rig = one.rig = two.rig = rig.restart()
-        assert (await one.beat()).member_epoch == 1, "it says again that it joins"
+        assert (await one.beat()).member_epoch == 1, "it repeats its join"
         assert one.reads == {"t1": {0, 1, 2}}
         await two.beat()
         await one.beat(obey=False)
         one.reads = {"t1": set()}
         assert (await one.beat(obey=False)).member_epoch == 2
         rig = one.rig = two.rig = rig.restart()
-        assert (await one.beat(obey=False)).member_epoch == 2, "it still has the epoch before"
+        assert (await one.beat(obey=False)).member_epoch == 2, "it still sends the previous epoch"
         one.epoch, one.reads = 0, {}
         answer = await one.beat()
         assert (answer.error_code, answer.member_epoch, len(one.reads["t1"])) == (ErrorCode.NONE, 2, 2)
@@ -172,12 +172,12 @@ def test_a_static_member_that_did_not_hear_the_answer_joins_again() -> None:
     run(scenario())
 
 
-def test_a_member_becomes_a_static_one_when_it_joins_again() -> None:
+def test_member_can_become_static_by_rejoining() -> None:
     async def scenario() -> None:
         rig = Rig()
         await Consumer(rig, "one", "t1").beat()
         answer = await Consumer(rig, "one", "t1", instance_id="i").beat()
-        assert (answer.error_code, answer.member_epoch) == (ErrorCode.NONE, 1), "nobody is disturbed"
+        assert (answer.error_code, answer.member_epoch) == (ErrorCode.NONE, 1), "the epoch is unchanged"
         (member,) = (await shown(rig.restart())).members
         assert (member.member_id, member.instance_id, len(named(rig, member.assignment)["t1"])) == ("one", "i", 3)
         rig.close()
@@ -185,7 +185,7 @@ def test_a_member_becomes_a_static_one_when_it_joins_again() -> None:
     run(scenario())
 
 
-def test_only_what_members_want_to_read_makes_a_new_epoch() -> None:
+def test_only_subscription_changes_bump_the_group_epoch() -> None:
     async def scenario() -> None:
         rig = Rig()
         idle, other, one = Consumer(rig, "idle"), Consumer(rig, "other"), Consumer(rig, "one", "t1")
@@ -197,7 +197,7 @@ def test_only_what_members_want_to_read_makes_a_new_epoch() -> None:
         assert (await shown(rig)).group_epoch == 2
         rig = idle.rig = one.rig = rig.restart()
         assert (await idle.beat()).member_epoch == 2
-        assert (await one.beat(subscribed_topic_names=())).member_epoch == 2, "it has partitions to give up first"
+        assert (await one.beat(subscribed_topic_names=())).member_epoch == 2, "it must revoke its partitions first"
         assert one.reads == {}
         assert ((await shown(rig)).group_epoch, (await one.beat(subscribed_topic_names=())).member_epoch) == (3, 3)
         rig.close()
@@ -205,7 +205,7 @@ def test_only_what_members_want_to_read_makes_a_new_epoch() -> None:
     run(scenario())
 
 
-def test_a_member_with_more_to_give_up_stays_in_its_epoch_and_has_its_time_again() -> None:
+def test_further_revocation_keeps_epoch_and_restarts_deadline() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1", rebalance_timeout=ms(20_000))
@@ -216,18 +216,18 @@ def test_a_member_with_more_to_give_up_stays_in_its_epoch_and_has_its_time_again
         await rig.pass_time(19_999)
         await three.beat()
         one.reads = first
-        told = await one.beat(obey=False)
-        assert (told.member_epoch, len(named(rig, told.assignment)["t1"])) == (1, 1)
+        response = await one.beat(obey=False)
+        assert (response.member_epoch, len(named(rig, response.assignment)["t1"])) == (1, 1)
         await rig.pass_time(19_999)
         assert (await one.beat(obey=False)).member_epoch == 1
-        one.reads = named(rig, told.assignment)
+        one.reads = named(rig, response.assignment)
         assert (await one.beat()).member_epoch == 3
         rig.close()
 
     run(scenario())
 
 
-def test_topics_that_grow_come_and_go_are_noticed() -> None:
+def test_topic_metadata_changes_update_the_assignment() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = Consumer(rig, "one", "t1", "t2")
@@ -238,8 +238,8 @@ def test_topics_that_grow_come_and_go_are_noticed() -> None:
         assert (one.epoch, one.reads["t1"]) == (2, {0, 1, 2, 3, 4})
         rig.topics.partitions["t2"] = 0
         await rig.pass_time(1_000)
-        told = await one.beat(obey=False)
-        assert [row.topic_id for row in told.assignment.topic_partitions] == [uuid_of(rig, "t1")]
+        response = await one.beat(obey=False)
+        assert [row.topic_id for row in response.assignment.topic_partitions] == [uuid_of(rig, "t1")]
         rig.close()
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""Bytes of the records: Kafka's own reader understands them, and ours neither fails nor guesses when they are cut."""
+"""KIP-848 group records: round trips, truncation, and decoding by Kafka's own tool."""
 
 import json
 import re
@@ -50,7 +50,7 @@ def read(rows: Any) -> dict[str, ConsumerState]:
     return replay.groups
 
 
-def test_what_is_written_is_read() -> None:
+def test_records_round_trip() -> None:
     rows = list(diff_records("g", None, STATE))
     assert read(rows) == {"g": STATE}
     assert list(diff_records("g", STATE, STATE)) == []
@@ -61,7 +61,7 @@ def test_what_is_written_is_read() -> None:
     assert read(left.items()) == {}
 
 
-def test_every_cut_is_refused() -> None:
+def test_every_truncated_record_is_rejected() -> None:
     for key, value in diff_records("g", None, STATE):
         assert value is not None
         for stop in range(len(value)):
@@ -74,23 +74,23 @@ def test_every_cut_is_refused() -> None:
             read([(key, b"\0\1" + value[2:])])
 
 
-def test_other_kinds_are_read_past() -> None:
+def test_other_record_types_are_skipped() -> None:
     assert read([(b"\0\4\0\1g", b"\0\0\1\0"), (b"\0\x10\0\1g\0\1r", b"?"), (b"\0\x0b", b"")]) == {}
 
 
 @pytest.mark.kafka
-def test_kafka_reads_the_same(tmp_path: Path) -> None:
+def test_kafka_decodes_the_records(tmp_path: Path) -> None:
     rows = list(diff_records("g", None, STATE))
     batch = encode_batch([Record(n, 1, key, value) for n, (key, value) in enumerate(rows)], base_sequence=0)
     log = tmp_path / "__consumer_offsets-0" / f"{0:020d}.log"
     log.parent.mkdir()
     log.write_bytes(bytes(batch))
-    said = kafka.java("org.apache.kafka.tools.DumpLogSegments", "--offsets-decoder", "--files", str(log))
+    output = kafka.java("org.apache.kafka.tools.DumpLogSegments", "--offsets-decoder", "--files", str(log))
     found = [
         (json.loads(key), json.loads(value)["data"])
-        for key, value in re.findall(r"key: (\{.*?\}) payload: (\{.*\})$", said, re.MULTILINE)
+        for key, value in re.findall(r"key: (\{.*?\}) payload: (\{.*\})$", output, re.MULTILINE)
     ]
-    assert len(found) == len(rows), said
+    assert len(found) == len(rows), output
     values = {(key["type"], key["data"].get("memberId", "")): value for key, value in found}
     places = [{"topicId": str(T1), "partitions": [0, 2]}, {"topicId": str(T2), "partitions": [300]}]
     member, held = values["5", "one"], values["8", "one"]

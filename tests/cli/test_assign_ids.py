@@ -23,56 +23,56 @@ from tierd.wire.api_versions import ApiKey
 
 
 @pytest.fixture
-def place(capsys, tmp_path):
+def importing(capsys, tmp_path):
     made = Importing(capsys, tmp_path)
     for name in ("t-0", "t-1"):
         write_partition(made.source, name, [0, 10, 20, 30], with_id=False)
     return made
 
 
-def assign(place, *options):
-    ended = tierd(place.capsys, "assign-ids", "--data", place.source, "--json", *options)
-    return ended.code, json.loads(ended.out)["topics"]
+def assign(importing, *options):
+    output = tierd(importing.capsys, "assign-ids", "--data", importing.source, "--json", *options)
+    return output.code, json.loads(output.out)["topics"]
 
 
-def ids(place):
-    return {str(read_topic_id(place.source / name)) for name in ("t-0", "t-1")}
+def ids(importing):
+    return {str(read_topic_id(importing.source / name)) for name in ("t-0", "t-1")}
 
 
-def test_id_of_an_imported_history_is_reused(place):
-    assert place.run()[0] == 0
-    before = tree(place.root)
-    code, (planned,) = assign(place, "--remote", place.remote, "--dry-run")
-    assert (code, tree(place.root)) == (0, before)
-    assert assign(place, "--remote", place.remote) == (0, [planned])
-    assert (planned["origin"], planned["partitions"], ids(place)) == ("bucket", [0, 1], {planned["topic_id"]})
-    assert (place.bucket / f"t-{planned['topic_id']}").is_dir()
-    assert assign(place, "--remote", place.remote) == (0, [])
+def test_id_of_an_imported_history_is_reused(importing):
+    assert importing.run()[0] == 0
+    before = tree(importing.root)
+    code, (planned,) = assign(importing, "--remote", importing.remote, "--dry-run")
+    assert (code, tree(importing.root)) == (0, before)
+    assert assign(importing, "--remote", importing.remote) == (0, [planned])
+    assert (planned["origin"], planned["partitions"], ids(importing)) == ("bucket", [0, 1], {planned["topic_id"]})
+    assert (importing.bucket / f"t-{planned['topic_id']}").is_dir()
+    assert assign(importing, "--remote", importing.remote) == (0, [])
 
 
-def test_id_that_kafka_added_later_gives_way_to_the_archived_one(place):
-    assert place.run()[0] == 0
+def test_id_that_kafka_added_later_is_replaced_by_the_archived_one(importing):
+    assert importing.run()[0] == 0
     for names in (("t-0", "t-1"), ("t-1",)):  # the second time, as after an interruption
         for name in names:
-            write_partition(place.source, name, [0, 10, 20, 30])
-        code, (result,) = assign(place, "--remote", place.remote)
-        assert (code, len(result["partitions"]), ids(place)) == (0, len(names), {result["topic_id"]})
-        assert (place.bucket / f"t-{result['topic_id']}").is_dir()
+            write_partition(importing.source, name, [0, 10, 20, 30])
+        code, (result,) = assign(importing, "--remote", importing.remote)
+        assert (code, len(result["partitions"]), ids(importing)) == (0, len(names), {result["topic_id"]})
+        assert (importing.bucket / f"t-{result['topic_id']}").is_dir()
 
 
-def test_other_records_get_a_new_id_and_are_never_matched_by_name(place):
-    assert place.run()[0] == 0
-    assert list(bucket_source(RemoteSettings(url=place.remote), PosixDisk(), FakeClock())("t")) == []
-    assert list(catalog_source(place.state / "catalog.sqlite")("t")) == []
+def test_other_records_get_a_new_id_and_are_never_matched_by_name(importing):
+    assert importing.run()[0] == 0
+    assert list(bucket_source(RemoteSettings(url=importing.remote), PosixDisk(), FakeClock())("t")) == []
+    assert list(catalog_source(importing.state / "catalog.sqlite")("t")) == []
     for name in ("t-0", "t-1"):
-        write_partition(place.source, name, [0, 30], partial(v2, content="other"), with_id=False)
-    code, (result,) = assign(place, "--remote", place.remote)
+        write_partition(importing.source, name, [0, 30], partial(v2, content="other"), with_id=False)
+    code, (result,) = assign(importing, "--remote", importing.remote)
     assert (code, result["origin"], "does not continue" in result["warning"]) == (0, "new", True)
-    assert not (place.bucket / f"t-{result['topic_id']}").exists()
+    assert not (importing.bucket / f"t-{result['topic_id']}").exists()
 
 
 @pytest.mark.parametrize("written", [0, 1])
-def test_interrupted_run_is_finished_with_the_same_id(place, monkeypatch, written):
+def test_interrupted_run_is_finished_with_the_same_id(importing, monkeypatch, written):
     publish, calls = assign_ids.write_atomically, []
 
     def crash(*arguments):
@@ -82,17 +82,17 @@ def test_interrupted_run_is_finished_with_the_same_id(place, monkeypatch, writte
 
     with monkeypatch.context() as patch:
         patch.setattr(assign_ids, "write_atomically", crash)
-        assert tierd(place.capsys, "assign-ids", "--data", place.source, "--remote", place.remote).code == 1
-    assert assign(place, "--remote", place.remote)[0] == 0
-    (history,) = json.loads((place.bucket / "tierd" / "ids" / "t.json").read_bytes())["histories"]
-    assert ids(place) == {history["topic_id"]}
+        assert tierd(importing.capsys, "assign-ids", "--data", importing.source, "--remote", importing.remote).code == 1
+    assert assign(importing, "--remote", importing.remote)[0] == 0
+    (history,) = json.loads((importing.bucket / "tierd" / "ids" / "t.json").read_bytes())["histories"]
+    assert ids(importing) == {history["topic_id"]}
 
 
-def test_duplicate_partition_is_refused_and_other_topics_proceed(place):
-    write_partition(place.root / "second", "t-1", [0, 10], with_id=False)
-    other = write_partition(place.root / "second", "u-0", [0, 10], with_id=False)
-    code, (refused, done) = assign(place, "--data", place.root / "second", "--state", place.state)
-    assert (code, "same partition" in refused["error"], ids(place)) == (1, True, {"None"})
+def test_duplicate_partition_is_refused_and_other_topics_proceed(importing):
+    write_partition(importing.root / "second", "t-1", [0, 10], with_id=False)
+    other = write_partition(importing.root / "second", "u-0", [0, 10], with_id=False)
+    code, (refused, done) = assign(importing, "--data", importing.root / "second", "--state", importing.state)
+    assert (code, "same partition" in refused["error"], ids(importing)) == (1, True, {"None"})
     assert str(read_topic_id(other)) == done["topic_id"]
 
 
@@ -116,25 +116,25 @@ def test_groups_work_without_an_id_of_the_offsets_topic(tmp_path, caplog):
 
 
 @pytest.mark.e2e
-def test_zookeeper_directory_is_archived_after_assign_ids(place):
+def test_zookeeper_directory_is_archived_after_assign_ids(importing):
     meta = f"version=0\r\nbroker.id=1001\r\ncluster.id={CLUSTER_ID}\r\n".encode()
-    (place.source / "meta.properties").write_bytes(meta)
-    place.bucket.mkdir()
-    run = partial(tierd, place.capsys)
-    assert "tierd assign-ids" in run("status", "--data", place.source).out
-    with daemon.running(place.source, place.remote) as server:
-        ended = run("copy", "--wait", "--data", place.source)
-        assert (ended.code, "tierd assign-ids" in ended.out + ended.err) == (3, True)
+    (importing.source / "meta.properties").write_bytes(meta)
+    importing.bucket.mkdir()
+    run = partial(tierd, importing.capsys)
+    assert "tierd assign-ids" in run("status", "--data", importing.source).out
+    with daemon.running(importing.source, importing.remote) as server:
+        output = run("copy", "--wait", "--data", importing.source)
+        assert (output.code, "tierd assign-ids" in output.out + output.err) == (3, True)
         assert "tierd assign-ids" in server.status()["problems"][0]["detail"]
-        assert run("assign-ids", "--data", place.source).code == 4
+        assert run("assign-ids", "--data", importing.source).code == 4
         assert server.stop() == 0
-        assert assign(place)[0] == 0
+        assert assign(importing)[0] == 0
         server.start()
         host, _, port = server.address.rpartition(":")
         with Client((host, int(port))) as client:
             cluster = client.call(ApiKey.METADATA, 12, topics=[], allow_auto_topic_creation=False)
             assert (cluster.cluster_id, cluster.controller_id) == (CLUSTER_ID, 1001)
             assert client.produce("t", v2([0], content="new")).base_offset == 30
-        assert run("copy", "--wait", "--roll", "--data", place.source).code == 0
-    assert place.restored() == {"t-0": [*expected(range(30)), (30, b"new0")], "t-1": expected(range(30))}
-    assert (place.source / "meta.properties").read_bytes() == meta
+        assert run("copy", "--wait", "--roll", "--data", importing.source).code == 0
+    assert importing.restored() == {"t-0": [*expected(range(30)), (30, b"new0")], "t-1": expected(range(30))}
+    assert (importing.source / "meta.properties").read_bytes() == meta

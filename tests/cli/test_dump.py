@@ -1,4 +1,4 @@
-"""`tierd dump` shows every file of a data directory, also damaged ones."""
+"""`tierd dump` prints every file of a data directory, including corrupt ones."""
 
 import json
 import shutil
@@ -26,14 +26,14 @@ def _json(*arguments: str | Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in _run("--json", *arguments).stdout.splitlines()]
 
 
-def test_a_whole_data_directory() -> None:
+def test_directory_dump_matches_kafkas_batch_and_record_counts() -> None:
     result = _run("--json", "--records", KAFKA / "clean")
     assert result.exit_code == 0
     lines = [json.loads(line) for line in result.stdout.splitlines()]
     kinds = Counter(line["kind"] for line in lines if not line["file"].endswith(".deleted"))
-    theirs = [line for path in (KAFKA / "dump").glob("*.log.txt") for line in path.read_text().splitlines()]
-    assert kinds["batch"] == sum(line.startswith("baseOffset: ") for line in theirs)
-    assert kinds["record"] == sum(line.startswith("| offset: ") for line in theirs)
+    kafka_lines = [line for path in (KAFKA / "dump").glob("*.log.txt") for line in path.read_text().splitlines()]
+    assert kinds["batch"] == sum(line.startswith("baseOffset: ") for line in kafka_lines)
+    assert kinds["record"] == sum(line.startswith("| offset: ") for line in kafka_lines)
     assert kinds["partition"] == 24
     assert kinds["meta"] == kinds["clean_shutdown"] == 1
     assert kinds["problem"] == kinds["unknown"] == 0
@@ -59,14 +59,14 @@ def test_a_whole_data_directory() -> None:
         ("clean/txn-0/00000000000000000015.log", "record offset=15 timestamp_ms=1796028236475 control=commit"),
     ],
 )
-def test_lines_for_people(file: str, line: str) -> None:
+def test_text_output_of_each_file_type(file: str, line: str) -> None:
     result = _run("--records", KAFKA / file)
     assert result.exit_code == 0
     assert line in result.stdout
     assert result.stdout.startswith(f"# {KAFKA / file}\n")
 
 
-def test_damage_is_shown_after_what_is_good() -> None:
+def test_corruption_is_reported_after_the_valid_entries() -> None:
     path = KAFKA / "damaged" / "rd-garbage-tail-0" / "00000000000000000195.log"
     result = _run(path)
     assert result.exit_code == 1
@@ -74,19 +74,19 @@ def test_damage_is_shown_after_what_is_good() -> None:
     assert 'problem position=399 reason="unknown batch magic 55: expected 0 to 2"' in result.stdout
 
 
-def test_room_is_no_damage() -> None:
+def test_preallocated_space_is_not_corruption() -> None:
     lines = _json(KAFKA / "live" / "prealloc-0")
-    [room] = [line for line in lines if line["kind"] == "room"]
-    assert (room["position"], room["bytes"]) == (10806, 16384 - 10806)
+    [unused] = [line for line in lines if line["kind"] == "room"]
+    assert (unused["position"], unused["bytes"]) == (10806, 16384 - 10806)
     assert not [line for line in lines if line["kind"] == "problem"]
 
 
-def test_copies_under_other_names(tmp_path: Path) -> None:
+def test_renamed_empty_and_unknown_files_are_dumped(tmp_path: Path) -> None:
     source = KAFKA / "clean" / "codec-none-0" / "00000000000000000150.log"
     shutil.copy(source, tmp_path / "copy.log")
     strip = ("file",)
-    mine = [{k: v for k, v in line.items() if k not in strip} for line in _json(tmp_path / "copy.log")]
-    assert mine == [{k: v for k, v in line.items() if k not in strip} for line in _json(source)]
+    copied = [{k: v for k, v in line.items() if k not in strip} for line in _json(tmp_path / "copy.log")]
+    assert copied == [{k: v for k, v in line.items() if k not in strip} for line in _json(source)]
     (tmp_path / "empty.log").touch()
     assert _json(tmp_path / "empty.log") == []
     (tmp_path / "notes.txt").write_text("hello")
@@ -101,18 +101,18 @@ def test_values_are_text_or_base64(tmp_path: Path) -> None:
     assert shown["headers"] == [["h", "v"], ["none", None]]
 
 
-def test_nothing_that_a_terminal_would_obey() -> None:
+def test_terminal_control_characters_are_escaped() -> None:
     assert "\x1b" not in as_text(DumpLine("record", {"key": "a\x1b[2J", "value": "b\x9b2J"}))
     assert "\x9b" not in as_text(DumpLine("record", {"key": "a\x1b[2J", "value": "b\x9b2J"}))
 
 
-def test_a_missing_path_is_a_wrong_argument() -> None:
+def test_missing_path_is_a_usage_error() -> None:
     result = _run("/no/such/path")
     assert result.exit_code == 2
     assert "does not exist" in result.output
 
 
-def test_an_index_full_of_nonsense_has_no_entries(tmp_path: Path) -> None:
+def test_corrupt_index_is_dumped_up_to_the_first_invalid_entry(tmp_path: Path) -> None:
     result = _run(KAFKA / "damaged" / "rd-bad-index-0" / "00000000000000000035.index")
     assert "index offset=" not in result.stdout
     assert "is invalid for base offset 35" in result.stdout

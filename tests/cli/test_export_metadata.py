@@ -1,4 +1,4 @@
-"""`tierd export-metadata`: what it writes for Kafka, as Kafka's own tool reads it, and what it refuses."""
+"""`tierd export-metadata`: the records that it writes, decoded by Kafka's own tool, and the targets that it rejects."""
 
 import json
 import re
@@ -22,21 +22,21 @@ PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")
 GONE = Uuid(b"\x05" * 16)
 
 
-class Verb:
-    """Of one bucket to one place, into three partitions. At each call *there* has what the directory `bucket` has."""
+class ExportCommand:
+    """Runs the export into three partitions. Each call first mirrors the `bucket` directory to *remote*."""
 
-    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, there: Remotely) -> None:
-        self.there = there
+    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, remote: Remotely) -> None:
+        self.remote = remote
         self.capsys, self.bucket, self.to = capsys, aiven_bucket(root / "bucket", "plain", "txn"), root / "data"
 
-    def __call__(self, *words: str | Path) -> Ended:
-        place = ("--remote", self.there.url, *self.there.sets, "--to", str(self.to), "--partitions", "3")
-        self.there.mirror(self.bucket)
-        with self.there.only_read():
-            return tierd(self.capsys, "export-metadata", *place, *words)
+    def __call__(self, *arguments: str | Path) -> Ended:
+        target = ("--remote", self.remote.url, *self.remote.sets, "--to", str(self.to), "--partitions", "3")
+        self.remote.mirror(self.bucket)
+        with self.remote.only_read():
+            return tierd(self.capsys, "export-metadata", *target, *arguments)
 
-    def delete_something(self) -> None:
-        """Log start of one topic is inside its second segment; another topic was deleted, a third one with objects."""
+    def delete_records_and_topics(self) -> None:
+        """Move one topic's log start offset into its second segment, and delete two topics, one with objects left."""
         bucket = in_folder(self.bucket).bucket
         store, keys = bucket.store, bucket.keys
         head = Head(
@@ -66,15 +66,15 @@ class Verb:
 
 
 @pytest.fixture
-def verb(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: Remotely) -> Verb:
-    return Verb(capsys, tmp_path, remotely)
+def export(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: Remotely) -> ExportCommand:
+    return ExportCommand(capsys, tmp_path, remotely)
 
 
 def payloads(text: str) -> list[str]:
-    """What DumpLogSegments says of records, without the times that an export does not know."""
+    """Extract the records from DumpLogSegments output, without the timestamps that an export cannot know."""
     found = re.findall(r"payload: (.*)", text)
     assert found
-    return [re.sub(r"(state=COPY_SEGMENT_FINISHED, eventTimestampMs=)\d+", r"\1", one) for one in found]
+    return [re.sub(r"(state=COPY_SEGMENT_FINISHED, eventTimestampMs=)\d+", r"\1", payload) for payload in found]
 
 
 def decoded(*files: Path) -> list[str]:
@@ -85,19 +85,23 @@ def decoded(*files: Path) -> list[str]:
 
 @pytest.mark.kafka
 @pytest.mark.parametrize("bucket_kind", ["file"])
-def test_kafka_reads_what_it_would_have_written(verb: Verb) -> None:
-    verb.delete_something()
-    before = tree(verb.bucket)
-    ended = verb("--node-id", "4")
-    assert (ended.code, tree(verb.bucket)) == (0, before)
-    told = decoded(*(verb.log(number) for number in range(3)))
+def test_exported_records_match_those_that_kafka_writes(export: ExportCommand) -> None:
+    export.delete_records_and_topics()
+    before = tree(export.bucket)
+    result = export("--node-id", "4")
+    assert (result.code, tree(export.bucket)) == (0, before)
+    exported = decoded(*(export.log(number) for number in range(3)))
     recorded = payloads((golden("aiven") / "local-plain" / "remote_log_metadata.dump.txt").read_text())
-    plain = [one for one in told if "plain-0" in one]
+    plain = [payload for payload in exported if "plain-0" in payload]
     states = Counter(re.findall(r"state=(\w+)", "\n".join(plain)))
     assert states == {"COPY_SEGMENT_STARTED": 4, "COPY_SEGMENT_FINISHED": 4, "DELETE_SEGMENT_STARTED": 1}
-    assert [one for one in plain if "DELETE" not in one] == recorded
+    assert [payload for payload in plain if "DELETE" not in payload] == recorded
     assert "DELETE_SEGMENT_STARTED" in plain[2]
-    deletes = [re.findall(r":(\w+-\d).*state=(\w+).*brokerId=(\d)", one)[0] for one in told if "PARTITION" in one]
+    deletes = [
+        re.findall(r":(\w+-\d).*state=(\w+).*brokerId=(\d)", payload)[0]
+        for payload in exported
+        if "PARTITION" in payload
+    ]
     steps = ["DELETE_PARTITION_MARKED", "DELETE_PARTITION_STARTED", "DELETE_PARTITION_FINISHED"]
     assert sorted(deletes) == sorted(
         [(f"gone-{number}", step, "4") for number in range(2) for step in steps]
@@ -105,49 +109,49 @@ def test_kafka_reads_what_it_would_have_written(verb: Verb) -> None:
     )
 
 
-def test_what_it_says(verb: Verb) -> None:
-    verb.delete_something()
-    dry = verb("--dry-run")
-    assert (dry.code, verb.to.exists()) == (0, False)
+def test_report_and_files_of_a_dry_run_and_an_export(export: ExportCommand) -> None:
+    export.delete_records_and_topics()
+    dry = export("--dry-run")
+    assert (dry.code, export.to.exists()) == (0, False)
     assert dry.out.splitlines() == [
         "plain-0: offsets 70 to 240 (exclusive), 4 segments, 30.0 KiB, 1 of them pending deletion; "
         "__remote_log_metadata-2",
         "would be written: 17 records of 4 segments in 3 partitions of __remote_log_metadata",
-        f"configure the plugin with rsm.config.key.prefix={verb.there.bucket.keys.prefix}",
+        f"configure the plugin with rsm.config.key.prefix={export.remote.bucket.keys.prefix}",
     ]
     assert "objects of these deleted topics: txn" in dry.err
-    told = json.loads(verb("--json", "--topic", "plain").out)
-    assert (told["records"], told["requests"], told["deleted"], told["unreadable"]) == (9, 4, [], [])
-    assert {path.name for path in verb.to.iterdir() if path.is_dir()} == {
+    exported = json.loads(export("--json", "--topic", "plain").out)
+    assert (exported["records"], exported["requests"], exported["deleted"], exported["unreadable"]) == (9, 4, [], [])
+    assert {path.name for path in export.to.iterdir() if path.is_dir()} == {
         f"__remote_log_metadata-{n}" for n in range(3)
     }
     for number in range(3):
-        raw = (verb.log(number).with_name("partition.metadata")).read_bytes()
-        assert str(parse_partition_metadata(raw, "")) == told["topic_id"]
-    assert [verb.log(number).stat().st_size > 0 for number in range(3)] == [False, False, True]
+        raw = (export.log(number).with_name("partition.metadata")).read_bytes()
+        assert str(parse_partition_metadata(raw, "")) == exported["topic_id"]
+    assert [export.log(number).stat().st_size > 0 for number in range(3)] == [False, False, True]
 
 
-def test_the_topic_itself_is_not_in_the_export(verb: Verb) -> None:
-    """A bucket may have it, from times when it was a topic like others."""
-    before = verb("--dry-run").out
-    bucket = in_folder(verb.bucket).bucket
+def test_remote_log_metadata_topic_in_the_bucket_is_not_exported(export: ExportCommand) -> None:
+    """A bucket may contain it, from a time when it was tiered like any other topic."""
+    before = export("--dry-run").out
+    bucket = in_folder(export.bucket).bucket
     head = Head(
         topic=TOPIC, topic_id=GONE, partition=0, epoch=2, incarnation=GONE, updated_ms=1, log_start=9, copied_to=9
     )
     HEAD.put(bucket.store, bucket.keys.head(TOPIC, GONE, 0), head)
     file = TopicFile(topic=TOPIC, topic_id=GONE, partitions=1, config={}, created_ms=1, deleted_ms=None, epoch=1)
     put_topic(bucket.store, bucket.keys, file)
-    assert verb("--dry-run").out == before
-    assert verb("--dry-run", "--topic", TOPIC).code == 2
+    assert export("--dry-run").out == before
+    assert export("--dry-run", "--topic", TOPIC).code == 2
 
 
-def test_a_place_that_has_such_a_log_is_refused(verb: Verb) -> None:
+def test_target_that_has_the_topic_is_rejected(export: ExportCommand) -> None:
     given = str(GONE)
-    left = verb.to / "__remote_log_metadata-0.of-a-run-that-was-cut-off-delete"
+    left = export.to / "__remote_log_metadata-0.of-a-run-that-was-cut-off-delete"
     left.mkdir(parents=True)
-    assert json.loads(verb("--json", "--topic-id", given).out)["topic_id"] == given
-    ended = verb()
-    assert (ended.code, ended.out) == (4, "")
-    assert "move the directories of __remote_log_metadata away first" in ended.err
-    assert verb("--topic-id", "short").code == 2
-    assert tierd(verb.capsys, "export-metadata", "--to", verb.to.with_name("other")).code == 2
+    assert json.loads(export("--json", "--topic-id", given).out)["topic_id"] == given
+    result = export()
+    assert (result.code, result.out) == (4, "")
+    assert "move the directories of __remote_log_metadata away first" in result.err
+    assert export("--topic-id", "short").code == 2
+    assert tierd(export.capsys, "export-metadata", "--to", export.to.with_name("other")).code == 2

@@ -1,4 +1,4 @@
-"""`tierd gaps`: what it asks of the daemon, and what it shows."""
+"""`tierd gaps`: requests and output."""
 
 import json
 from pathlib import Path
@@ -14,34 +14,34 @@ OPEN = {
 ACCEPTED = {**OPEN, "accepted": True, "why": "the disk burnt", "who": "ada@host", "accepted_ms": 1_700_000_000_000}
 
 
-def test_the_list(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    answer = {"result": [OPEN, ACCEPTED], "exit": 0}
-    with answering(tmp_path / "s", answer) as asked:
-        ended = tierd(capsys, "gaps", "list", "--state", tmp_path / "s")
-    assert asked == [{"do": "gaps"}]
-    assert (ended.code, ended.err) == (0, "")
-    assert ended.out.splitlines() == [
+def test_list_prints_open_and_accepted_gaps(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    response = {"result": [OPEN, ACCEPTED], "exit": 0}
+    with answering(tmp_path / "s", response) as requests:
+        result = tierd(capsys, "gaps", "list", "--state", tmp_path / "s")
+    assert requests == [{"do": "gaps"}]
+    assert (result.code, result.err) == (0, "")
+    assert result.out.splitlines() == [
         "my-topic-3: offsets 100 to 199: x.log is not there",
         "my-topic-3: offsets 100 to 199: accepted by ada@host, 2023-11-14 22:13 UTC: the disk burnt",
     ]
-    with answering(tmp_path / "again", answer):
-        ended = tierd(capsys, "gaps", "list", "--state", tmp_path / "again", "--json")
-    assert json.loads(ended.out) == answer["result"]
+    with answering(tmp_path / "again", response):
+        result = tierd(capsys, "gaps", "list", "--state", tmp_path / "again", "--json")
+    assert json.loads(result.out) == response["result"]
 
 
-def test_accepting(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_accept_sends_the_range_reason_and_user(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     words = ["gaps", "accept", "my-topic-3", "--why", "the disk burnt", "--who", "ada@host", "--offsets", "100-199"]
-    with answering(tmp_path / "s", {"result": [ACCEPTED], "exit": 0}) as asked:
-        ended = tierd(capsys, *words, "--state", tmp_path / "s")
-    (request,) = asked
+    with answering(tmp_path / "s", {"result": [ACCEPTED], "exit": 0}) as requests:
+        result = tierd(capsys, *words, "--state", tmp_path / "s")
+    (request,) = requests
     assert request == {
         "do": "accept_gap", "topic": "my-topic", "partition": 3, "start": 100, "stop": 200, "why": "the disk burnt",
         "who": "ada@host", "dry_run": False,
     }  # fmt: skip
-    assert ended.code == 0
-    with answering(tmp_path / "again", {"result": [ACCEPTED], "exit": 0}) as asked:
+    assert result.code == 0
+    with answering(tmp_path / "again", {"result": [ACCEPTED], "exit": 0}) as requests:
         tierd(capsys, "gaps", "accept", "t-0", "--why", "w", "--state", tmp_path / "again", "--dry-run")
-    (request,) = asked
+    (request,) = requests
     assert (request["start"], request["stop"], request["dry_run"]) == (None, None, True)
     assert "@" in request["who"]
 
@@ -55,7 +55,7 @@ def test_accepting(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
         (["accept", "orders-0", "--why", "w", "--offsets", "x"], "is not FIRST-LAST"),
     ],
 )
-def test_wrong_arguments(capsys: pytest.CaptureFixture[str], words: list[str], line: str) -> None:
-    ended = tierd(capsys, "gaps", *words, "--state", "s")
-    assert ended.code == 2
-    assert line in ended.err
+def test_invalid_arguments_exit_2(capsys: pytest.CaptureFixture[str], words: list[str], line: str) -> None:
+    result = tierd(capsys, "gaps", *words, "--state", "s")
+    assert result.code == 2
+    assert line in result.err

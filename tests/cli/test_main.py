@@ -1,4 +1,4 @@
-"""Exit codes and the one helpful line for a wrong argument."""
+"""Command dispatch, exit codes, and one-line usage errors."""
 
 import json
 import subprocess
@@ -18,23 +18,23 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert tierd(capsys, "--version").out == f"tierd {__version__}\n"
 
 
-def test_no_verb_shows_them_all(capsys: pytest.CaptureFixture[str]) -> None:
-    ended = tierd(capsys)
-    assert ended.code == 0
-    assert all(f"  {verb} " in ended.out for verb in COMMANDS)
+def test_no_arguments_lists_all_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    result = tierd(capsys)
+    assert result.code == 0
+    assert all(f"  {verb} " in result.out for verb in COMMANDS)
 
 
-def test_a_group_alone_shows_its_verbs(capsys: pytest.CaptureFixture[str]) -> None:
-    ended = tierd(capsys, "config")
-    assert ended.code == 0
-    assert [line.split()[0] for line in ended.out.splitlines()[-4:-2]] == ["reload", "show"]
+def test_group_without_a_subcommand_lists_its_subcommands(capsys: pytest.CaptureFixture[str]) -> None:
+    result = tierd(capsys, "config")
+    assert result.code == 0
+    assert [line.split()[0] for line in result.out.splitlines()[-4:-2]] == ["reload", "show"]
 
 
 @pytest.mark.parametrize("verb", COMMANDS)
-def test_every_verb_has_help(capsys: pytest.CaptureFixture[str], verb: str) -> None:
-    ended = tierd(capsys, verb, "--help")
-    assert ended.code == 0
-    assert f"Usage: tierd {verb}" in ended.out
+def test_every_command_has_help(capsys: pytest.CaptureFixture[str], verb: str) -> None:
+    result = tierd(capsys, verb, "--help")
+    assert result.code == 0
+    assert f"Usage: tierd {verb}" in result.out
 
 
 @pytest.mark.parametrize(
@@ -67,42 +67,40 @@ def test_every_verb_has_help(capsys: pytest.CaptureFixture[str], verb: str) -> N
         (["dump"], "Missing argument 'PATH...'"),
     ],
 )
-def test_a_wrong_argument_gets_one_helpful_line(
-    capsys: pytest.CaptureFixture[str], words: list[str], line: str
-) -> None:
-    ended = tierd(capsys, *words)
-    assert ended.code == 2
-    assert ended.out == ""
-    assert line in ended.err
-    assert ended.err.count("\n") == 1
+def test_usage_error_is_one_line_and_exits_2(capsys: pytest.CaptureFixture[str], words: list[str], line: str) -> None:
+    result = tierd(capsys, *words)
+    assert result.code == 2
+    assert result.out == ""
+    assert line in result.err
+    assert result.err.count("\n") == 1
 
 
 @pytest.mark.parametrize("verb", ["status", "copy", "evict"])
-def test_a_place_without_a_daemon(capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str) -> None:
-    ended = tierd(capsys, verb, "--data", tmp_path / "none")
-    assert ended.code == 2
-    assert "no daemon is running" in ended.err
-    assert ended.err.count("\n") == 1
+def test_missing_state_directory_exits_2(capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str) -> None:
+    result = tierd(capsys, verb, "--data", tmp_path / "none")
+    assert result.code == 2
+    assert "no daemon is running" in result.err
+    assert result.err.count("\n") == 1
 
 
 @pytest.mark.parametrize("verb", ["status", "copy", "evict"])
-def test_programs_get_an_error_object(capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str) -> None:
-    ended = tierd(capsys, verb, "--data", tmp_path / "data", "--json")
-    told = json.loads(ended.out)
-    assert (ended.code, told["exit"]) == (2, 2)
-    assert told["error"].startswith("no daemon is running")
-    assert ended.err == f"tierd: {told['error']}\n"
-    ended = tierd(capsys, verb, "--wrong", "--json")
-    assert json.loads(ended.out)["exit"] == ended.code == 2
+def test_error_is_printed_as_json_with_json_flag(capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str) -> None:
+    result = tierd(capsys, verb, "--data", tmp_path / "data", "--json")
+    document = json.loads(result.out)
+    assert (result.code, document["exit"]) == (2, 2)
+    assert document["error"].startswith("no daemon is running")
+    assert result.err == f"tierd: {document['error']}\n"
+    result = tierd(capsys, verb, "--wrong", "--json")
+    assert json.loads(result.out)["exit"] == result.code == 2
 
 
-def test_an_operating_system_error_is_no_traceback(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    ended = tierd(capsys, "status", "--state", tmp_path / ("too-long" * 100))
-    assert ended.code == 1
-    assert ended.err.startswith("tierd: ")
+def test_os_error_prints_no_traceback(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    result = tierd(capsys, "status", "--state", tmp_path / ("too-long" * 100))
+    assert result.code == 1
+    assert result.err.startswith("tierd: ")
 
 
-def test_a_reader_that_closes_its_pipe_is_no_traceback(tmp_path: Path) -> None:
+def test_closed_stdout_prints_no_traceback(tmp_path: Path) -> None:
     words = [sys.executable, "-m", "tierd", "config", "show", "--data", str(tmp_path), "--effective"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -111,7 +109,7 @@ def test_a_reader_that_closes_its_pipe_is_no_traceback(tmp_path: Path) -> None:
         assert process.stderr.read() == b""
 
 
-def test_it_is_a_module_too() -> None:
+def test_runs_as_python_module() -> None:
     done = subprocess.run([sys.executable, "-m", "tierd", "--version"], capture_output=True, text=True, check=True)
     assert done.stdout == f"tierd {__version__}\n"
     assert run(["--version"]) == 0

@@ -1,4 +1,4 @@
-"""`tierd plan`: any Kafka's log directory is read as it is, and says what tiering will cost."""
+"""`tierd plan` estimates costs from a Kafka log directory without changing it."""
 
 import json
 import shutil
@@ -11,15 +11,17 @@ from kit.cli import tierd
 from kit.golden import golden
 
 
-def test_a_directory_that_kafka_wrote(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_plan_counts_the_closed_segments_of_a_kafka_directory(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     data = tmp_path / "data"
     shutil.copytree(golden("kafka") / "clean", data)
     before = tree(data)
-    ended = tierd(capsys, "plan", "--data", data, "--per-day", "1GiB", "--json")
-    assert ended.code == 0, ended.err
-    document = json.loads(ended.out)
-    topics = {one["topic"]: one for one in document["topics"]}
-    assert not [name for name in topics if name.startswith("__")], "Kafka's own stay local"
+    result = tierd(capsys, "plan", "--data", data, "--per-day", "1GiB", "--json")
+    assert result.code == 0, result.err
+    document = json.loads(result.out)
+    topics = {topic["topic"]: topic for topic in document["topics"]}
+    assert not [name for name in topics if name.startswith("__")], "internal topics are not tiered"
     folder = data / "codec-none-0"
     closed = sorted(folder.glob("*.log"))[:-1]
     assert topics["codec-none"]["segments"] == len(closed)
@@ -28,21 +30,21 @@ def test_a_directory_that_kafka_wrote(capsys: pytest.CaptureFixture[str], tmp_pa
         "ListObjectsV2": len(closed),
         "PutObject": 3 * len(closed) + 2,
     }
-    assert document["upload"]["segments"] == sum(one["segments"] for one in topics.values())
-    assert sum(one["bytes_per_day"] for one in topics.values()) == pytest.approx(2**30, rel=0.001)
-    shown = tierd(capsys, "plan", "--data", data, "--set", "prices.currency=EUR").out.splitlines()
-    assert shown[0] == "costs in EUR, storage class STANDARD, without compression"
-    assert any(line.startswith("first upload: ") for line in shown)
-    assert shown[-1].startswith("month 12: ")
+    assert document["upload"]["segments"] == sum(topic["segments"] for topic in topics.values())
+    assert sum(topic["bytes_per_day"] for topic in topics.values()) == pytest.approx(2**30, rel=0.001)
+    lines = tierd(capsys, "plan", "--data", data, "--set", "prices.currency=EUR").out.splitlines()
+    assert lines[0] == "costs in EUR, storage class STANDARD, without compression"
+    assert any(line.startswith("first upload: ") for line in lines)
+    assert lines[-1].startswith("month 12: ")
     assert tree(data) == before
-    assert not (tmp_path / "data.tierd").exists(), "nothing is made"
+    assert not (tmp_path / "data.tierd").exists(), "no state directory is created"
 
 
-def test_nothing_to_copy(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    ended = tierd(capsys, "plan", "--data", tmp_path / "nowhere")
-    assert (ended.code, "nowhere: no such directory" in ended.err) == (2, True)
+def test_missing_directory_and_invalid_sizes_exit_2(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    result = tierd(capsys, "plan", "--data", tmp_path / "nowhere")
+    assert (result.code, "nowhere: no such directory" in result.err) == (2, True)
     assert tierd(capsys, "plan", "--data", tmp_path, "--rate", "fast").code == 2
     for wrong in (("--rate", "0"), ("--per-day", "-5"), ("--read-per-day", "-1")):
-        ended = tierd(capsys, "plan", "--data", tmp_path, *wrong)
-        assert (ended.code, ended.out) == (2, "")
-        assert "is less than" in ended.err, wrong
+        result = tierd(capsys, "plan", "--data", tmp_path, *wrong)
+        assert (result.code, result.out) == (2, "")
+        assert "is less than" in result.err, wrong

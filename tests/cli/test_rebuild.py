@@ -1,4 +1,4 @@
-"""`tierd rebuild`: the catalog again, and what the old one had wrong."""
+"""`tierd rebuild` recreates the catalog and reports how the old one differed."""
 
 import asyncio
 import json
@@ -36,8 +36,8 @@ def bench_at(root: Path, remotely: Remotely) -> Bench:
 
 
 @pytest.fixture
-def place(tmp_path: Path, remotely: Remotely) -> Path:
-    """The state directory of a tierd that has copied a recorded partition, stopped."""
+def state_dir(tmp_path: Path, remotely: Remotely) -> Path:
+    """The state directory of a stopped daemon that has uploaded one partition."""
 
     async def run() -> None:
         bench = bench_at(tmp_path, remotely)
@@ -57,73 +57,73 @@ def place(tmp_path: Path, remotely: Remotely) -> Path:
     return tmp_path / "state"
 
 
-def rebuild(capsys: pytest.CaptureFixture[str], place: Path, *words: str) -> Ended:
-    return tierd(capsys, "rebuild", "--state", place, "-c", place.with_name("tierd.toml"), *words)
+def rebuild(capsys: pytest.CaptureFixture[str], state_dir: Path, *arguments: str) -> Ended:
+    return tierd(capsys, "rebuild", "--state", state_dir, "-c", state_dir.with_name("tierd.toml"), *arguments)
 
 
-def rebuilt(capsys: pytest.CaptureFixture[str], place: Path, *words: str) -> dict[str, Any]:
-    ended = rebuild(capsys, place, "--json", *words)
-    assert ended.code == 0, ended
-    document: dict[str, Any] = json.loads(ended.out)
+def rebuilt(capsys: pytest.CaptureFixture[str], state_dir: Path, *arguments: str) -> dict[str, Any]:
+    result = rebuild(capsys, state_dir, "--json", *arguments)
+    assert result.code == 0, result
+    document: dict[str, Any] = json.loads(result.out)
     return document
 
 
-def rows(place: Path, query: str = "SELECT * FROM segments ORDER BY base") -> list[Any]:
-    with sqlite3.connect(place / "catalog.sqlite") as db:
+def rows(state_dir: Path, query: str = "SELECT * FROM segments ORDER BY base") -> list[Any]:
+    with sqlite3.connect(state_dir / "catalog.sqlite") as db:
         found = db.execute(query).fetchall()
     db.close()
     return found
 
 
-def part(place: Path) -> PartitionId:
-    catalog = Catalog.open(place / "catalog.sqlite")
+def part(state_dir: Path) -> PartitionId:
+    catalog = Catalog.open(state_dir / "catalog.sqlite")
     try:
         return catalog.partitions()[0].part
     finally:
         catalog.close()
 
 
-def kept(place: Path) -> Iterator[Path]:
-    return place.glob("catalog.sqlite.before-*")
+def old_catalogs(state_dir: Path) -> Iterator[Path]:
+    return state_dir.glob("catalog.sqlite.before-*")
 
 
-def test_one_that_is_right_has_no_difference_and_a_dry_run_changes_nothing(
-    capsys: pytest.CaptureFixture[str], place: Path
+def test_correct_catalog_has_no_differences_and_dry_run_changes_nothing(
+    capsys: pytest.CaptureFixture[str], state_dir: Path
 ) -> None:
-    before = rows(place)
-    found = rebuilt(capsys, place, "--dry-run")
+    before = rows(state_dir)
+    found = rebuilt(capsys, state_dir, "--dry-run")
     assert (found["different"], found["old"], found["partitions"], found["segments"]) == (0, "used", 1, len(before))
-    assert (found["kept"], list(kept(place)), rows(place)) == (None, [], before)
-    ended = rebuild(capsys, place)
-    assert ended.code == 0
-    assert "; the old catalog matched the bucket" in ended.out
-    assert len(list(kept(place))) == 1
-    assert [row[:7] for row in rows(place)] == [row[:7] for row in before]
-    assert {path.name for path in place.iterdir()} >= {"catalog.sqlite", "registry.sqlite"}
-    assert not list(place.glob("rebuild-*"))
+    assert (found["kept"], list(old_catalogs(state_dir)), rows(state_dir)) == (None, [], before)
+    result = rebuild(capsys, state_dir)
+    assert result.code == 0
+    assert "; the old catalog matched the bucket" in result.out
+    assert len(list(old_catalogs(state_dir))) == 1
+    assert [row[:7] for row in rows(state_dir)] == [row[:7] for row in before]
+    assert {path.name for path in state_dir.iterdir()} >= {"catalog.sqlite", "registry.sqlite"}
+    assert not list(state_dir.glob("rebuild-*"))
 
 
-def test_what_the_old_one_had_wrong_is_named_and_put_right(capsys: pytest.CaptureFixture[str], place: Path) -> None:
-    whole = rows(place, "SELECT base, next_base, segment_id FROM segments ORDER BY base")
-    with sqlite3.connect(place / "catalog.sqlite") as db:
-        db.execute("DELETE FROM segments WHERE base = ?", (whole[0][0],))
-        db.execute("UPDATE segments SET segment_id = randomblob(16) WHERE base = ?", (whole[1][0],))
-        db.execute("UPDATE segments SET size_bytes = 1 WHERE base = ?", (whole[2][0],))
+def test_differences_are_listed_and_corrected(capsys: pytest.CaptureFixture[str], state_dir: Path) -> None:
+    original = rows(state_dir, "SELECT base, next_base, segment_id FROM segments ORDER BY base")
+    with sqlite3.connect(state_dir / "catalog.sqlite") as db:
+        db.execute("DELETE FROM segments WHERE base = ?", (original[0][0],))
+        db.execute("UPDATE segments SET segment_id = randomblob(16) WHERE base = ?", (original[1][0],))
+        db.execute("UPDATE segments SET size_bytes = 1 WHERE base = ?", (original[2][0],))
     db.close()
-    found = rebuilt(capsys, place)
+    found = rebuilt(capsys, state_dir)
     assert [(one["start"], one["stop"], one["what"]) for one in found["differences"]] == [
-        (whole[0][0], whole[0][1], "not in the catalog"),
-        (whole[1][0], whole[1][1], "not in the catalog"),
-        (whole[1][0], whole[1][1], "not in the bucket"),
-        (whole[2][0], whole[2][1], "other sizes, offsets or keys in the catalog"),
+        (original[0][0], original[0][1], "not in the catalog"),
+        (original[1][0], original[1][1], "not in the catalog"),
+        (original[1][0], original[1][1], "not in the bucket"),
+        (original[2][0], original[2][1], "other sizes, offsets or keys in the catalog"),
     ]
-    assert rows(place, "SELECT base, next_base, segment_id FROM segments ORDER BY base") == whole
-    assert rebuilt(capsys, place)["different"] == 0
+    assert rows(state_dir, "SELECT base, next_base, segment_id FROM segments ORDER BY base") == original
+    assert rebuilt(capsys, state_dir)["different"] == 0
 
 
-def test_what_only_the_old_one_knows_stays(capsys: pytest.CaptureFixture[str], place: Path) -> None:
-    """Copies and deletes that are under way, and how far offsets went."""
-    with sqlite3.connect(place / "catalog.sqlite") as db:
+def test_state_that_only_the_old_catalog_has_is_preserved(capsys: pytest.CaptureFixture[str], state_dir: Path) -> None:
+    """That is uploads and deletes in progress, and the highest uploaded offset."""
+    with sqlite3.connect(state_dir / "catalog.sqlite") as db:
         (last,) = db.execute("SELECT max(base) FROM segments").fetchone()
         db.execute("UPDATE segments SET state = 2, due_ms = 77 WHERE base = ?", (last,))
         columns = [name for _, name, *_ in db.execute("PRAGMA table_info(segments)")]
@@ -132,53 +132,53 @@ def test_what_only_the_old_one_knows_stays(capsys: pytest.CaptureFixture[str], p
         db.execute(f"INSERT INTO segments ({names}) SELECT {values} FROM segments WHERE base = 0")
         db.execute("UPDATE partitions SET copied_to = 99999, log_start = 3, delete_delay_ms = 5")
     db.close()
-    facts = "SELECT key, value FROM meta ORDER BY key"
-    before = rows(place, facts)
-    rebuilt(capsys, place)
-    assert rows(place, facts) == before
-    assert rows(place, "SELECT state, due_ms FROM segments WHERE state <> 1 ORDER BY state") == [(0, None), (2, 77)]
-    assert rows(place, "SELECT copied_to, log_start, delete_delay_ms FROM partitions") == [(99999, 3, 5)]
+    meta_query = "SELECT key, value FROM meta ORDER BY key"
+    before = rows(state_dir, meta_query)
+    rebuilt(capsys, state_dir)
+    assert rows(state_dir, meta_query) == before
+    assert rows(state_dir, "SELECT state, due_ms FROM segments WHERE state <> 1 ORDER BY state") == [(0, None), (2, 77)]
+    assert rows(state_dir, "SELECT copied_to, log_start, delete_delay_ms FROM partitions") == [(99999, 3, 5)]
 
 
 @pytest.mark.parametrize("there", ["damaged", "missing"])
-def test_without_the_old_one_the_bucket_is_enough_to_go_on(
-    capsys: pytest.CaptureFixture[str], place: Path, remotely: Remotely, there: str
+def test_missing_or_corrupt_catalog_is_rebuilt_from_the_bucket(
+    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: Remotely, there: str
 ) -> None:
-    which, before = part(place), rows(place)
-    for path in place.glob("catalog.sqlite*"):
+    partition_id, before = part(state_dir), rows(state_dir)
+    for path in state_dir.glob("catalog.sqlite*"):
         path.unlink()
     if there == "damaged":
-        (place / "catalog.sqlite").write_bytes(b"no database" * 1000)
-    found = rebuilt(capsys, place)
+        (state_dir / "catalog.sqlite").write_bytes(b"no database" * 1000)
+    found = rebuilt(capsys, state_dir)
     assert (found["old"], found["different"], found["segments"]) == (there, 0, len(before))
 
     async def run() -> None:
-        bench = bench_at(place.parent, remotely)
+        bench = bench_at(state_dir.parent, remotely)
         report = await bench.open(who())
         stored = read_head(
-            bench.store, bench.keys, bench.catalog.partitions()[0].topic, which.topic_id, which.partition
+            bench.store, bench.keys, bench.catalog.partitions()[0].topic, partition_id.topic_id, partition_id.partition
         )
         assert stored is not None
-        assert report.remotes[which].copied_to == stored.head.copied_to
+        assert report.remotes[partition_id].copied_to == stored.head.copied_to
         await bench.close()
 
     asyncio.run(run())
 
 
-def test_it_is_refused_where_it_makes_no_sense(
-    capsys: pytest.CaptureFixture[str], place: Path, remotely: Remotely
+def test_rebuild_is_refused_while_locked_or_without_an_archive(
+    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: Remotely
 ) -> None:
-    lock = place / "tierer.lock"
+    lock = state_dir / "tierer.lock"
     with subprocess.Popen(
         [sys.executable, "-c", LOCKED, str(lock)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as daemon:
         assert daemon.stdout is not None
         assert daemon.stdout.readline() == "ok\n"
-        ended = rebuild(capsys, place)
+        result = rebuild(capsys, state_dir)
         daemon.kill()
-    assert (ended.code, "stop it first" in ended.err) == (4, True)
-    assert tierd(capsys, "rebuild", "--state", place / "nothing").code == 2
+    assert (result.code, "stop it first" in result.err) == (4, True)
+    assert tierd(capsys, "rebuild", "--state", state_dir / "nothing").code == 2
     remotely.bucket.store.delete([remotely.bucket.keys.archive])
-    ended = rebuild(capsys, place)
-    assert (ended.code, "holds no archive" in ended.err) == (4, True)
-    assert not list(kept(place))
+    result = rebuild(capsys, state_dir)
+    assert (result.code, "holds no archive" in result.err) == (4, True)
+    assert not list(old_catalogs(state_dir))

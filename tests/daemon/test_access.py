@@ -1,4 +1,4 @@
-"""Access rules in the bucket: written when they change, back when the registry is lost, and nothing opens meanwhile."""
+"""ACL backups are written on change and restored after the registry is lost, without ever granting more access."""
 
 import asyncio
 from collections.abc import Iterator
@@ -23,92 +23,92 @@ ENFORCED = AccessFile(taken_ms=1, enforced=True, users=1, acls=(ALLOW,), quotas=
 
 
 @dataclass
-class Tier:
-    """Keeps the files that it is given."""
+class FakeBackupStore:
+    """A fake backup store that keeps the files in a list."""
 
     claim: Claim = field(default_factory=lambda: Claim(state=ClaimState.HELD, epoch=1))
     kept: list[AccessFile] = field(default_factory=list)
-    trouble: Exception | None = None
+    error: Exception | None = None
 
     async def keep_access(self, raw: bytes) -> None:
-        if self.trouble is not None:
-            raise self.trouble
+        if self.error is not None:
+            raise self.error
         self.kept.append(parse_access(raw, "x"))
 
     async def newest_access(self) -> AccessFile | None:
-        if self.trouble is not None:
-            raise self.trouble
+        if self.error is not None:
+            raise self.error
         return self.kept[-1] if self.kept else None
 
 
 @pytest.fixture
 def registry(tmp_path: Path) -> Iterator[Registry]:
-    made = Registry.open(tmp_path / "registry.sqlite")
-    yield made
-    made.close()
+    opened = Registry.open(tmp_path / "registry.sqlite")
+    yield opened
+    opened.close()
 
 
-def look(registry: Registry, tier: Tier, *, enforced: bool = False) -> AccessBackup:
-    export = AccessBackup(registry, tier, FakeClock(), 1000, enforced=enforced)
+def run_backup(registry: Registry, store: FakeBackupStore, *, enforced: bool = False) -> AccessBackup:
+    export = AccessBackup(registry, store, FakeClock(), 1000, enforced=enforced)
     asyncio.run(export.step())
     return export
 
 
-def test_it_is_written_when_it_has_changed_and_the_bucket_is_ours(registry: Registry) -> None:
-    tier = Tier()
-    export = look(registry, tier)
-    assert tier.kept == [], "there is nothing to be said"
+def test_backup_is_written_on_change_while_the_claim_is_held(registry: Registry) -> None:
+    store = FakeBackupStore()
+    export = run_backup(registry, store)
+    assert store.kept == [], "there is nothing to back up"
     registry.change_acls([ALLOW], ())
-    tier.trouble = RemoteUnavailable("away")
+    store.error = RemoteUnavailable("away")
     asyncio.run(export.step())
-    tier.trouble = None
+    store.error = None
     for _ in range(2):
         asyncio.run(export.step())
-    assert [one.acls for one in tier.kept] == [(ALLOW,)]
+    assert [backup.acls for backup in store.kept] == [(ALLOW,)]
     registry.change_quotas([QUOTA], ())
     registry.change_acls((), [ALLOW])
     asyncio.run(export.step())
-    assert (tier.kept[-1].acls, tier.kept[-1].quotas) == ((), (QUOTA,))
+    assert (store.kept[-1].acls, store.kept[-1].quotas) == ((), (QUOTA,))
     registry.change_quotas((), [QUOTA[:2]])
-    look(registry, tier)
-    assert tier.kept[-1].is_empty, "rules that were taken back do not come back"
-    tier.claim = Claim(state=ClaimState.LOST, epoch=1)
-    look(registry, tier, enforced=True)
-    assert tier.kept[-1].is_empty
+    run_backup(registry, store)
+    assert store.kept[-1].is_empty, "deleted ACLs must not be restored"
+    store.claim = Claim(state=ClaimState.LOST, epoch=1)
+    run_backup(registry, store, enforced=True)
+    assert store.kept[-1].is_empty
 
 
-def test_what_a_lost_registry_knew_comes_back_once(registry: Registry) -> None:
-    tier = Tier(kept=[ENFORCED])
+def test_backup_is_restored_once(registry: Registry) -> None:
+    store = FakeBackupStore(kept=[ENFORCED])
     mark_pending(registry, earlier=True)
-    asyncio.run(restore_pending(registry, tier, CLOSED))
+    asyncio.run(restore_pending(registry, store, CLOSED))
     assert (registry.acls(), registry.quotas()) == ([ALLOW], [QUOTA])
     registry.change_acls((), [ALLOW])
-    asyncio.run(restore_pending(registry, tier, CLOSED))
+    asyncio.run(restore_pending(registry, store, CLOSED))
     assert registry.acls() == []
 
 
 def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Registry) -> None:
-    tier = Tier()
+    store = FakeBackupStore()
     mark_pending(registry, earlier=False)
-    assert look(registry, tier).failure is None
+    assert run_backup(registry, store).failure is None
     registry.change_acls([ALLOW], ())
-    assert "restart tierd" in str(look(registry, tier).failure)
-    assert tier.kept == []
+    assert "restart tierd" in str(run_backup(registry, store).failure)
+    assert store.kept == []
 
 
-def test_a_silent_bucket_keeps_what_it_has_for_a_later_start(registry: Registry) -> None:
-    tier = Tier(claim=Claim(state=ClaimState.PENDING, epoch=1), kept=[ENFORCED])
+def test_restore_stays_pending_while_the_bucket_is_unreachable(registry: Registry) -> None:
+    store = FakeBackupStore(claim=Claim(state=ClaimState.PENDING, epoch=1), kept=[ENFORCED])
     mark_pending(registry, earlier=False)
     with pytest.raises(StartRefused, match="bucket is unreachable"):
-        asyncio.run(restore_pending(registry, tier, OPEN))
-    asyncio.run(restore_pending(registry, tier, CLOSED))
-    tier.claim = Claim(state=ClaimState.HELD, epoch=1)
-    louder = (*QUOTA[:2], 7.0)
-    registry.change_quotas([louder], ())
-    look(registry, tier, enforced=True)
-    assert tier.kept == [ENFORCED], "nothing is written over it"
-    asyncio.run(restore_pending(registry, tier, CLOSED))
-    assert (registry.acls(), registry.quotas()) == ([ALLOW], [louder])
+        asyncio.run(restore_pending(registry, store, OPEN))
+    asyncio.run(restore_pending(registry, store, CLOSED))
+    store.claim = Claim(state=ClaimState.HELD, epoch=1)
+    local_quota = (*QUOTA[:2], 7.0)
+    registry.change_quotas([local_quota], ())
+    run_backup(registry, store, enforced=True)
+    assert store.kept == [ENFORCED], "the backup is not overwritten"
+    asyncio.run(restore_pending(registry, store, CLOSED))
+    assert (registry.acls(), registry.quotas()) == ([ALLOW], [local_quota])
 
 
 @pytest.mark.parametrize(
@@ -123,14 +123,14 @@ def test_a_silent_bucket_keeps_what_it_has_for_a_later_start(registry: Registry)
         (AccessFile(taken_ms=1, enforced=False, users=0), AccessSettings(), True, None),
     ],
 )
-def test_no_start_opens_what_was_closed(
+def test_startup_is_refused_if_it_would_grant_more_access(
     file: AccessFile | None, access: AccessSettings, earlier: bool, why: str | None
 ) -> None:
     found = refusal_reason(file, access, earlier=earlier)
     assert found is None if why is None else why in (found or "")
 
 
-def test_broken_rules_are_a_matter_for_a_person(registry: Registry) -> None:
+def test_corrupt_backup_refuses_startup(registry: Registry) -> None:
     mark_pending(registry, earlier=True)
     with pytest.raises(StartRefused, match="remove that object to use the previous backup"):
-        asyncio.run(restore_pending(registry, Tier(trouble=CorruptFile("the/key", 0, "cut")), CLOSED))
+        asyncio.run(restore_pending(registry, FakeBackupStore(error=CorruptFile("the/key", 0, "cut")), CLOSED))

@@ -1,4 +1,4 @@
-"""Recorded buckets of Kafka and Aiven's plugin, served read-only over a socket."""
+"""Archive mode serves buckets recorded from Kafka with Aiven's plugin, read-only."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ REFUSED = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 @dataclass
 class Case:
-    """An archive of two recorded buckets, and how the directory was before."""
+    """An archive-mode daemon on two recorded buckets, and the bucket's files before it started."""
 
     archive: Serving
     bucket: Path
@@ -50,15 +50,15 @@ def client(case: Case) -> Iterator[Client]:
 @pytest.mark.parametrize(("topic", "end"), [("plain", PLAIN_END), ("txn", TXN_END)])
 @pytest.mark.parametrize("isolation", [0, 1])
 def test_every_byte_of_the_sources_is_served(client: Client, topic: str, end: int, isolation: int) -> None:
-    whole = local(topic, topic, end)
-    assert read_on(client, topic, end, isolation_level=isolation, partition_max_bytes=3000) == whole
+    expected = local(topic, topic, end)
+    assert read_on(client, topic, end, isolation_level=isolation, partition_max_bytes=3000) == expected
     at_the_end = client.fetch(topic, end)
     assert (at_the_end.error_code, at_the_end.records or b"") == (0, b"")
     assert (at_the_end.high_watermark, at_the_end.last_stable_offset, at_the_end.log_start_offset) == (end, end, 0)
     assert client.fetch(topic, end + 1).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
-def test_aborted_transactions_are_named(client: Client) -> None:
+def test_fetch_lists_aborted_transactions(client: Client) -> None:
     folder = golden("aiven") / "local-txn" / "txn-0"
     entries = [entry for path in sorted(folder.glob("*.txnindex")) for entry in parse_txn_index(path.read_bytes())]
     for offset in range(0, TXN_END, 7):
@@ -71,7 +71,7 @@ def test_aborted_transactions_are_named(client: Client) -> None:
         }
 
 
-def test_ends_and_times(client: Client) -> None:
+def test_list_offsets_by_position_and_timestamp(client: Client) -> None:
     wanted = {-1: PLAIN_END, -2: 0, -4: PLAIN_END}
     assert {at: client.list_offsets("plain", at).offset for at in wanted} == wanted
     assert client.list_offsets("plain", -5, version=9).offset == PLAIN_END - 1
@@ -88,39 +88,39 @@ def test_ends_and_times(client: Client) -> None:
 def test_epochs_come_from_the_newest_segment(client: Client) -> None:
     assert client.list_offsets("plain", -1).leader_epoch == 2
     assert client.list_offsets("plain", -2).leader_epoch == 0
-    asked = [{"partition": 0, "current_leader_epoch": -1, "leader_epoch": 1}]
-    answer = client.call(23, 4, replica_id=-2, topics=[{"topic": "plain", "partitions": asked}])
-    (found,) = answer.topics[0].partitions
+    request = [{"partition": 0, "current_leader_epoch": -1, "leader_epoch": 1}]
+    response = client.call(23, 4, replica_id=-2, topics=[{"topic": "plain", "partitions": request}])
+    (found,) = response.topics[0].partitions
     assert (found.leader_epoch, found.end_offset) == (0, 120)
 
 
-def test_what_it_is_and_what_may_be_done_with_it(client: Client) -> None:
-    answer = client.call(3, 10, topics=None, include_topic_authorized_operations=True)
-    shown = {topic.name: topic for topic in answer.topics if not topic.is_internal}
+def test_metadata_lists_topics_with_read_only_operations(client: Client) -> None:
+    response = client.call(3, 10, topics=None, include_topic_authorized_operations=True)
+    shown = {topic.name: topic for topic in response.topics if not topic.is_internal}
     assert sorted(shown) == ["plain", "txn"]
     assert shown["plain"].partitions[0].leader_epoch == 2
-    may = operation_bits(Operation.READ, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS)
-    assert shown["plain"].topic_authorized_operations == may
+    allowed = operation_bits(Operation.READ, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS)
+    assert shown["plain"].topic_authorized_operations == allowed
     missing = client.call(3, 9, topics=[{"name": "nobody"}], allow_auto_topic_creation=True)
     assert missing.topics[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def test_a_fetch_may_say_the_topics_id(client: Client) -> None:
+def test_fetch_by_topic_id(client: Client) -> None:
     (topic,) = (one for one in client.call(3, 12, topics=None).topics if one.name == "txn")
-    asked = [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1 << 20, "current_leader_epoch": -1}]
+    request = [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1 << 20, "current_leader_epoch": -1}]
 
-    def look() -> Any:
-        topics = [{"topic_id": topic.topic_id, "partitions": asked}]
+    def attempt() -> Any:
+        topics = [{"topic_id": topic.topic_id, "partitions": request}]
         fields = {"max_wait": 500, "min_bytes": 1, "max_bytes": 1 << 20, "isolation_level": 0, "session_epoch": -1}
         got = client.call(1, 13, topics=topics, **fields).responses[0].partitions[0]
         assert got.error_code == 0
         return got.records or None
 
     assert isinstance(topic.topic_id, UUID)
-    assert until("records", look)
+    assert until("records", attempt)
 
 
-def test_nothing_can_be_written(client: Client) -> None:
+def test_all_writes_are_rejected(client: Client) -> None:
     refused = client.produce("plain", batch())
     assert (refused.error_code, "read-only" in refused.error_message) == (REFUSED, True)
     assert client.produce("plain", None).error_code == REFUSED
@@ -138,11 +138,11 @@ def test_nothing_can_be_written(client: Client) -> None:
     assert altered.responses[0].error_code == REFUSED
 
 
-def test_producers_are_told_at_the_topic_and_transactions_at_once(client: Client) -> None:
-    """An idempotent producer begins with an id: what it may not do it hears for the topic that it writes to."""
-    asked = {"transaction_timeout": 1000, "producer_id": -1, "producer_epoch": -1}
-    assert client.call(22, 4, transactional_id=None, **asked).error_code == 0
-    denied = client.call(22, 4, transactional_id="t", **asked)
+def test_init_producer_id_is_rejected_only_for_transactions(client: Client) -> None:
+    """An idempotent producer gets an id, and is then rejected for the topic that it writes to."""
+    request = {"transaction_timeout": 1000, "producer_id": -1, "producer_epoch": -1}
+    assert client.call(22, 4, transactional_id=None, **request).error_code == 0
+    denied = client.call(22, 4, transactional_id="t", **request)
     assert denied.error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     ended = client.call(26, 3, transactional_id="t", producer_id=1, producer_epoch=0, committed=True)
     assert ended.error_code == ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
@@ -151,23 +151,23 @@ def test_producers_are_told_at_the_topic_and_transactions_at_once(client: Client
 def committed(client: Client, group: str, topic: str) -> int:
     topics = [{"name": topic, "partition_indexes": [0]}]
 
-    def look() -> Any:
-        answer = client.call(9, 7, group_id=group, topics=topics, require_stable=False)
-        return None if answer.error_code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS else answer
+    def attempt() -> Any:
+        response = client.call(9, 7, group_id=group, topics=topics, require_stable=False)
+        return None if response.error_code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS else response
 
-    return int(until("the group", look).topics[0].partitions[0].committed_offset)
+    return int(until("the group", attempt).topics[0].partitions[0].committed_offset)
 
 
 def commit(client: Client, group: str, topic: str, offset: int) -> None:
     part = {"partition_index": 0, "committed_offset": offset, "committed_leader_epoch": -1, "committed_metadata": ""}
     fields = {"group_id": group, "generation_id_or_member_epoch": -1, "member_id": "", "group_instance_id": None}
 
-    def look() -> bool:
+    def attempt() -> bool:
         client.call(10, 4, coordinator_keys=[group], key_type=0)
-        answer = client.call(8, 8, topics=[{"name": topic, "partitions": [part]}], **fields)
-        return bool(answer.topics[0].partitions[0].error_code == 0)
+        response = client.call(8, 8, topics=[{"name": topic, "partitions": [part]}], **fields)
+        return bool(response.topics[0].partitions[0].error_code == 0)
 
-    assert until("the commit", look)
+    assert until("the commit", attempt)
 
 
 def test_status_shows_the_bucket(case: Case) -> None:
@@ -179,7 +179,7 @@ def test_status_shows_the_bucket(case: Case) -> None:
     assert (row["waiting"], row["gaps"], row["directory"]) == (None, [], None)
 
 
-def test_the_status_of_one_that_does_not_run(tmp_path: Path) -> None:
+def test_offline_status_matches_the_running_daemon(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain", "txn")
     with serving(bucket, tmp_path / "state") as archive:
         shown = {row["topic"]: row for row in archive.status()["partitions"]}
@@ -191,7 +191,7 @@ def test_the_status_of_one_that_does_not_run(tmp_path: Path) -> None:
         assert [row[key] for key in same] == [shown[row["topic"]][key] for key in same]
 
 
-def test_groups_are_kept_here_and_nothing_in_the_bucket(tmp_path: Path) -> None:
+def test_group_offsets_are_stored_locally_and_not_in_the_bucket(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     before = tree(bucket)
     sets = {"offsets__topic__num__partitions": 1}
@@ -203,6 +203,6 @@ def test_groups_are_kept_here_and_nothing_in_the_bucket(tmp_path: Path) -> None:
     assert tree(bucket) == before
 
 
-def test_the_bucket_stays_as_it_is(case: Case, client: Client) -> None:
+def test_bucket_is_never_modified(case: Case, client: Client) -> None:
     assert fetched(client, "plain", 0)
     assert tree(case.bucket) == case.before

@@ -1,4 +1,4 @@
-"""What becomes of an archive while its bucket changes, goes, or is another one."""
+"""Archive mode while its bucket changes, disappears, or is the wrong one."""
 
 import json
 import os
@@ -30,11 +30,11 @@ from tierd.wire.errors import ErrorCode
 pytestmark = pytest.mark.slow
 
 PLAIN_END, TXN_END = 240, 216
-OFTEN = {"remote__refresh__interval__ms": 100}
+FAST_REFRESH = {"remote__refresh__interval__ms": 100}
 
 
 def moved(bucket: Path, elsewhere: Path, *patterns: str) -> list[tuple[Path, Path]]:
-    """Take files out of the bucket; where they were, and where they are."""
+    """Move files out of the bucket, and return their old and new paths."""
     elsewhere.mkdir(exist_ok=True)
     found = [(path, elsewhere / path.name) for pattern in patterns for path in bucket.rglob(pattern)]
     for path, to in found:
@@ -43,17 +43,17 @@ def moved(bucket: Path, elsewhere: Path, *patterns: str) -> list[tuple[Path, Pat
     return found
 
 
-def test_new_segments_reach_who_waits_for_them(tmp_path: Path) -> None:
+def test_new_segments_wake_a_waiting_fetch(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     taken = moved(bucket, tmp_path / "later", "*180-*")
     with (
-        serving(bucket, tmp_path / "state", **OFTEN) as archive,
+        serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive,
         Client(archive.address) as client,
         Client(archive.address) as other,
     ):
         assert other.list_offsets("plain", -1).offset == 180
         client.send_fetch([("plain", 0, 180, 1 << 20)], max_wait=60_000)
-        for where, path in sorted(taken, key=lambda one: one[0].suffix == ".rsm-manifest"):
+        for where, path in sorted(taken, key=lambda item: item[0].suffix == ".rsm-manifest"):
             path.rename(where)
         assert client.fetched()[0].error_code == 0
         assert fetched(client, "plain", 180).high_watermark == PLAIN_END
@@ -64,23 +64,23 @@ def test_new_segments_reach_who_waits_for_them(tmp_path: Path) -> None:
 
 
 def with_an_abort_at_2(tmp_path: Path, *ranges: tuple[int, int]) -> MadePartition:
-    made = MadePartition("orders")
-    made.data(1_000)
-    made.data(1_001, producer=(7, 0))
-    made.marker(1_002, (7, 0), abort=True)
-    made.data(1_003)
-    copied, folder = bucket_of([(made, list(ranges))]), in_folder(tmp_path / "bucket").bucket.store
+    partition = MadePartition("orders")
+    partition.data(1_000)
+    partition.data(1_001, producer=(7, 0))
+    partition.marker(1_002, (7, 0), abort=True)
+    partition.data(1_003)
+    copied, folder = bucket_of([(partition, list(ranges))]), in_folder(tmp_path / "bucket").bucket.store
     for info in copied.store.list(copied.keys.prefix):
         raw = copied.store.get(info.key)
         folder.put(info.key.removeprefix(copied.keys.prefix), raw, crc32c=crc.crc32c(raw))
-    return made
+    return partition
 
 
-def test_a_transaction_whose_end_is_lost_is_aborted_also_when_it_is_restored(tmp_path: Path) -> None:
+def test_transaction_with_a_lost_marker_is_aborted_when_served_and_restored(tmp_path: Path) -> None:
     with_an_abort_at_2(tmp_path, (0, 2), (3, 4))
     with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
         got = fetched(client, "orders", 0, isolation_level=1)
-        assert [(one.producer_id, one.first_offset) for one in got.aborted_transactions] == [(7, 1)]
+        assert [(item.producer_id, item.first_offset) for item in got.aborted_transactions] == [(7, 1)]
         assert not fetched(client, "orders", 3, isolation_level=1).aborted_transactions
     restoring = Restoring(in_folder(tmp_path / "bucket").bucket, tmp_path)
     restoring()
@@ -91,24 +91,24 @@ def test_a_transaction_whose_end_is_lost_is_aborted_also_when_it_is_restored(tmp
 
 
 def test_a_transaction_whose_abort_was_not_copied_is_not_shown_as_committed(tmp_path: Path) -> None:
-    made = with_an_abort_at_2(tmp_path, (0, 2))
+    partition = with_an_abort_at_2(tmp_path, (0, 2))
     with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
         got = fetched(client, "orders", 0, isolation_level=1)
-        assert (bytes(got.records), got.last_stable_offset, got.high_watermark) == (made.log(0, 1), 1, 2)
-        assert read_on(client, "orders", 2) == made.log(0, 2)
+        assert (bytes(got.records), got.last_stable_offset, got.high_watermark) == (partition.log(0, 1), 1, 2)
+        assert read_on(client, "orders", 2) == partition.log(0, 2)
 
 
-def test_objects_that_were_put_there_once_more_are_read_on(tmp_path: Path) -> None:
-    """A copy of the bucket has other ETags than those with which reads ask for its objects."""
+def test_objects_with_new_etags_remain_readable(tmp_path: Path) -> None:
+    """A copied bucket has other ETags than those that the conditional reads expect."""
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
-    with serving(bucket, tmp_path / "state", **OFTEN) as archive, Client(archive.address) as client:
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
         assert fetched(client, "plain", 0)
         for path in (*bucket.rglob("*.log"), *bucket.rglob("*.indexes")):
             os.utime(path, (1, 1))
         assert read_on(client, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
 
 
-def test_a_newer_topic_takes_the_name_while_it_is_served(tmp_path: Path) -> None:
+def test_newer_topic_takes_over_the_name_while_it_is_served(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     (old,) = bucket.iterdir()
     other = Uuid(bytes(15) + b"\x07")
@@ -120,24 +120,24 @@ def test_a_newer_topic_takes_the_name_while_it_is_served(tmp_path: Path) -> None
         metadata["remoteLogSegmentId"]["topicIdPartition"]["topicId"] = str(other)
         metadata["eventTimestampMs"] = 1 << 45
         path.write_text(json.dumps(document))
-    with serving(bucket, tmp_path / "state", **OFTEN) as archive, Client(archive.address) as client:
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
         assert fetched(client, "plain", 0)
         newer.rename(bucket / newer.name)
-        aside = f"plain.{old.name[-22:]}"
-        until("the name", lambda: client.list_offsets(aside, -1).offset == PLAIN_END)
-        ids = {one.name: one.topic_id.bytes for one in client.call(3, 12, topics=None).topics}
+        renamed = f"plain.{old.name[-22:]}"
+        until("the name", lambda: client.list_offsets(renamed, -1).offset == PLAIN_END)
+        ids = {item.name: item.topic_id.bytes for item in client.call(3, 12, topics=None).topics}
         assert ids["plain"] == other.raw
-        assert read_on(client, aside, PLAIN_END) == read_on(client, "plain", PLAIN_END)
+        assert read_on(client, renamed, PLAIN_END) == read_on(client, "plain", PLAIN_END)
         (bucket / newer.name).rename(newer)
-        until("it is back", lambda: client.list_offsets(aside, -1).error_code != 0)
+        until("it is back", lambda: client.list_offsets(renamed, -1).error_code != 0)
         assert archive.row("plain")["topic_id"] == old.name[-22:]
 
 
-def test_partitions_come_and_go(tmp_path: Path) -> None:
+def test_partitions_appear_and_disappear_with_their_objects(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     (topic,) = bucket.iterdir()
     shutil.copytree(topic / "0", tmp_path / "2")
-    with serving(bucket, tmp_path / "state", **OFTEN) as archive, Client(archive.address) as client:
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
 
         def ends() -> list[int]:
             return [row["log_end"] for row in archive.status()["partitions"] if row["topic"] == "plain"]
@@ -151,7 +151,7 @@ def test_partitions_come_and_go(tmp_path: Path) -> None:
         assert fetched(client, "plain", 0)
 
 
-def test_a_gap_is_jumped_over_and_told(tmp_path: Path) -> None:
+def test_gap_is_skipped_and_reported(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "txn")
     moved(bucket, tmp_path / "lost", f"{72:020d}-*.log")
     with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
@@ -165,14 +165,14 @@ def test_a_gap_is_jumped_over_and_told(tmp_path: Path) -> None:
         assert client.list_offsets("txn", -3).error_code == 0
 
 
-def test_a_tierer_that_ends_is_started_again(tmp_path: Path) -> None:
+def test_tierer_is_restarted_after_it_exits(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
-    with serving(bucket, tmp_path / "state", **OFTEN) as archive, Client(archive.address) as client:
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
         assert fetched(client, "plain", 0)
         taken = moved(bucket, tmp_path / "later", "*180-*")
         until("the end", lambda: client.list_offsets("plain", -1).offset == 180)
         archive.run(_kill(archive))
-        for where, path in sorted(taken, key=lambda one: one[0].suffix == ".rsm-manifest"):
+        for where, path in sorted(taken, key=lambda item: item[0].suffix == ".rsm-manifest"):
             path.rename(where)
         until("another", lambda: archive.link.restarts and archive.link.ready)
         until("the end", lambda: client.list_offsets("plain", -1).offset == PLAIN_END)
@@ -183,9 +183,9 @@ async def _kill(archive: Serving) -> None:
     archive.link._child.kill()
 
 
-def test_a_bucket_that_is_gone_is_told_and_what_was_there_is_kept(tmp_path: Path) -> None:
+def test_missing_bucket_is_reported_and_cached_data_is_served(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
-    with serving(bucket, tmp_path / "state", **OFTEN) as archive, Client(archive.address) as client:
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
         assert fetched(client, "plain", 0)
         bucket.rename(tmp_path / "elsewhere")
         until("trouble", lambda: archive.link.problem)
@@ -196,7 +196,7 @@ def test_a_bucket_that_is_gone_is_told_and_what_was_there_is_kept(tmp_path: Path
 
 
 @pytest.mark.parametrize("variant", ["zstd", "enc", "txn-enc"])
-def test_compressed_and_encrypted_buckets(variant: str, tmp_path: Path) -> None:
+def test_compressed_and_encrypted_buckets_are_served(variant: str, tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", variant)
     (folder,) = bucket.iterdir()
     topic = folder.name[:-23]
@@ -209,7 +209,7 @@ def test_compressed_and_encrypted_buckets(variant: str, tmp_path: Path) -> None:
         assert client.list_offsets(topic, -2).leader_epoch == 0
 
 
-def test_a_key_that_is_missing_is_named(tmp_path: Path) -> None:
+def test_missing_key_is_reported(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "enc", "plain")
     with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
         assert "lacks key1" in until("trouble", lambda: archive.link.problem)
@@ -217,7 +217,7 @@ def test_a_key_that_is_missing_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.s3
-def test_the_same_from_s3(weed_server: Weed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_bucket_is_served(weed_server: Weed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     remotely = in_weed(weed_server, "archive")
     root = golden("aiven") / "bucket-txn"
     for path in root.rglob("*.*"):
@@ -232,8 +232,8 @@ def test_the_same_from_s3(weed_server: Weed, tmp_path: Path, monkeypatch: pytest
     assert sorted(remotely.objects()) == before
 
 
-def test_a_place_where_nobody_has_written_is_refused(tmp_path: Path) -> None:
-    """A misspelt one would look like an empty archive for ever."""
+def test_empty_prefix_is_rejected(tmp_path: Path) -> None:
+    """A mistyped URL would otherwise look like an empty archive."""
     with pytest.raises(StartRefused, match="check --remote"), serving(tmp_path / "misspelt", tmp_path / "state"):
         raise AssertionError("it has started")
     assert not (tmp_path / "misspelt").exists()
@@ -243,7 +243,7 @@ def test_a_place_where_nobody_has_written_is_refused(tmp_path: Path) -> None:
         assert archive.status()["partitions"] == []
 
 
-def test_a_state_directory_serves_one_mode(tmp_path: Path) -> None:
+def test_state_directory_is_bound_to_one_mode(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     with serving(bucket, tmp_path / "state") as archive:
         assert isinstance(archive.broker, Broker)
@@ -264,7 +264,7 @@ def test_a_state_directory_serves_one_mode(tmp_path: Path) -> None:
         (CommandLineOptions(mode="archive", state=Path("/s"), remote="file:/b", data=(Path("/d"),)), "data"),
     ],
 )
-def test_what_an_archive_must_be_told(given: CommandLineOptions, path: str) -> None:
+def test_archive_mode_needs_state_and_remote_but_no_data(given: CommandLineOptions, path: str) -> None:
     with pytest.raises(SettingsError) as caught:
         load(given, need_data=True)
     assert [problem.path for problem in caught.value.problems] == [path]

@@ -1,4 +1,4 @@
-"""One list of what is wrong: status, /health and the metrics all have what each of them has."""
+"""status, /health and /metrics report the same problems."""
 
 import asyncio
 from collections.abc import Iterator
@@ -43,31 +43,31 @@ def client(broker: Running) -> Iterator[Client]:
         yield connected
 
 
-def said(broker: Running) -> tuple[list[dict[str, str]], Health, dict[str, float | None]]:
-    """What status, /health and metrics say."""
-    watch = HealthMonitor(broker.broker, None)
+def reports(broker: Running) -> tuple[list[dict[str, str]], Health, dict[str, float | None]]:
+    """Return the problems in status, the health, and the `tierd_problems` values."""
+    monitor = HealthMonitor(broker.broker, None)
     document = broker.run(broker.broker.status())
-    samples = broker.run(asyncio.wait_for(watch.samples(), 60))
+    samples = broker.run(asyncio.wait_for(monitor.samples(), 60))
     counted = {sample.labels[0]: sample.value for sample in samples if sample.name == "tierd_problems"}
     problems: list[dict[str, str]] = document["problems"]  # type: ignore[assignment]
-    return problems, broker.call(watch.health), counted
+    return problems, broker.call(monitor.health), counted
 
 
-def test_nothing_is_wrong(broker: Running, client: Client) -> None:
+def test_healthy_broker_reports_no_problems(broker: Running, client: Client) -> None:
     client.create("t")
-    problems, health, counted = said(broker)
+    problems, health, counted = reports(broker)
     assert problems == []
     assert (health.state, health.reasons) == (HealthState.OK, ())
     assert counted
     assert not any(counted.values())
 
 
-def test_what_is_wrong_is_said_everywhere(broker: Running, client: Client) -> None:
+def test_problems_appear_in_status_health_and_metrics(broker: Running, client: Client) -> None:
     client.create("t", 8)
     for number in range(7):
         broker.log("t", number).failed = "an fsync failed"
     broker.log("t", 7).compaction.problem = "the CRC does not match"
-    problems, health, counted = said(broker)
+    problems, health, counted = reports(broker)
     assert [row["where"] for row in problems] == [f"t-{number}" for number in range(8)]
     assert problems[0]["detail"] == "rejects writes: an fsync failed; restart tierd to recover the log"
     assert (counted["failed"], counted["uncleanable"]) == (7, 1)
@@ -79,7 +79,7 @@ def test_what_is_wrong_is_said_everywhere(broker: Running, client: Client) -> No
 
 
 def tiered_log(broker: Running, client: Client) -> None:
-    """Topic `t`, whose first offsets are only in the bucket."""
+    """Create topic `t`, whose first offsets are only in the bucket."""
     assert client.create("t").error_code == 0
     for _ in range(3):
         assert client.produce("t", batch(3)).error_code == 0
@@ -89,26 +89,26 @@ def tiered_log(broker: Running, client: Client) -> None:
     assert broker.log("t").local_start == end
 
 
-def test_readers_that_are_refused_are_named_from_the_same_moment_on(
+def test_problem_is_reported_as_soon_as_remote_reads_are_rejected(
     broker: Running, client: Client, tier: FileTier, clock: FakeClock
 ) -> None:
     tiered_log(broker, client)
     tier.fails = RemoteUnavailable
     assert client.fetch("t", 0).error_code == 0
-    assert said(broker)[0] == []
+    assert reports(broker)[0] == []
     clock.advance(29_000)
     assert client.fetch("t", 0).error_code == 0
     clock.advance(2_000)
     assert client.fetch("t", 0).error_code == 56
-    problems, health, counted = said(broker)
+    problems, health, counted = reports(broker)
     assert [row["kind"] for row in problems] == ["refused"]
     assert health.state is HealthState.DEGRADED
     assert counted["refused"] == 1
-    clock.advance(31_000)  # nobody asks any more: nobody is refused
-    assert said(broker)[0] == []
+    clock.advance(31_000)  # the problem expires when no client fetches any more
+    assert reports(broker)[0] == []
 
 
-def test_a_read_that_hangs_is_refused_as_one_that_fails(
+def test_hanging_remote_read_is_rejected_like_a_failing_one(
     broker: Running, client: Client, tier: FileTier, clock: FakeClock
 ) -> None:
     tiered_log(broker, client)
@@ -117,46 +117,46 @@ def test_a_read_that_hangs_is_refused_as_one_that_fails(
         assert client.fetch("t", 0, max_wait=10).error_code == 0
         clock.advance(10_000)
     assert client.fetch("t", 0, max_wait=10).error_code == 56
-    assert [row["kind"] for row in said(broker)[0]] == ["refused"]
+    assert [row["kind"] for row in reports(broker)[0]] == ["refused"]
     broker.call(tier.gate.set)
     assert client.fetch("t", 0).records
 
 
-def test_bytes_that_do_not_parse_are_named_until_they_do(broker: Running, client: Client, tier: FileTier) -> None:
+def test_corrupt_remote_data_is_reported_until_a_read_succeeds(broker: Running, client: Client, tier: FileTier) -> None:
     tiered_log(broker, client)
     tier.fails = lambda text: CorruptFile("an object", 7, text)  # type: ignore[assignment]
     assert client.fetch("t", 0).error_code == 56
     tier.fails = None
-    problems, _, counted = said(broker)
+    problems, _, counted = reports(broker)
     assert [(row["kind"], row["where"]) for row in problems] == [("unreadable", "t-0")]
     assert problems[0]["detail"].startswith("offset 0: an object: byte 7")
     assert counted["unreadable"] == 1
     assert client.fetch("t", 0).records
-    assert said(broker)[0] == []
+    assert reports(broker)[0] == []
 
 
-def test_a_certificate_that_has_expired_is_named(tmp_path: Path) -> None:
+def test_expired_certificate_is_reported(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "tls")
     old, good = authority.sign("old", days=-1), authority.sign("good")
     listeners = {
         name: Endpoint(
             address=HostPort("127.0.0.1", 0),
             security_protocol="SSL",
-            tls=Tls(certificate=one.certificate, key=one.key),
+            tls=Tls(certificate=item.certificate, key=item.key),
         )
-        for name, one in (("OLD", old), ("GOOD", good))
+        for name, item in (("OLD", old), ("GOOD", good))
     }
     broker = Running(settings(tmp_path, listeners=listeners), None, SystemClock())
     broker.start()
     try:
-        watch = HealthMonitor(broker.broker, None)
-        health = broker.call(watch.health)
+        monitor = HealthMonitor(broker.broker, None)
+        health = broker.call(monitor.health)
         assert (health.state, health.reasons) == (
             HealthState.DEGRADED,
             ("the certificate of listener OLD has expired",),
         )
         name = "tierd_tls_certificate_expiry_timestamp_seconds"
-        found = {one.labels[0]: one.value for one in broker.run(watch.samples()) if one.name == name}
+        found = {item.labels[0]: item.value for item in broker.run(monitor.samples()) if item.name == name}
         assert found["OLD"] is not None
         assert found["GOOD"] == pytest.approx(found["OLD"] + 3 * 86_400, abs=60)
     finally:

@@ -1,4 +1,4 @@
-"""Which starts recover: with something here none, and one that was cut off until it is through."""
+"""When a startup performs disaster recovery: never over existing data, and always if one is unfinished."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -14,7 +14,7 @@ from tierd.daemon.startup import disaster_recovery
 
 @dataclass
 class Directory:
-    """What is asked of a LogDirectory."""
+    """The attributes of a LogDirectory that recovery reads."""
 
     path: Path = Path("/data")
     logs: dict[str, object] = field(default_factory=dict)
@@ -23,9 +23,9 @@ class Directory:
 
 @pytest.fixture
 def registry(tmp_path: Path) -> Iterator[Registry]:
-    made = Registry.open(tmp_path / "registry.sqlite")
-    yield made
-    made.close()
+    opened = Registry.open(tmp_path / "registry.sqlite")
+    yield opened
+    opened.close()
 
 
 def begin(
@@ -34,24 +34,24 @@ def begin(
     return disaster_recovery.begin_recovery(registry, directories, "file:/bucket", asked_for=asked_for)  # type: ignore[arg-type]
 
 
-def test_a_start_that_is_not_told_to_does_not(registry: Registry) -> None:
+def test_no_recovery_without_the_flag(registry: Registry) -> None:
     assert begin(registry, Directory(), asked_for=False) is None
 
 
 @pytest.mark.parametrize("there", [Directory(logs={"t-0": 1}), Directory(read_only={"t-0": 1})])
-def test_what_is_here_is_not_recovered_over(registry: Registry, there: Directory) -> None:
+def test_recovery_is_refused_over_existing_partitions(registry: Registry, there: Directory) -> None:
     with pytest.raises(StartRefused, match="/data holds partitions"):
         begin(registry, Directory(), there)
-    assert begin(registry, Directory(), asked_for=False) is None, "it has not begun"
+    assert begin(registry, Directory(), asked_for=False) is None, "the refused recovery left no marker"
 
 
-def test_nor_is_a_registry_that_knows_topics(registry: Registry) -> None:
+def test_recovery_is_refused_if_the_registry_has_topics(registry: Registry) -> None:
     registry.add(TopicRow(id=Uuid(b"t" * 16), name="t", partitions=1, created_ms=1))
     with pytest.raises(StartRefused, match=r"has topics, such as t:.*--lost DIR"):
         begin(registry, Directory())
 
 
-def test_one_that_was_cut_off_goes_on_whatever_it_has_made(registry: Registry) -> None:
+def test_interrupted_recovery_resumes_despite_existing_data(registry: Registry) -> None:
     assert begin(registry, Directory()) is not None
     registry.add(TopicRow(id=Uuid(b"t" * 16), name="t", partitions=1, created_ms=1))
     with pytest.raises(StartRefused, match="start with --remote"):

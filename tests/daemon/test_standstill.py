@@ -1,4 +1,4 @@
-"""A loop that stands still is told of while it does, with the place where it stands. Real threads."""
+"""An event loop stall is logged while it lasts, with the loop's stack. These tests use real threads."""
 
 import asyncio
 import logging
@@ -11,20 +11,20 @@ from kit.clock import FakeClock
 from tierd.base.clock import SystemClock
 from tierd.daemon.stall_detector import EventLoopStallDetector
 
-PATIENCE_S = 60
-STILL, ON, NO_PROCESSOR = (
+TIMEOUT_S = 60
+STALLED, RESUMED, NOT_SCHEDULED = (
     "event loop stalled: no requests are being served",
     "event loop resumed",
     "the process was not scheduled on a CPU",
 )
 
 
-class Said(logging.Handler):
-    """An event for each message."""
+class LogEvents(logging.Handler):
+    """Sets an event for each expected log message."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.events = {message: threading.Event() for message in (STILL, ON, NO_PROCESSOR)}
+        self.events = {message: threading.Event() for message in (STALLED, RESUMED, NOT_SCHEDULED)}
         self.records: dict[str, dict[str, object]] = {}
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -33,41 +33,41 @@ class Said(logging.Handler):
 
 
 @pytest.fixture
-def said() -> Iterator[Said]:
-    handler, logger = Said(), logging.getLogger("tierd.daemon.stall_detector")
+def logged() -> Iterator[LogEvents]:
+    handler, logger = LogEvents(), logging.getLogger("tierd.daemon.stall_detector")
     logger.addHandler(handler)
     yield handler
     logger.removeHandler(handler)
 
 
-def stand_until_told(said: Said) -> None:
-    assert said.events[STILL].wait(PATIENCE_S)
+def block_until_logged(logged: LogEvents) -> None:
+    assert logged.events[STALLED].wait(TIMEOUT_S)
 
 
-def test_a_loop_that_stands_still_is_told_of_with_its_place(said: Said) -> None:
+def test_stall_is_logged_with_the_stack_of_the_loop(logged: LogEvents) -> None:
     async def scenario() -> None:
-        watching = EventLoopStallDetector(SystemClock(), interval_s=0.01, threshold_ms=200)
-        watching.start()
-        stand_until_told(said)
-        assert await asyncio.to_thread(said.events[ON].wait, PATIENCE_S)
-        watching.stop()
+        detector = EventLoopStallDetector(SystemClock(), interval_s=0.01, threshold_ms=200)
+        detector.start()
+        block_until_logged(logged)
+        assert await asyncio.to_thread(logged.events[RESUMED].wait, TIMEOUT_S)
+        detector.stop()
 
     asyncio.run(scenario())
-    told, went_on = said.records[STILL], said.records[ON]
-    assert told["for_ms"] >= 200  # type: ignore[operator]
-    assert "stand_until_told (test_standstill.py:" in str(told["at"])
-    assert went_on["stood_ms"] >= told["for_ms"]  # type: ignore[operator]
+    stalled, resumed = logged.records[STALLED], logged.records[RESUMED]
+    assert stalled["for_ms"] >= 200  # type: ignore[operator]
+    assert "block_until_logged (test_" in str(stalled["at"])
+    assert resumed["stood_ms"] >= stalled["for_ms"]  # type: ignore[operator]
 
 
-def test_a_machine_that_stands_still_is_no_fault_of_the_loop(said: Said) -> None:
+def test_unscheduled_process_is_not_reported_as_a_loop_stall(logged: LogEvents) -> None:
     clock = FakeClock()
 
     async def scenario() -> None:
-        watching = EventLoopStallDetector(clock, interval_s=0.01)
-        watching.start()
-        while not await asyncio.to_thread(said.events[NO_PROCESSOR].wait, 0.05):
-            clock.advance(60_000)  # between two looks: which of them sees it is the thread's affair
-        watching.stop()
+        detector = EventLoopStallDetector(clock, interval_s=0.01)
+        detector.start()
+        while not await asyncio.to_thread(logged.events[NOT_SCHEDULED].wait, 0.05):
+            clock.advance(60_000)  # repeated, because the jump must fall between two checks
+        detector.stop()
 
     asyncio.run(scenario())
-    assert NO_PROCESSOR in said.records
+    assert NOT_SCHEDULED in logged.records

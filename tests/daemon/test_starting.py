@@ -1,4 +1,4 @@
-"""A start that takes longer than systemd waits asks for more time, in every part of it that goes on."""
+"""A slow startup extends systemd's timeout for as long as it makes progress."""
 
 import asyncio
 import socket
@@ -11,9 +11,7 @@ from tierd.daemon.startup.progress import StartupProgress
 from tierd.web.systemd_notify import SystemdNotifier
 
 
-def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_status_is_sent_and_timeout_extended_only_on_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FIRST_POLL_S", "POLL_S"):
         monkeypatch.setattr(progress, name, 0.001)
     path = tmp_path / "notify"
@@ -22,13 +20,13 @@ def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
         systemd.settimeout(60)
         notifier = SystemdNotifier({"NOTIFY_SOCKET": str(path)})
         start = StartupProgress(notifier)
-        said = iter(("looking at the bucket", "looking at the bucket", "partitions begun: 1 of 2"))
+        texts = iter(("looking at the bucket", "looking at the bucket", "partitions begun: 1 of 2"))
 
         async def run() -> None:
             work: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
             def text() -> str:
-                now = next(said, None)
+                now = next(texts, None)
                 if now is None:
                     work.set_result(None)
                 return now or "partitions begun: 2 of 2"
@@ -37,10 +35,10 @@ def test_each_part_says_how_far_it_is_and_asks_for_time_only_while_it_goes_on(
             await start.report_until_done(work)
 
         asyncio.run(run())
-        got = [systemd.recv(1000).decode() for _ in range(4)]
+        received = [systemd.recv(1000).decode() for _ in range(4)]
         systemd.setblocking(False)
         with pytest.raises(BlockingIOError):
             systemd.recv(1000)
         notifier.close()
-    more = f"EXTEND_TIMEOUT_USEC={progress.EXTEND_MS * 1000}"
-    assert got == ["STATUS=looking at the bucket", more, "STATUS=partitions begun: 1 of 2", more]
+    extension = f"EXTEND_TIMEOUT_USEC={progress.EXTEND_MS * 1000}"
+    assert received == ["STATUS=looking at the bucket", extension, "STATUS=partitions begun: 1 of 2", extension]

@@ -1,4 +1,4 @@
-"""Whose a partition directory without `partition.metadata` is."""
+"""Finding the topic id of a partition directory without `partition.metadata`."""
 
 import shutil
 from pathlib import Path
@@ -22,59 +22,59 @@ TP = TopicPartition("t", 1)
 ONE, TWO = Uuid(bytes(range(16))), Uuid(bytes(range(1, 17)))
 
 
-def ask(**sources: object) -> Uuid | None:
+def look_up(**sources: object) -> Uuid | None:
     return TopicIdLookup(list(sources.items()))(TP)  # type: ignore[arg-type]
 
 
-def test_the_nearest_that_knows_is_believed() -> None:
+def test_first_source_with_a_unique_id_wins() -> None:
     def broken(_: str) -> list[Uuid]:
         raise OSError("no answer")
 
-    assert ask(nobody=lambda _: [], broken=broken, first=lambda _: [ONE], later=lambda _: [TWO]) == ONE
-    assert ask(torn=lambda _: [ONE, TWO], later=lambda _: [TWO]) is None
-    assert ask(nobody=lambda _: []) is None
+    assert look_up(empty=lambda _: [], broken=broken, first=lambda _: [ONE], later=lambda _: [TWO]) == ONE
+    assert look_up(ambiguous=lambda _: [ONE, TWO], later=lambda _: [TWO]) is None
+    assert look_up(empty=lambda _: []) is None
 
 
-def test_other_partitions_of_the_topic(tmp_path: Path) -> None:
+def test_id_is_taken_from_the_other_partitions(tmp_path: Path) -> None:
     source = sibling_source([tmp_path])
     for name in ("t-0", "t-1", "t-2", "other-0", "t-x-0"):
         (tmp_path / name).mkdir()
     write_topic_id(tmp_path / "other-0", PosixDisk(), TWO)
     write_topic_id(tmp_path / "t-x-0", PosixDisk(), TWO)
-    assert ask(source=source) is None
+    assert look_up(source=source) is None
     write_topic_id(tmp_path / "t-2", PosixDisk(), ONE)
-    assert ask(source=source) == ONE
+    assert look_up(source=source) == ONE
     write_topic_id(tmp_path / "t-0", PosixDisk(), TWO)
-    assert ask(source=source) is None
+    assert look_up(source=source) is None
 
 
 def state(topic: str, topic_id: Uuid, deleted_ms: int | None = None) -> TopicState:
     return TopicState(topic=topic, topic_id=topic_id, partitions=2, config={}, created_ms=1, deleted_ms=deleted_ms)
 
 
-def test_the_catalog(tmp_path: Path) -> None:
+def test_id_is_taken_from_the_catalog(tmp_path: Path) -> None:
     path = tmp_path / "catalog.sqlite"
-    assert ask(source=catalog_source(path)) is None
+    assert look_up(source=catalog_source(path)) is None
     assert not path.exists()
     catalog = Catalog.open(path)
     catalog.set_topic(state("t", ONE, deleted_ms=5))
     catalog.set_topic(state("t-x", TWO))
     catalog.close()
-    assert ask(source=catalog_source(path)) is None
+    assert look_up(source=catalog_source(path)) is None
     catalog = Catalog.open(path)
     catalog.set_topic(state("t", TWO))
     catalog.close()
-    assert ask(source=catalog_source(path)) == TWO
+    assert look_up(source=catalog_source(path)) == TWO
     path.write_bytes(b"no database" * 100)
-    assert ask(source=catalog_source(path)) is None
+    assert look_up(source=catalog_source(path)) is None
 
 
-def test_the_bucket(tmp_path: Path) -> None:
+def test_id_is_taken_from_the_bucket(tmp_path: Path) -> None:
     remote = RemoteSettings(url=f"file:{tmp_path / 'bucket'}")
     (tmp_path / "bucket").mkdir()
     source = bucket_source(remote, PosixDisk(), FakeClock())
-    assert ask(source=bucket_source(RemoteSettings(), PosixDisk(), FakeClock())) is None
-    assert ask(source=source) is None
+    assert look_up(source=bucket_source(RemoteSettings(), PosixDisk(), FakeClock())) is None
+    assert look_up(source=source) is None
     assert remote.url is not None
     bucket = open_store(remote.url, remote, disk=PosixDisk(), clock=FakeClock())
     for topic, topic_id, deleted_ms in (("t", ONE, 5), ("t-x", TWO, None), ("t", TWO, None)):
@@ -85,11 +85,11 @@ def test_the_bucket(tmp_path: Path) -> None:
                 topic=topic, topic_id=topic_id, partitions=2, config={}, created_ms=1, deleted_ms=deleted_ms, epoch=1
             ),
         )
-    assert ask(source=source) == TWO
+    assert look_up(source=source) == TWO
 
 
 @pytest.mark.e2e
-def test_a_partition_comes_back_without_its_file_and_without_the_registry(tmp_path: Path) -> None:
+def test_partition_is_served_after_losing_its_metadata_file_and_the_registry(tmp_path: Path) -> None:
     sent = list(stream("t", 0, 500, 200))
     with running(tmp_path / "data", None, "--set", "num.partitions=2") as tierd:
         produce_confluent(tierd.address, "t", sent)

@@ -1,4 +1,4 @@
-"""The control socket, with real sockets: what a client sends and what comes back."""
+"""The control socket protocol, over real sockets."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ async def serving(path: Path, **handlers: Handler) -> AsyncIterator[ControlServe
         await server.stop()
 
 
-async def ask(path: Path, raw: bytes) -> list[dict[str, Any]]:
+async def send(path: Path, raw: bytes) -> list[dict[str, Any]]:
     reader, writer = await asyncio.open_unix_connection(str(path))
     writer.write(raw)
     lines = [json.loads(line) async for line in reader]
@@ -41,20 +41,20 @@ async def echo(request: Request, progress: Progress) -> Response:
 def test_progress_comes_before_the_result(tmp_path: Path) -> None:
     async def run() -> None:
         async with serving(tmp_path / "c.sock", echo=echo):
-            lines = await ask(tmp_path / "c.sock", b'{"do":"echo","text":"hi"}\n')
+            lines = await send(tmp_path / "c.sock", b'{"do":"echo","text":"hi"}\n')
         assert lines == [{"progress": {"step": 1}}, {"result": {"said": "hi"}, "exit": 3}]
 
     asyncio.run(run())
 
 
 @pytest.mark.parametrize(("error", "code"), [(RemoteUnavailable("away"), 5), (StartRefused("locked"), 4)])
-def test_an_error_becomes_the_answer_with_its_exit_code(tmp_path: Path, error: Exception, code: int) -> None:
+def test_error_becomes_a_response_with_its_exit_code(tmp_path: Path, error: Exception, code: int) -> None:
     async def fail(_request: Request, _progress: Progress) -> Response:
         raise error
 
     async def run() -> None:
         async with serving(tmp_path / "c.sock", fail=fail):
-            assert await ask(tmp_path / "c.sock", b'{"do":"fail"}\n') == [{"error": str(error), "exit": code}]
+            assert await send(tmp_path / "c.sock", b'{"do":"fail"}\n') == [{"error": str(error), "exit": code}]
 
     asyncio.run(run())
 
@@ -71,17 +71,17 @@ def test_an_error_becomes_the_answer_with_its_exit_code(tmp_path: Path, error: E
         b"x" * (2 * MAX_REQUEST_BYTES) + b"\n",
     ],
 )
-def test_nonsense_is_answered_and_does_no_harm(tmp_path: Path, raw: bytes) -> None:
+def test_malformed_request_gets_a_usage_error(tmp_path: Path, raw: bytes) -> None:
     async def run() -> None:
         async with serving(tmp_path / "c.sock", echo=echo):
-            (answer,) = await ask(tmp_path / "c.sock", raw)
-            assert answer["exit"] == 2
-            assert (await ask(tmp_path / "c.sock", b'{"do":"echo","text":""}\n'))[-1]["exit"] == 3
+            (response,) = await send(tmp_path / "c.sock", raw)
+            assert response["exit"] == 2
+            assert (await send(tmp_path / "c.sock", b'{"do":"echo","text":""}\n'))[-1]["exit"] == 3
 
     asyncio.run(run())
 
 
-def test_a_client_that_goes_away_cancels_its_request(tmp_path: Path) -> None:
+def test_disconnect_cancels_the_request(tmp_path: Path) -> None:
     async def run() -> None:
         started, cancelled = asyncio.Event(), asyncio.Event()
 
@@ -103,7 +103,7 @@ def test_a_client_that_goes_away_cancels_its_request(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_stopping_ends_requests_and_removes_the_socket(tmp_path: Path) -> None:
+def test_stop_cancels_requests_and_removes_the_socket(tmp_path: Path) -> None:
     path = tmp_path / "c.sock"
 
     async def run() -> None:
@@ -115,15 +115,15 @@ def test_stopping_ends_requests_and_removes_the_socket(tmp_path: Path) -> None:
             return Response(None)
 
         async with serving(path, long=long):
-            asking = asyncio.create_task(ask(path, b'{"do":"long"}\n'))
+            pending = asyncio.create_task(send(path, b'{"do":"long"}\n'))
             await asyncio.wait_for(started.wait(), 60)
-        assert await asyncio.wait_for(asking, 60) == []
+        assert await asyncio.wait_for(pending, 60) == []
 
     asyncio.run(run())
     assert not path.exists()
 
 
-def test_a_long_path_a_left_over_socket_and_the_owners_eyes_only(tmp_path: Path) -> None:
+def test_stale_socket_at_a_long_path_is_replaced_with_mode_0600(tmp_path: Path) -> None:
     directory = tmp_path / ("long" * 40)
     directory.mkdir()
     path = directory / "control.sock"

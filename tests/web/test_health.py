@@ -39,14 +39,14 @@ async def no_samples() -> Iterable[Sample]:
 @pytest.mark.parametrize(
     ("state", "status"), [(HealthState.OK, 200), (HealthState.DEGRADED, 200), (HealthState.FAILING, 503)]
 )
-def test_health_says_the_state_and_why(state: HealthState, status: int) -> None:
+def test_health_returns_the_state_and_reasons(state: HealthState, status: int) -> None:
     async def run() -> None:
         health = Health(state, ("because",), {"epoch": 7})
         server = HttpServer("127.0.0.1", 0, health=lambda: health, samples=no_samples)
         host, port = await server.start()
-        async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}/health") as answer:
-            assert answer.status == status
-            assert await answer.json() == {"status": state.value, "reasons": ["because"], "epoch": 7}
+        async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}/health") as response:
+            assert response.status == status
+            assert await response.json() == {"status": state.value, "reasons": ["because"], "epoch": 7}
         await server.stop()
 
     asyncio.run(run())
@@ -56,9 +56,9 @@ def test_metrics_are_prometheus_text() -> None:
     async def run() -> str:
         server = HttpServer("127.0.0.1", 0, health=lambda: Health(HealthState.OK), samples=no_samples)
         host, port = await server.start()
-        async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}/metrics") as answer:
-            assert answer.content_type == "text/plain"
-            text = await answer.text()
+        async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}/metrics") as response:
+            assert response.content_type == "text/plain"
+            text = await response.text()
         await server.stop()
         return text
 
@@ -73,7 +73,7 @@ def test_metrics_are_prometheus_text() -> None:
 
 
 @dataclass
-class Numbers:
+class FakeCounters:
     requests: Mapping[int, int] = field(default_factory=lambda: {0: 4})
     bad_requests: int = 1
     handshakes_failed: int = 0
@@ -94,8 +94,8 @@ class Numbers:
     kept_bytes: int = 100
 
 
-def test_the_brokers_numbers_have_their_names() -> None:
-    text = render(broker_samples(Numbers(), lambda key: f"API{key}")).decode()
+def test_broker_counters_are_exported_under_their_metric_names() -> None:
+    text = render(broker_samples(FakeCounters(), lambda key: f"API{key}")).decode()
     assert 'tierd_requests_total{api="API0"} 4.0' in text
     assert 'tierd_fetched_bytes_total{tier="local"} 3.0' in text
     assert 'tierd_fetched_bytes_total{tier="remote"} 7.0' in text
@@ -105,7 +105,7 @@ def test_the_brokers_numbers_have_their_names() -> None:
     assert "tierd_kept_bytes_total 100.0" in text
 
 
-def test_a_taken_port_is_an_os_error() -> None:
+def test_port_in_use_raises_os_error() -> None:
     async def run() -> None:
         first = HttpServer("127.0.0.1", 0, health=lambda: Health(HealthState.OK), samples=no_samples)
         _, port = await first.start()
@@ -117,7 +117,7 @@ def test_a_taken_port_is_an_os_error() -> None:
     asyncio.run(run())
 
 
-def test_every_metric_in_the_list_can_be_rendered_and_no_other() -> None:
+def test_only_defined_metrics_can_be_rendered() -> None:
     samples = [Sample(rule.name, 1, tuple("x" for _ in rule.labels)) for rule in METRICS]
     text = render(samples).decode()
     for rule in METRICS:
@@ -128,5 +128,5 @@ def test_every_metric_in_the_list_can_be_rendered_and_no_other() -> None:
         render([Sample("tierd_requests", 1)])
 
 
-def test_no_two_metrics_have_one_name() -> None:
+def test_metric_names_are_unique() -> None:
     assert len({rule.name for rule in METRICS}) == len(METRICS)

@@ -1,4 +1,4 @@
-"""What systemd hears."""
+"""Notifications to systemd."""
 
 import os
 import socket
@@ -10,18 +10,18 @@ from tierd.web.systemd_notify import SystemdNotifier
 
 
 def test_each_event_is_one_datagram(tmp_path: Path) -> None:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:
-        ear.bind(str(tmp_path / "notify"))
-        ear.settimeout(60)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(tmp_path / "notify"))
+        systemd.settimeout(60)
         notifier = SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
         notifier.ready("listening")
         notifier.watchdog()
         notifier.status("busy")
         notifier.extend_timeout(1500)
         notifier.stopping("bye")
-        heard = [ear.recv(1000) for _ in range(5)]
+        received = [systemd.recv(1000) for _ in range(5)]
         notifier.close()
-    assert heard == [
+    assert received == [
         b"READY=1\nSTATUS=listening",
         b"WATCHDOG=1",
         b"STATUS=busy",
@@ -30,21 +30,21 @@ def test_each_event_is_one_datagram(tmp_path: Path) -> None:
     ]
 
 
-def test_an_abstract_socket_is_understood() -> None:
+def test_abstract_socket_address_is_supported() -> None:
     name = f"tierd-test-{os.getpid()}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:
-        ear.bind("\0" + name)
-        ear.settimeout(60)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("\0" + name)
+        systemd.settimeout(60)
         notifier = SystemdNotifier({"NOTIFY_SOCKET": "@" + name})
         notifier.watchdog()
-        assert ear.recv(100) == b"WATCHDOG=1"
+        assert systemd.recv(100) == b"WATCHDOG=1"
         notifier.close()
 
 
-def test_nobody_listening_changes_nothing(tmp_path: Path) -> None:
-    silent = SystemdNotifier({})
-    silent.ready("x")
-    silent.close()
+def test_missing_socket_is_ignored(tmp_path: Path) -> None:
+    disabled = SystemdNotifier({})
+    disabled.ready("x")
+    disabled.close()
     gone = SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "gone")})
     gone.ready("x")
     gone.close()
@@ -60,5 +60,5 @@ def test_nobody_listening_changes_nothing(tmp_path: Path) -> None:
         ({"WATCHDOG_USEC": "30000000", "WATCHDOG_PID": "1"}, None),
     ],
 )
-def test_the_watchdog_is_fed_twice_as_often_as_it_bites(environment: dict[str, str], interval_s: float | None) -> None:
+def test_watchdog_interval_is_half_the_timeout(environment: dict[str, str], interval_s: float | None) -> None:
     assert SystemdNotifier(environment).watchdog_interval_s == interval_s

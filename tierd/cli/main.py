@@ -55,8 +55,6 @@ EXIT_CODES = {
 }
 _MODULES = {"pause": "pause_resume", "resume": "pause_resume", "restore": "restore.command", "demo": "demo.command"}
 """The commands whose module is not named after them."""
-_MODULES = {"pause": "pause_resume", "resume": "pause_resume", "restore": "restore.command", "demo": "demo.command"}
-"""The commands whose module is not named after them."""
 
 
 class LazyCommandGroup(click.Group):

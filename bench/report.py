@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from bench import connections as crowd_rows
+from bench import connections
 from bench.connections import ConnectionsResult
 from bench.connections_load import PERCENTILES
 from bench.measure import GIB, MIB, Sample, spread
@@ -105,17 +105,17 @@ def markdown(rows: Sequence[Result]) -> str:
     startups = [
         _startup_cells(line) for row in rows if isinstance(row, StartupResult) for line in summarize_startup(row)
     ]
-    connections = [
+    loads = [
         _connections_cells(line)
         for row in rows
         if isinstance(row, ConnectionsResult)
-        for line in crowd_rows.summarize(row)
+        for line in connections.summarize(row)
     ]
     tables = (
         (_THROUGHPUT_HEADER, throughputs),
         (_LATENCY_HEADER, latencies),
         (_STARTUP_HEADER, startups),
-        (_CONNECTIONS_HEADER, connections),
+        (_CONNECTIONS_HEADER, loads),
     )
     return "\n\n".join(_table(head, lines) for head, lines in tables if lines)
 
@@ -204,4 +204,4 @@ def _lines(row: Result) -> list[dict[str, Any]]:
         case StartupResult():
             return summarize_startup(row)
         case ConnectionsResult():
-            return crowd_rows.summarize(row)
+            return connections.summarize(row)

@@ -24,10 +24,10 @@ from tierd.wire.api_versions import ApiKey
 
 @pytest.fixture
 def importing(capsys, tmp_path):
-    made = Importing(capsys, tmp_path)
+    importer = Importing(capsys, tmp_path)
     for name in ("t-0", "t-1"):
-        write_partition(made.source, name, [0, 10, 20, 30], with_id=False)
-    return made
+        write_partition(importer.source, name, [0, 10, 20, 30], with_id=False)
+    return importer
 
 
 def assign(importing, *options):

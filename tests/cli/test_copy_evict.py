@@ -50,19 +50,19 @@ def test_json_output_has_no_progress_or_diagnostics(capsys: pytest.CaptureFixtur
     assert result.err == ""
 
 
-@pytest.mark.parametrize(("verb", "done"), [("copy", "copied"), ("evict", "evicted")])
+@pytest.mark.parametrize(("command", "done"), [("copy", "copied"), ("evict", "evicted")])
 def test_dry_run_prints_the_planned_ranges(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str, done: str
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, command: str, done: str
 ) -> None:
     reply = response(0, [])
     row = {"topic": "t", "partition": 0, "start": 5, "stop": 9, "segments": 2, "bytes": 3 << 20}
     reply["result"]["planned"] = [row]
     with answering(tmp_path / "s", reply) as requests:
-        result = tierd(capsys, verb, "--state", tmp_path / "s", "--dry-run")
+        result = tierd(capsys, command, "--state", tmp_path / "s", "--dry-run")
     assert requests[0]["dry_run"] is True
     assert result.out == f"t-0: offsets 5 to 8: 2 segments, 3.0 MiB\nwould be {done}: 2 segments, 3.0 MiB\n"
     with answering(tmp_path / "again", reply):
-        result = tierd(capsys, verb, "--state", tmp_path / "again", "--dry-run", "--json")
+        result = tierd(capsys, command, "--state", tmp_path / "again", "--dry-run", "--json")
     assert json.loads(result.out)["planned"] == [row]
 
 

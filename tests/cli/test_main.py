@@ -21,7 +21,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 def test_no_arguments_lists_all_commands(capsys: pytest.CaptureFixture[str]) -> None:
     result = tierd(capsys)
     assert result.code == 0
-    assert all(f"  {verb} " in result.out for verb in COMMANDS)
+    assert all(f"  {command} " in result.out for command in COMMANDS)
 
 
 def test_group_without_a_subcommand_lists_its_subcommands(capsys: pytest.CaptureFixture[str]) -> None:
@@ -30,11 +30,11 @@ def test_group_without_a_subcommand_lists_its_subcommands(capsys: pytest.Capture
     assert [line.split()[0] for line in result.out.splitlines()[-4:-2]] == ["reload", "show"]
 
 
-@pytest.mark.parametrize("verb", COMMANDS)
-def test_every_command_has_help(capsys: pytest.CaptureFixture[str], verb: str) -> None:
-    result = tierd(capsys, verb, "--help")
+@pytest.mark.parametrize("command", COMMANDS)
+def test_every_command_has_help(capsys: pytest.CaptureFixture[str], command: str) -> None:
+    result = tierd(capsys, command, "--help")
     assert result.code == 0
-    assert f"Usage: tierd {verb}" in result.out
+    assert f"Usage: tierd {command}" in result.out
 
 
 @pytest.mark.parametrize(
@@ -75,22 +75,24 @@ def test_usage_error_is_one_line_and_exits_2(capsys: pytest.CaptureFixture[str],
     assert result.err.count("\n") == 1
 
 
-@pytest.mark.parametrize("verb", ["status", "copy", "evict"])
-def test_missing_state_directory_exits_2(capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str) -> None:
-    result = tierd(capsys, verb, "--data", tmp_path / "none")
+@pytest.mark.parametrize("command", ["status", "copy", "evict"])
+def test_missing_state_directory_exits_2(capsys: pytest.CaptureFixture[str], tmp_path: Path, command: str) -> None:
+    result = tierd(capsys, command, "--data", tmp_path / "none")
     assert result.code == 2
     assert "no daemon is running" in result.err
     assert result.err.count("\n") == 1
 
 
-@pytest.mark.parametrize("verb", ["status", "copy", "evict"])
-def test_error_is_printed_as_json_with_json_flag(capsys: pytest.CaptureFixture[str], tmp_path: Path, verb: str) -> None:
-    result = tierd(capsys, verb, "--data", tmp_path / "data", "--json")
+@pytest.mark.parametrize("command", ["status", "copy", "evict"])
+def test_error_is_printed_as_json_with_json_flag(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, command: str
+) -> None:
+    result = tierd(capsys, command, "--data", tmp_path / "data", "--json")
     document = json.loads(result.out)
     assert (result.code, document["exit"]) == (2, 2)
     assert document["error"].startswith("no daemon is running")
     assert result.err == f"tierd: {document['error']}\n"
-    result = tierd(capsys, verb, "--wrong", "--json")
+    result = tierd(capsys, command, "--wrong", "--json")
     assert json.loads(result.out)["exit"] == result.code == 2
 
 

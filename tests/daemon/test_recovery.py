@@ -29,20 +29,20 @@ def registry(tmp_path: Path) -> Iterator[Registry]:
 
 
 def begin(
-    registry: Registry, *directories: Directory, asked_for: bool = True
+    registry: Registry, *directories: Directory, requested: bool = True
 ) -> disaster_recovery.DisasterRecovery | None:
-    return disaster_recovery.begin_recovery(registry, directories, "file:/bucket", asked_for=asked_for)  # type: ignore[arg-type]
+    return disaster_recovery.begin_recovery(registry, directories, "file:/bucket", requested=requested)  # type: ignore[arg-type]
 
 
 def test_no_recovery_without_the_flag(registry: Registry) -> None:
-    assert begin(registry, Directory(), asked_for=False) is None
+    assert begin(registry, Directory(), requested=False) is None
 
 
 @pytest.mark.parametrize("there", [Directory(logs={"t-0": 1}), Directory(read_only={"t-0": 1})])
 def test_recovery_is_refused_over_existing_partitions(registry: Registry, there: Directory) -> None:
     with pytest.raises(StartRefused, match="/data holds partitions"):
         begin(registry, Directory(), there)
-    assert begin(registry, Directory(), asked_for=False) is None, "the refused recovery left no marker"
+    assert begin(registry, Directory(), requested=False) is None, "the refused recovery left no marker"
 
 
 def test_recovery_is_refused_if_the_registry_has_topics(registry: Registry) -> None:
@@ -55,6 +55,6 @@ def test_interrupted_recovery_resumes_despite_existing_data(registry: Registry) 
     assert begin(registry, Directory()) is not None
     registry.add(TopicRow(id=Uuid(b"t" * 16), name="t", partitions=1, created_ms=1))
     with pytest.raises(StartRefused, match="start with --remote"):
-        disaster_recovery.begin_recovery(registry, [], None, asked_for=False)
-    for asked_for in (True, False):
-        assert begin(registry, Directory(logs={"t-0": 1}), asked_for=asked_for) is not None
+        disaster_recovery.begin_recovery(registry, [], None, requested=False)
+    for requested in (True, False):
+        assert begin(registry, Directory(logs={"t-0": 1}), requested=requested) is not None

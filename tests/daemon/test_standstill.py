@@ -4,6 +4,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -55,7 +56,7 @@ def test_stall_is_logged_with_the_stack_of_the_loop(logged: LogEvents) -> None:
     asyncio.run(scenario())
     stalled, resumed = logged.records[STALLED], logged.records[RESUMED]
     assert stalled["for_ms"] >= 200  # type: ignore[operator]
-    assert "block_until_logged (test_" in str(stalled["at"])
+    assert f"block_until_logged ({Path(__file__).name}:" in str(stalled["at"])
     assert resumed["stood_ms"] >= stalled["for_ms"]  # type: ignore[operator]
 
 

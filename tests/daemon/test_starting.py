@@ -20,7 +20,7 @@ def test_status_is_sent_and_timeout_extended_only_on_progress(tmp_path: Path, mo
         systemd.settimeout(60)
         notifier = SystemdNotifier({"NOTIFY_SOCKET": str(path)})
         start = StartupProgress(notifier)
-        texts = iter(("looking at the bucket", "looking at the bucket", "partitions begun: 1 of 2"))
+        texts = iter(("scanning the bucket", "scanning the bucket", "starting partitions: 1 of 2"))
 
         async def run() -> None:
             work: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -29,7 +29,7 @@ def test_status_is_sent_and_timeout_extended_only_on_progress(tmp_path: Path, mo
                 now = next(texts, None)
                 if now is None:
                     work.set_result(None)
-                return now or "partitions begun: 2 of 2"
+                return now or "starting partitions: 2 of 2"
 
             start.begin_phase(text)
             await start.report_until_done(work)
@@ -41,4 +41,4 @@ def test_status_is_sent_and_timeout_extended_only_on_progress(tmp_path: Path, mo
             systemd.recv(1000)
         notifier.close()
     extension = f"EXTEND_TIMEOUT_USEC={progress.EXTEND_MS * 1000}"
-    assert received == ["STATUS=looking at the bucket", extension, "STATUS=partitions begun: 1 of 2", extension]
+    assert received == ["STATUS=scanning the bucket", extension, "STATUS=starting partitions: 1 of 2", extension]

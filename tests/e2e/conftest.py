@@ -1,4 +1,4 @@
-"""A line to the S3 server that can be cut."""
+"""A proxy to the S3 server that a test can disconnect."""
 
 from collections.abc import Iterator
 

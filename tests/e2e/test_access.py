@@ -1,4 +1,4 @@
-"""Real clients that may not do everything: what they are told, and that a rule or a quota counts at once."""
+"""Real clients under ACLs: the errors that they get, that changes apply immediately, and the audit log."""
 
 import json
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ from kit.secured import Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
-HELD = """
+ACL_CONFIG = """
 [authorizer]
 enable = true
 [super]
@@ -35,12 +35,12 @@ LITERAL, ALLOW, READ = ResourcePatternType.LITERAL, AclPermissionType.ALLOW, Acl
 
 @pytest.fixture(scope="module")
 def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    with secured.running(tmp_path_factory.mktemp("access"), HELD) as tierd:
+    with secured.running(tmp_path_factory.mktemp("access"), ACL_CONFIG) as tierd:
         yield tierd
 
 
 @pytest.fixture(scope="module")
-def boss(tierd: Secured) -> AdminClient:
+def superuser(tierd: Secured) -> AdminClient:
     return AdminClient({"bootstrap.servers": tierd.daemon.address})
 
 
@@ -48,19 +48,19 @@ def rule(kind: ResourceType, name: str, operation: AclOperation, pattern: Resour
     return AclBinding(kind, name, pattern, "User:alice", "*", operation, ALLOW)
 
 
-def done(futures: dict[Any, Any]) -> list[Any]:
+def results(futures: dict[Any, Any]) -> list[Any]:
     return [future.result(30) for future in futures.values()]
 
 
-def sent(producer: Producer, topic: str) -> KafkaError | None:
-    """What became of one record."""
+def deliver(producer: Producer, topic: str) -> KafkaError | None:
+    """Produce one record and return its delivery error, if any."""
     seen: list[KafkaError | None] = []
     try:
         producer.produce(topic, b"x", on_delivery=lambda error, _: seen.append(error))
-    except KafkaException as refused:  # it has heard already
+    except KafkaException as refused:  # the client has cached the error
         error: KafkaError = refused.args[0]
         return error
-    tiers.until("the record's fate", lambda: producer.flush(1) == 0)
+    tiers.until("the delivery report", lambda: producer.flush(1) == 0)
     return seen[0]
 
 
@@ -74,52 +74,56 @@ def code(error: KafkaError | None) -> int | None:
 
 
 @pytest.mark.parametrize("way", [("SASL", "SCRAM-SHA-256"), ("MUTUAL", None)])
-def test_a_producer_hears_of_its_rights(tierd: Secured, boss: AdminClient, way: tuple[str, str | None]) -> None:
+def test_producer_sees_acl_changes_immediately(
+    tierd: Secured, superuser: AdminClient, way: tuple[str, str | None]
+) -> None:
     topic = f"made-{way[0]}"
     conf = tierd.librdkafka(*way) | {"topic.metadata.refresh.interval.ms": 100, "topic.metadata.propagation.max.ms": 0}
     producer = Producer(conf | {"message.timeout.ms": 30_000})
-    assert code(sent(producer, topic)) == KafkaError.TOPIC_AUTHORIZATION_FAILED
-    done(boss.create_acls([rule(ResourceType.TOPIC, topic, AclOperation.WRITE)]))
-    assert code(sent(producer, topic)) in (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError._UNKNOWN_TOPIC)
-    done(boss.create_acls([rule(ResourceType.TOPIC, "made-", AclOperation.CREATE, ResourcePatternType.PREFIXED)]))
-    tiers.until("a record that may be written", lambda: sent(producer, topic) is None)
+    assert code(deliver(producer, topic)) == KafkaError.TOPIC_AUTHORIZATION_FAILED
+    results(superuser.create_acls([rule(ResourceType.TOPIC, topic, AclOperation.WRITE)]))
+    assert code(deliver(producer, topic)) in (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError._UNKNOWN_TOPIC)
+    results(
+        superuser.create_acls([rule(ResourceType.TOPIC, "made-", AclOperation.CREATE, ResourcePatternType.PREFIXED)])
+    )
+    tiers.until("a record that may be written", lambda: deliver(producer, topic) is None)
     gone = AclBindingFilter(
         ResourceType.TOPIC, topic, LITERAL, "User:alice", None, AclOperation.ANY, AclPermissionType.ANY
     )
-    assert [len(found) for found in done(boss.delete_acls([gone]))] == [1]
-    assert code(sent(producer, topic)) == KafkaError.TOPIC_AUTHORIZATION_FAILED
+    assert [len(found) for found in results(superuser.delete_acls([gone]))] == [1]
+    assert code(deliver(producer, topic)) == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 
-def test_a_consumer_sees_what_it_may(tierd: Secured, boss: AdminClient) -> None:
-    done(boss.create_topics([NewTopic("seen", 1), NewTopic("secret", 1)]))
+def test_consumer_sees_only_authorized_topics(tierd: Secured, superuser: AdminClient) -> None:
+    results(superuser.create_topics([NewTopic("seen", 1), NewTopic("secret", 1)]))
     writer = Producer({"bootstrap.servers": tierd.daemon.address})
     for topic in ("seen", "secret"):
-        assert sent(writer, topic) is None
+        assert deliver(writer, topic) is None
     conf = tierd.librdkafka("BOTH", "PLAIN") | {"group.id": "readers", "auto.offset.reset": "earliest"}
     consumer = Consumer(conf)
     consumer.subscribe(["^se.*"])
-    heard: list[int | None] = []
-    tiers.until("an error", lambda: bool(heard.append(_error(consumer)) or heard[-1]))
-    assert heard[-1] == KafkaError.GROUP_AUTHORIZATION_FAILED
+    errors: list[int | None] = []
+    tiers.until("an error", lambda: bool(errors.append(_error(consumer)) or errors[-1]))
+    assert errors[-1] == KafkaError.GROUP_AUTHORIZATION_FAILED
     consumer.close()
-    done(boss.create_acls([rule(ResourceType.GROUP, "readers", READ), rule(ResourceType.TOPIC, "seen", READ)]))
+    results(superuser.create_acls([rule(ResourceType.GROUP, "readers", READ), rule(ResourceType.TOPIC, "seen", READ)]))
     consumer = Consumer(conf)
     consumer.subscribe(["^se.*"])
     got = []
     tiers.until("a record that may be read", lambda: bool(got.append(consumer.poll(1)) or got[-1]))
-    assert [(one.topic(), one.error()) for one in got if one] == [("seen", None)]
-    assert {one.topic for one in consumer.assignment()} == {"seen"}
+    assert [(item.topic(), item.error()) for item in got if item] == [("seen", None)]
+    assert {item.topic for item in consumer.assignment()} == {"seen"}
     shown = AdminClient(tierd.librdkafka("BOTH", "PLAIN")).list_topics(timeout=30).topics
     assert "seen" in shown
     assert "secret" not in shown
     consumer.close()
 
 
-def test_an_administrator_needs_rights(tierd: Secured, boss: AdminClient) -> None:
+def test_admin_operations_need_acls(tierd: Secured, superuser: AdminClient) -> None:
     alice = AdminClient(tierd.librdkafka("BOTH", "SCRAM-SHA-512"))
     for act in (
-        lambda: done(alice.create_topics([NewTopic("hers", 1)])),
-        lambda: done(alice.create_acls([rule(ResourceType.TOPIC, "hers", READ)])),
+        lambda: results(alice.create_topics([NewTopic("hers", 1)])),
+        lambda: results(alice.create_acls([rule(ResourceType.TOPIC, "hers", READ)])),
     ):
         with pytest.raises(KafkaException) as refused:
             act()
@@ -127,27 +131,27 @@ def test_an_administrator_needs_rights(tierd: Secured, boss: AdminClient) -> Non
             KafkaError.TOPIC_AUTHORIZATION_FAILED,
             KafkaError.CLUSTER_AUTHORIZATION_FAILED,
         )
-    assert alice.describe_acls(_every()).result(30) == []  # librdkafka says nothing of the error
-    made = rule(ResourceType.BROKER, "kafka-cluster", AclOperation.DESCRIBE)
-    done(boss.create_acls([made]))
-    assert made in alice.describe_acls(_every()).result(30)
+    assert alice.describe_acls(_match_all()).result(30) == []  # librdkafka does not report the error
+    created = rule(ResourceType.BROKER, "kafka-cluster", AclOperation.DESCRIBE)
+    results(superuser.create_acls([created]))
+    assert created in alice.describe_acls(_match_all()).result(30)
 
 
-def test_what_was_done_is_written_down(tierd: Secured, boss: AdminClient) -> None:
-    """Also what is done by hand, beside all clients."""
+def test_changes_are_written_to_the_audit_log(tierd: Secured, superuser: AdminClient) -> None:
+    """This includes changes made through the control socket."""
     (tierd.folder / "password").write_text("another secret")
     tierd.daemon.verb("users", "add", "dave", "--password-file", str(tierd.folder / "password"))
-    done(boss.create_topics([NewTopic("told", 1)]))
+    results(superuser.create_topics([NewTopic("told", 1)]))
     text = (tierd.folder.parent / "audit.log").read_text()
-    told = [json.loads(line) for line in text.splitlines()]
-    (by_hand,) = [line for line in told if line["event"] == "alter user"]
-    assert (by_hand["user"], by_hand["principal"], by_hand["outcome"]) == ("dave", None, "OK")
-    (made,) = [line for line in told if line.get("topic") == "told"]
-    assert (made["principal"], made["listener"], made["outcome"]) == ("User:ANONYMOUS", "PLAINTEXT", "OK")
+    entries = [json.loads(line) for line in text.splitlines()]
+    (control_entry,) = [line for line in entries if line["event"] == "alter user"]
+    assert (control_entry["user"], control_entry["principal"], control_entry["outcome"]) == ("dave", None, "OK")
+    (created,) = [line for line in entries if line.get("topic") == "told"]
+    assert (created["principal"], created["listener"], created["outcome"]) == ("User:ANONYMOUS", "PLAINTEXT", "OK")
     assert "another secret" not in text
 
 
-def _every() -> AclBindingFilter:
+def _match_all() -> AclBindingFilter:
     return AclBindingFilter(
         ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY
     )

@@ -1,4 +1,4 @@
-"""kafka-acls and kafka-configs say of rules and quotas what they say of a real Kafka (kit/access_tools)."""
+"""kafka-acls and kafka-configs print the same for tierd as in the recording of a real Kafka."""
 
 import json
 from collections.abc import Iterator
@@ -12,17 +12,17 @@ from kit.daemon import running
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(300)]
 
 RECORDED: dict[str, Any] = json.loads(access_tools.RECORDING.read_text())
-HELD = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
+ACL_OPTIONS = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
 
 
 @pytest.fixture(scope="module")
-def said(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
+def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
     folder = tmp_path_factory.mktemp("access")
-    with running(folder / "data", None, *HELD) as daemon, tools.running(daemon.address, folder) as kafka:
+    with running(folder / "data", None, *ACL_OPTIONS) as daemon, tools.running(daemon.address, folder) as kafka:
         yield access_tools.said_by(kafka)
         assert daemon.stop() == 0
 
 
 @pytest.mark.parametrize("use", RECORDED)
-def test_the_tools_find_what_they_know(said: dict[str, Any], use: str) -> None:
-    assert said[use] == RECORDED[use]
+def test_tool_output_matches_the_recording(outputs: dict[str, Any], use: str) -> None:
+    assert outputs[use] == RECORDED[use]

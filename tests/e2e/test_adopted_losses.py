@@ -14,27 +14,27 @@ pytestmark = pytest.mark.e2e
 
 
 def test_intact_records_are_restored_and_lost_ones_fail_verification(tmp_path, capsys):
-    place = Importing(capsys, tmp_path)
-    write_segment(write_partition(place.source, "end-0", [0, 10, 20, 30]), 20, range(20, 25))
+    importing = Importing(capsys, tmp_path)
+    write_segment(write_partition(importing.source, "end-0", [0, 10, 20, 30]), 20, range(20, 25))
     # Format v0 has no time index, so only the offset index proves this truncation.
-    middle, message_bytes = write_partition(place.source, "middle-0", [0, 10, 20, 30], v0), len(v0([10]))
+    middle, message_bytes = write_partition(importing.source, "middle-0", [0, 10, 20, 30], v0), len(v0([10]))
     os.truncate(middle / f"{10:020}.log", 4 * message_bytes)
     (middle / f"{10:020}.index").write_bytes(struct.pack(">ii", 8, 8 * message_bytes))
-    (place.source / "recovery-point-offset-checkpoint").write_text("0\n2\nend 0 30\nmiddle 0 30\n")
+    (importing.source / "recovery-point-offset-checkpoint").write_text("0\n2\nend 0 30\nmiddle 0 30\n")
 
-    with running(place.source, place.remote) as daemon:
+    with running(importing.source, importing.remote) as daemon:
         for command in (("copy", "--wait", "--roll"), ("evict",)):
             assert tierd(capsys, *command, *daemon.place).code == 0
         assert daemon.stop() == 0
 
-    report = json.loads(place.verify("--json").out)
+    report = json.loads(importing.verify("--json").out)
     failures = {
-        row["topic"]: [(one["start"], one["stop"]) for one in row["ranges"] if one["verdict"] != "OK"]
+        row["topic"]: [(checked["start"], checked["stop"]) for checked in row["ranges"] if checked["verdict"] != "OK"]
         for row in report["partitions"]
         if row["verdict"] == "FAILURE"
     }
     assert failures == {"end": [(25, 30)], "middle": [(14, 20)]}
-    assert tierd(capsys, "restore", "--remote", place.remote, "--to", tmp_path / "to").code == 1
+    assert tierd(capsys, "restore", "--remote", importing.remote, "--to", tmp_path / "to").code == 1
     for name, offsets in (("end-0", range(25)), ("middle-0", [*range(14), *range(20, 30)])):
         logs = sorted((tmp_path / "to" / name).glob("*.log"))
         assert records_in(b"".join(path.read_bytes() for path in logs)) == expected(offsets)

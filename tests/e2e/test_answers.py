@@ -1,4 +1,4 @@
-"""The recorded answers of a real Kafka, asked of tierd on the same files: all local, then from the bucket."""
+"""tierd gives Kafka's recorded responses on the same files, first from local disk and then from the bucket."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -27,7 +27,7 @@ def adopted(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Daemon]:
         yield stack.enter_context(running(tmp_path / "data", remote, *sets, env=env))
 
 
-def test_tierd_answers_as_kafka_did(adopted: Daemon, figure: Callable[[str], None]) -> None:
+def test_responses_match_kafkas_recording(adopted: Daemon, figure: Callable[[str], None]) -> None:
     recording = golden("kafka") / "final.answers.jsonl"
     local = check(adopted.address, recording)
     print(f"all local\n{local}")

@@ -1,4 +1,4 @@
-"""`tierd archive` on a bucket that tierd has written from a real Kafka's files, and a real client beside it."""
+"""`tierd archive` serves real clients from a bucket that tierd filled with Kafka's files."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -27,19 +27,19 @@ class Archived:
     bucket: Path
     before: dict[str, tuple[int, bytes]]
     ends: dict[str, int]
-    """Of the log that was copied."""
+    """The remote end offset of each topic."""
 
 
 @pytest.fixture(scope="module")
 def archived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Archived]:
-    """All closed segments of a directory that a real Kafka wrote are in the bucket, and their owner is gone."""
+    """An archive-mode daemon on the closed segments of a Kafka directory. The bucket's owner has stopped."""
     root = tmp_path_factory.mktemp("archive")
     shutil.copytree(golden("kafka") / "final", root / "data")
     sets = ["--set", "remote.head.interval.ms=100"]
     with running(root / "data", f"file:{root / 'bucket'}", *sets) as owner:
         owner.verb("copy", "--wait", "--roll", expect=None)
         rows = owner.status()["partitions"]
-        until("every head", lambda: all(_is_told(in_folder(root / "bucket"), row) for row in rows))
+        until("every head", lambda: all(_is_head_current(in_folder(root / "bucket"), row) for row in rows))
         assert owner.stop() == 0
     before = tree(root / "bucket")
     daemon = ArchiveDaemon(root / "archive", f"file:{root / 'bucket'}", root / "archive-state")
@@ -49,8 +49,8 @@ def archived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Archived]:
         daemon.kill()
 
 
-def _is_told(remotely: Remotely, row: dict[str, Any]) -> bool:
-    """Whether the bucket's head says what the owner knows: only there are log starts and ranges without records."""
+def _is_head_current(remotely: Remotely, row: dict[str, Any]) -> bool:
+    """Whether the head matches the owner's status. Only heads record log start offsets and ranges without records."""
     if row["copied_to"] is None:
         return True
     bucket = remotely.bucket
@@ -59,15 +59,15 @@ def _is_told(remotely: Remotely, row: dict[str, Any]) -> bool:
     return stored is not None and (stored.head.copied_to, stored.head.log_start) == (row["copied_to"], row["log_start"])
 
 
-def test_an_archive_answers_as_kafka_did(archived: Archived, figure: Callable[[str], None]) -> None:
-    """All but the topic whose end is held back by a transaction that hangs: its last records are in no bucket."""
+def test_responses_match_kafkas_recording(archived: Archived, figure: Callable[[str], None]) -> None:
+    """The topic with a hanging transaction is excluded, because its last records were never uploaded."""
     topics = set(archived.ends) - {"hanging", "__consumer_offsets", "__transaction_state"}
     report = check(archived.daemon.address, golden("kafka") / "final.answers.jsonl", evicted=True, topics=topics)
     figure(f"Kafka's recorded answers, from an archive: {report.agreed} of {report.asked} agree")
     assert report.agreed == report.asked >= 3_500, str(report)
 
 
-def test_its_status_shows_it(archived: Archived) -> None:
+def test_status_lists_the_archived_partitions(archived: Archived) -> None:
     shown = {row["topic"]: row for row in archived.daemon.status()["partitions"]}
     for topic, end in archived.ends.items():
         if topic in shown and end is not None and not topic.startswith("__"):
@@ -77,8 +77,8 @@ def test_its_status_shows_it(archived: Archived) -> None:
     assert "archive" in archived.daemon.verb("evict", expect=2).stderr
 
 
-def test_a_real_client_reads_on_where_its_group_was(archived: Archived) -> None:
-    """Half of it, then the other half as another consumer of the group; and nothing of that is in the bucket."""
+def test_consumer_resumes_from_its_committed_offset(archived: Archived) -> None:
+    """A second consumer of the group reads the rest, and no offset is written to the bucket."""
     topic = next(name for name, end in archived.ends.items() if end and end > 100 and not name.startswith("__"))
     seen: list[int] = []
     for stop_at in (50, None):
@@ -102,7 +102,7 @@ def test_a_real_client_reads_on_where_its_group_was(archived: Archived) -> None:
 
 
 def _read(consumer: confluent_kafka.Consumer, stop_at: int | None) -> list[int]:
-    """Offsets up to the end, or so many, which are committed then."""
+    """Return the offsets up to the end, or the first *stop_at*, which are then committed."""
     seen: list[int] = []
     while stop_at is None or len(seen) < stop_at:
         message = consumer.poll(30)
@@ -118,7 +118,7 @@ def _read(consumer: confluent_kafka.Consumer, stop_at: int | None) -> list[int]:
     return seen
 
 
-def test_a_real_producer_is_refused(archived: Archived) -> None:
+def test_producer_is_rejected(archived: Archived) -> None:
     errors: list[confluent_kafka.KafkaError | None] = []
     producer = confluent_kafka.Producer(
         {"bootstrap.servers": archived.daemon.address, "enable.idempotence": True, "log_level": 0}

@@ -1,4 +1,4 @@
-"""Verbs that only ask, beside a daemon and without one: what retention will let go, why a segment is where it is."""
+"""`tierd why` and `tierd retention`, with a running daemon, with a stopped one, and with only the bucket."""
 
 import json
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ LIMITS = {"retention_bytes": "2500000", "local_retention_bytes": "1200000"}
 def place(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest, bucket_kind: str
 ) -> Iterator[tuple[Daemon, Remotely]]:
-    """Topic `t`: five segments in the bucket and on the disk, and limits that no pass has looked at yet. `local` is not
+    """Topic `t` has five segments in both tiers, and limits that retention has not applied yet. Topic `local` is not
     tiered."""
     folder = tmp_path_factory.mktemp("asking")
     bucket: Remotely = in_folder(folder) if bucket_kind == "file" else request.getfixturevalue("weed_bucket")
@@ -34,20 +34,20 @@ def place(
         fill(daemon, "t", 4)
         fill(daemon, "local", 3)
         copy(daemon, roll=True)
-        alter(daemon, "t", **LIMITS)  # not sooner: what is copied is looked at at once
+        alter(daemon, "t", **LIMITS)  # set after the upload, which triggers retention immediately
         get = bucket.bucket.store.get
         until("the settings", lambda: any(b"2500000" in get(key) for key in bucket.named("tierd/topics/t-*")))
         yield daemon, bucket
 
 
 def why(capsys: pytest.CaptureFixture[str], daemon: Daemon, partition: str, *words: str) -> dict[str, Any] | None:
-    ended = tierd(capsys, "why", partition, *words, "--json", *daemon.place)
-    assert ended.code == 0, ended.err
-    found: dict[str, Any] | None = json.loads(ended.out)["why"]
+    result = tierd(capsys, "why", partition, *words, "--json", *daemon.place)
+    assert result.code == 0, result.err
+    found: dict[str, Any] | None = json.loads(result.out)["why"]
     return found
 
 
-def test_the_reason_is_named_with_the_fact_behind_it(
+def test_why_reports_the_reason_and_its_details(
     place: tuple[Daemon, Remotely], capsys: pytest.CaptureFixture[str]
 ) -> None:
     daemon, _ = place
@@ -55,7 +55,7 @@ def test_the_reason_is_named_with_the_fact_behind_it(
     on_disk, in_bucket = why(capsys, daemon, "t-0", "--local"), why(capsys, daemon, "t-0", "--remote")
     assert on_disk is not None
     assert in_bucket is not None
-    assert (on_disk["reason"], on_disk["detail"]) == ("due", "local.retention.bytes lets it go")
+    assert (on_disk["reason"], on_disk["detail"]) == ("due", "the segment has exceeded local.retention.bytes")
     assert (in_bucket["reason"], in_bucket["start"]) == ("due", 0)
     not_tiered = why(capsys, daemon, "local-0")
     assert not_tiered is not None
@@ -72,9 +72,9 @@ def test_the_reason_is_named_with_the_fact_behind_it(
     assert (pinned["reason"], pinned["start"]) == ("pinned", 0)
     assert "transactional id writer-7, open since 20" in pinned["detail"]
     assert "end the transaction" in pinned["next"]
-    ended = tierd(capsys, "why", "tx-0", "--local", *daemon.place)
-    assert [line.split(":")[0] for line in ended.out.splitlines()] == ["tx-0", "reason", "next"]
-    assert "reason: pinned: it is not in the bucket: " in ended.out
+    result = tierd(capsys, "why", "tx-0", "--local", *daemon.place)
+    assert [line.split(":")[0] for line in result.out.splitlines()] == ["tx-0", "reason", "next"]
+    assert "reason: pinned: the segment is not in the bucket: " in result.out
     producer.abort_transaction(60)
     assert tierd(capsys, "why", "nothing-0", *daemon.place).code == 2
 
@@ -82,43 +82,43 @@ def test_the_reason_is_named_with_the_fact_behind_it(
 def rows(document: dict[str, Any], topic: str, tier: str) -> list[tuple[int, int, str]]:
     return [
         (row["start"], row["stop"], row["rule"])
-        for one in document["partitions"]
-        if one["topic"] == topic
-        for row in one["rows"]
+        for partition in document["partitions"]
+        if partition["topic"] == topic
+        for row in partition["rows"]
         if row["tier"] == tier
     ]
 
 
-def test_a_daemon_its_files_and_the_bucket_alone_say_the_same(
+def test_retention_preview_is_the_same_from_daemon_files_and_bucket(
     place: tuple[Daemon, Remotely], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon, bucket = place
     for name, value in bucket.env.items():
         monkeypatch.setenv(name, value)
 
-    def asked(*where: str | Path) -> dict[str, Any]:
-        ended = tierd(capsys, "retention", "--dry-run", "--json", *where)
-        assert ended.code == 0, ended.err
-        document: dict[str, Any] = json.loads(ended.out)
+    def preview(*where: str | Path) -> dict[str, Any]:
+        result = tierd(capsys, "retention", "--dry-run", "--json", *where)
+        assert result.code == 0, result.err
+        document: dict[str, Any] = json.loads(result.out)
         return document
 
-    beside = asked(*daemon.place)
-    assert beside["running"]
-    assert beside["trouble"] is None
+    online = preview(*daemon.place)
+    assert online["running"]
+    assert online["trouble"] is None
     assert daemon.stop() == 0
-    without = asked(*daemon.place)
-    assert not without["running"]
+    offline = preview(*daemon.place)
+    assert not offline["running"]
     stopped = why(capsys, daemon, "t-0", "--local")
     assert stopped is not None
     assert (stopped["reason"], stopped["detail"]) == ("unknown", "tierd is not running")
-    alone = asked("--remote", bucket.url, *bucket.config(daemon.data.with_name("tierd.toml")))
-    assert {one["topic"] for one in alone["partitions"]} == {"t"}
+    bucket_only = preview("--remote", bucket.url, *bucket.config(daemon.data.with_name("tierd.toml")))
+    assert {row["topic"] for row in bucket_only["partitions"]} == {"t"}
 
-    (found,) = (one for one in beside["partitions"] if one["topic"] == "t")
+    (found,) = (row for row in online["partitions"] if row["topic"] == "t")
     assert found["log_start_then"] > 0
     assert found["local_bytes"] > found["log_bytes"] > 0
     for topic, tier in (("t", "local"), ("t", "remote"), ("local", "local")):
-        assert rows(beside, topic, tier) == rows(without, topic, tier) != []
-    assert {rule for _, _, rule in rows(beside, "t", "local")} == {"retention.bytes", "local.retention.bytes"}
-    assert {rule for _, _, rule in rows(beside, "local", "local")} == {"retention.bytes"}
-    assert rows(alone, "t", "remote") == rows(beside, "t", "remote")
+        assert rows(online, topic, tier) == rows(offline, topic, tier) != []
+    assert {rule for _, _, rule in rows(online, "t", "local")} == {"retention.bytes", "local.retention.bytes"}
+    assert {rule for _, _, rule in rows(online, "local", "local")} == {"retention.bytes"}
+    assert rows(bucket_only, "t", "remote") == rows(online, "t", "remote")

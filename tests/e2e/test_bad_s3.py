@@ -1,4 +1,4 @@
-"""One partition whose requests hang or fail stops no other, and status says in words what happens to it."""
+"""Hanging or failing uploads of one partition do not block the others, and status reports them."""
 
 from pathlib import Path
 
@@ -22,11 +22,11 @@ SETS = (
 )
 
 
-def test_one_bad_partition_stops_no_other(tmp_path: Path, weed_server: Weed) -> None:
-    def of_the_bad_one(request: Asked) -> bool:
+def test_failing_partition_does_not_block_others(tmp_path: Path, weed_server: Weed) -> None:
+    def is_bad_upload(request: Asked) -> bool:
         return request.method == "PUT" and f"/{BAD}-" in request.path
 
-    plan = always([Fault.STALL, Fault.DRIP, Fault.INTERNAL], only=of_the_bad_one)
+    plan = always([Fault.STALL, Fault.DRIP, Fault.INTERNAL], only=is_bad_upload)
     remotely = bucket.in_weed(weed_server, "one-bad")
     with bad_s3(weed_server.endpoint, plan) as bad:
         sets = (*SETS, "--set", f"remote.s3.endpoint={bad.endpoint}")
@@ -39,7 +39,7 @@ def test_one_bad_partition_stops_no_other(tmp_path: Path, weed_server: Weed) -> 
                 tiers.until(f"{topic} is copied", lambda topic=topic: tierd.partition(topic)["copied_to"])  # type: ignore[misc]
             assert not tierd.partition(BAD)["copied_to"]
             waiting = tiers.until(
-                "it is said why",
+                "status reports the retry",
                 lambda: (now := tierd.partition(BAD)["waiting"]) and now["reason"] == "retrying" and now,
             )
             assert "failed" in waiting["detail"]

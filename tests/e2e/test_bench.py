@@ -1,4 +1,4 @@
-"""`python -m bench` measures what it says, and its table holds what was measured."""
+"""`python -m bench` runs, and its tables contain the measured values."""
 
 import json
 import subprocess
@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.e2e
-def test_a_small_run_of_the_command(tmp_path: Path) -> None:
+def test_produce_and_fetch_benchmarks_run(tmp_path: Path) -> None:
     figures = tmp_path / "figures.json"
     words = ["produce-64k", "fetch-1m", "--no-kafka", "--mib", "8", "--rounds", "1", "--json", str(figures)]
     done = subprocess.run(
@@ -50,7 +50,7 @@ def test_a_small_run_of_the_command(tmp_path: Path) -> None:
 
 @pytest.mark.e2e
 @pytest.mark.full
-def test_small_runs_of_opening_and_cleaning(tmp_path: Path) -> None:
+def test_startup_and_compaction_benchmarks_run(tmp_path: Path) -> None:
     figures = tmp_path / "figures.json"
     words = ["recovery", "start", "compaction-1k", "--no-kafka", "--cold", "--segments", "20", "--mib", "130"]
     done = subprocess.run(
@@ -62,16 +62,16 @@ def test_small_runs_of_opening_and_cleaning(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    recovery, many, one, cleaned = json.loads(figures.read_text())["rows"]
+    recovery, many, single, cleaned = json.loads(figures.read_text())["rows"]
     assert recovery["row"] == "recovery, 16 KiB batches, cold"
     assert recovery["mb_per_s"][1] > 0
     assert (cleaned["row"], set(cleaned["cpu_by_process"])) == ("compaction, 1024 B records", {"broker", "worker"})
-    assert (many["row"], one["server"]) == ("start, 20 closed segments", "tierd, 1 closed segment")
+    assert (many["row"], single["server"]) == ("start, 20 closed segments", "tierd, 1 closed segment")
     assert many["ready_s"][1] > 0
-    assert many["read_mib"] - one["read_mib"] < 1
+    assert many["read_mib"] - single["read_mib"] < 1
 
 
-def test_lines_are_medians_and_ratios_of_medians() -> None:
+def test_summaries_are_medians_and_ratios_of_medians() -> None:
     def sample(seconds: float, cpu_s: float) -> Sample:
         return Sample(GIB, seconds, {"broker": cpu_s, "tierer": 2 * cpu_s}, requests=150)
 
@@ -102,18 +102,18 @@ def test_lines_are_medians_and_ratios_of_medians() -> None:
     get, ours = summarize_latency(first)
     assert (get["p50_ms"], get["p99_ms"]) == (50, 99)
     assert (ours["p50_ms"], ours["of_bare"]) == (100, 2)
-    begun = StartupResult(
+    startup = StartupResult(
         name="start",
         samples={"tierd": [Sample(MIB * n, float(n), {"broker": 2.0 * n}) for n in (1, 2, 4)]},
         private_mib={"tierd": {"broker": 40.0}},
     )
-    (line,) = summarize_startup(begun)
+    (line,) = summarize_startup(startup)
     assert (line["ready_s"], line["cpu_s"], line["read_mib"]) == ([1, 2, 4], [2, 4, 8], 2)
-    assert "| start | tierd | 2.00 (1.00-4.00) | 2.0 | 4.00 (2.00-8.00) | broker 40 |" in markdown([begun])
-    assert len(json.loads(as_json([row, first, begun], "a machine"))["rows"]) == 6
+    assert "| start | tierd | 2.00 (1.00-4.00) | 2.0 | 4.00 (2.00-8.00) | broker 40 |" in markdown([startup])
+    assert len(json.loads(as_json([row, first, startup], "a machine"))["rows"]) == 6
 
 
-def test_rounds_are_interleaved_and_the_first_does_not_count() -> None:
+def test_rounds_are_interleaved_after_a_warm_up() -> None:
     order: list[str] = []
 
     def run(name: str) -> Sample:
@@ -127,7 +127,7 @@ def test_rounds_are_interleaved_and_the_first_does_not_count() -> None:
 
 
 @pytest.mark.parametrize("size", [64 * 1024, MIB])
-def test_batches_are_as_large_as_they_say(size: int) -> None:
+def test_batches_have_the_requested_size(size: int) -> None:
     raw = memoryview(bytearray(batch_of(size)))
     header = parse_header(raw)
     assert 0.95 * size < len(raw) <= size
@@ -141,7 +141,7 @@ def test_batches_are_as_large_as_they_say(size: int) -> None:
 def test_many_connections_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, tls: bool) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS", (1, 20))
     monkeypatch.setattr(connections, "WARM_SECONDS", 0.2)
-    monkeypatch.setattr(connections.Work.ask, "__kwdefaults__", {"kind": None, "seconds": 0.2})
+    monkeypatch.setattr(connections._Workload.send_requests, "__kwdefaults__", {"kind": None, "seconds": 0.2})
     run = RunOptions(tmp_path, MIB, 1, lambda text: None, with_kafka=False)
     found = connections.measure_connections(run, kind, tls=tls)
     shown = [line for row in found for line in connections.summarize(row)]

@@ -1,4 +1,4 @@
-"""The bucket is away: tierd starts, accepts and serves; nothing leaves the disk until the bucket is back."""
+"""tierd serves without evicting while the bucket is unreachable, and rebuilds a lost or corrupt catalog."""
 
 import shutil
 from pathlib import Path
@@ -14,7 +14,7 @@ NOWHERE = "s3://nobody/tier/"
 ENV = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "y"}
 
 
-def test_a_start_without_the_bucket_serves_and_evicts_nothing(tmp_path: Path) -> None:
+def test_startup_without_the_bucket_serves_and_evicts_nothing(tmp_path: Path) -> None:
     sets = ["--set", "remote.s3.endpoint=http://127.0.0.1:9", "--set", "segment.bytes=1MiB"]
     daemon = Daemon(tmp_path / "data", NOWHERE, None, sets, env=ENV)
     sent = list(traffic.stream("away", 0, 3000, 1000))
@@ -35,7 +35,7 @@ def test_a_start_without_the_bucket_serves_and_evicts_nothing(tmp_path: Path) ->
         daemon.kill()
 
 
-def test_a_state_directory_without_its_catalog_is_rebuilt_from_the_bucket(tmp_path: Path) -> None:
+def test_missing_catalog_is_rebuilt_from_the_bucket(tmp_path: Path) -> None:
     sent = list(traffic.stream("kept", 0, 5000, 1000))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--set", "segment.bytes=1MiB") as tierd:
         traffic.produce_confluent(tierd.address, "kept", sent)
@@ -54,7 +54,7 @@ def test_a_state_directory_without_its_catalog_is_rebuilt_from_the_bucket(tmp_pa
         }
 
 
-def test_a_broken_catalog_is_kept_aside_and_made_again(tmp_path: Path) -> None:
+def test_corrupt_catalog_is_quarantined_and_rebuilt(tmp_path: Path) -> None:
     sent = list(traffic.stream("kept", 0, 3000, 1000))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--set", "segment.bytes=1MiB") as tierd:
         traffic.produce_confluent(tierd.address, "kept", sent)

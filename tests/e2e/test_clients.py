@@ -1,4 +1,4 @@
-"""Real clients, unmodified: idempotent produce, a group, seeks and times, before and after the data left the disk."""
+"""Unmodified clients produce, consume in a group, and seek by offset and time, before and after eviction."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,8 +20,8 @@ def tierd(tmp_path: Path) -> Iterator[Daemon]:
         assert daemon.stop() == 0
 
 
-def to_the_bucket(tierd: Daemon, topic: str) -> None:
-    """Everything but an empty active segment leaves the local disk."""
+def upload_and_evict(tierd: Daemon, topic: str) -> None:
+    """Upload and evict everything except an empty active segment."""
     tiers.copy(tierd, roll=True)
     tiers.evict(tierd)
     row = tierd.partition(topic)
@@ -51,7 +51,7 @@ def to_the_bucket(tierd: Daemon, topic: str) -> None:
         ),
     ],
 )
-def test_a_client_sees_one_log(
+def test_client_reads_the_same_log_from_both_tiers(
     tierd: Daemon,
     write: Callable[..., None],
     read: Callable[..., list[traffic.Message]],
@@ -66,12 +66,12 @@ def test_a_client_sees_one_log(
             assert traffic.digest(read(tierd.address, "c", start, RECORDS)) == traffic.digest(sent[start:]), where
             assert time(tierd.address, "c", traffic.T0_MS + start * traffic.STEP_MS) == start, where
         if where == "local":
-            to_the_bucket(tierd, "c")
+            upload_and_evict(tierd, "c")
 
 
 @pytest.mark.extra
-def test_kcat_sees_one_log(tierd: Daemon) -> None:
-    """It stamps records itself: what it reads at first is what must be there from then on."""
+def test_kcat_reads_the_same_log_from_both_tiers(tierd: Daemon) -> None:
+    """kcat sets the timestamps itself, so its first read is the reference."""
     given = list(traffic.stream("k", 0, RECORDS, 1000))
     kcat.produce(tierd.address, "k", given)
     sent = kcat.consume(tierd.address, "k", 0, RECORDS)
@@ -83,33 +83,33 @@ def test_kcat_sees_one_log(tierd: Daemon) -> None:
             first = next(m.offset for m in sent if m.timestamp_ms >= sent[start].timestamp_ms)
             assert kcat.offset_at(tierd.address, "k", sent[start].timestamp_ms) == first, where
         if where == "local":
-            to_the_bucket(tierd, "k")
+            upload_and_evict(tierd, "k")
 
 
 @pytest.mark.kafka
-def test_kafkas_own_tools_see_one_log(tierd: Daemon, tmp_path: Path) -> None:
+def test_kafka_tools_read_the_same_log_from_both_tiers(tierd: Daemon, tmp_path: Path) -> None:
     with tools.running(tierd.address, tmp_path) as kafkas:
 
-        def say(tool: str, *words: str) -> str:
-            said = kafkas.run(tool, *words)
-            assert said.status == 0, said
-            return said.text
+        def run_tool(tool: str, *words: str) -> str:
+            output = kafkas.run(tool, *words)
+            assert output.status == 0, output
+            return output.text
 
-        said = say("VerifiableProducer", "--topic", "j", "--max-messages", "3000", "--acks", "-1")
-        assert '"acked":3000' in said.replace(" ", "")
+        output = run_tool("VerifiableProducer", "--topic", "j", "--max-messages", "3000", "--acks", "-1")
+        assert '"acked":3000' in output.replace(" ", "")
         perf = ("--topic", "p", "--num-records", "20000", "--record-size", "500", "--throughput", "-1")
         props = (f"bootstrap.servers={tierd.address}", "acks=all", "enable.idempotence=true")
-        assert "20000 records sent" in say("ProducerPerformance", *perf, "--producer-props", *props)
+        assert "20000 records sent" in run_tool("ProducerPerformance", *perf, "--producer-props", *props)
         console = ("consumer.ConsoleConsumer", "--topic", "j")
         for where in ("local", "remote"):
             from_start = ("--from-beginning", "--max-messages", "3000", "--group", f"console-{where}")
-            lines = say(*console, *from_start).splitlines()
+            lines = run_tool(*console, *from_start).splitlines()
             assert [n for n in lines if n.isdigit()] == [str(n) for n in range(3000)], where
-            lines = say(*console, "--partition", "0", "--offset", "1500", "--max-messages", "1500").splitlines()
+            lines = run_tool(*console, "--partition", "0", "--offset", "1500", "--max-messages", "1500").splitlines()
             assert [n for n in lines if n.isdigit()] == [str(n) for n in range(1500, 3000)], where
-            read = say("ConsumerPerformance", "--topic", "p", "--num-records", "20000")
+            read = run_tool("ConsumerPerformance", "--topic", "p", "--num-records", "20000")
             assert "20000" in read.replace(",", " ").split(), read
-            assert "j:0:3000" in say("GetOffsetShell", "--topic", "j", "--time", "-1")
-            assert "j:0:0" in say("GetOffsetShell", "--topic", "j", "--time", "0")
+            assert "j:0:3000" in run_tool("GetOffsetShell", "--topic", "j", "--time", "-1")
+            assert "j:0:0" in run_tool("GetOffsetShell", "--topic", "j", "--time", "0")
             if where == "local":
-                to_the_bucket(tierd, "j")
+                upload_and_evict(tierd, "j")

@@ -1,4 +1,4 @@
-"""A whole tierd compacts while a real client writes and reads; with a bucket, what was cleaned is what is copied."""
+"""The daemon compacts while a real client writes and reads. With a bucket, segments are uploaded after cleaning."""
 
 import threading
 import time
@@ -31,7 +31,7 @@ def create(tierd: Daemon, topic: str, **config: str) -> None:
 
 
 def write(tierd: Daemon, topic: str, start: int = 0) -> dict[bytes, bytes]:
-    """RECORDS records over KEYS keys; every 13th is a tombstone. What is the latest of each key."""
+    """Produce RECORDS records over KEYS keys, every 13th a tombstone. Return the latest value of each key."""
     producer = Producer({"bootstrap.servers": tierd.address, "enable.idempotence": True, "batch.num.messages": 50})
     latest: dict[bytes, bytes | None] = {}
     for number in range(start, start + RECORDS):
@@ -60,7 +60,7 @@ def _read(tierd: Daemon, topic: str) -> Iterator[Message]:
         consumer.close()
 
 
-def known(messages: list[Message]) -> dict[bytes, bytes]:
+def latest_values(messages: list[Message]) -> dict[bytes, bytes]:
     offsets = [message.offset() for message in messages]
     assert offsets == sorted(set(offsets))
     latest = {message.key(): message.value() for message in messages}
@@ -74,30 +74,30 @@ def until(condition: Callable[[], bool], tierd: Daemon) -> None:
         threading.Event().wait(0.3)
 
 
-def test_a_compacted_topic_shrinks_and_keeps_the_latest(tmp_path: Path) -> None:
+def test_compacted_topic_shrinks_and_keeps_the_latest_values(tmp_path: Path) -> None:
     with running(tmp_path / "data", None, *QUICK) as tierd:
         create(tierd, "c")
         wanted = write(tierd, "c")
         until(lambda: tierd.partition("c")["local_bytes"] < 40_000, tierd)
         messages = read(tierd, "c")
-        assert known(messages) == wanted
+        assert latest_values(messages) == wanted
         assert len(messages) < RECORDS / 2
-        facts = tierd.partition("c")["compaction"]
-        assert facts["cleaned_to"] > 0
-        assert facts["dirty_ratio"] <= 0.1
-        assert facts["finished_ms"] > 0
-        assert facts["problem"] is None
+        stats = tierd.partition("c")["compaction"]
+        assert stats["cleaned_to"] > 0
+        assert stats["dirty_ratio"] <= 0.1
+        assert stats["finished_ms"] > 0
+        assert stats["problem"] is None
         wanted |= write(tierd, "c", RECORDS)
         assert tierd.stop() == 0
         tierd.start()
-        gone = known(read(tierd, "c"))
-        assert {key: gone[key] for key in gone if key in wanted} == gone
+        after_restart = latest_values(read(tierd, "c"))
+        assert {key: after_restart[key] for key in after_restart if key in wanted} == after_restart
         assert tierd.stop() == 0
     assert "cleaned" in tierd.log.read_text()
     assert "failed" not in tierd.log.read_text()
 
 
-def test_with_a_bucket_segments_are_copied_once_they_are_clean(tmp_path: Path) -> None:
+def test_segments_are_uploaded_after_they_are_cleaned(tmp_path: Path) -> None:
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *QUICK) as tierd:
         create(tierd, "c", **{"tierd.archive.max.age.ms": "3600000"})
         wanted = write(tierd, "c")
@@ -107,15 +107,15 @@ def test_with_a_bucket_segments_are_copied_once_they_are_clean(tmp_path: Path) -
         row = tierd.partition("c")
         assert row["local_start"] == row["copied_to"]
         messages = read(tierd, "c")
-        assert known(messages) == wanted
+        assert latest_values(messages) == wanted
         assert sum(message.offset() < row["local_start"] for message in messages) < RECORDS / 2
         assert tierd.stop() == 0
-    said = tierd.log.read_text()
-    assert "cleaned" in said
-    assert "failed" not in said
+    log_text = tierd.log.read_text()
+    assert "cleaned" in log_text
+    assert "failed" not in log_text
 
 
-def test_committed_offsets_are_compacted_and_found_again(tmp_path: Path) -> None:
+def test_committed_offsets_survive_compaction_and_restart(tmp_path: Path) -> None:
     settings = tmp_path / "tierd.toml"
     settings.write_text(
         "offsets.topic.num.partitions = 1\n"

@@ -1,4 +1,4 @@
-"""The consumer protocol (KIP-848) with a real client: two members share, tierd dies in the middle, one leaves."""
+"""The consumer group protocol (KIP-848) with a real client, including a daemon crash during a rebalance."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,17 +21,17 @@ SETS = ("--set", "group.consumer.heartbeat.interval.ms=200ms")
 def tierd(tmp_path: Path) -> Iterator[Daemon]:
     with running(tmp_path / "data", None, *SETS) as daemon:
         admin = AdminClient({"bootstrap.servers": daemon.address})
-        for made in admin.create_topics([NewTopic(TOPIC, PARTITIONS)]).values():
-            made.result(30)
+        for future in admin.create_topics([NewTopic(TOPIC, PARTITIONS)]).values():
+            future.result(30)
         yield daemon
         assert daemon.stop() == 0
 
 
 class Member:
-    """Takes part in the group when it is polled."""
+    """A consumer that takes part in the group whenever it is polled."""
 
     def __init__(self, tierd: Daemon, **config: Any) -> None:
-        self.got: list[tuple[int, int]] = []
+        self.received: list[tuple[int, int]] = []
         self._consumer = confluent_kafka.Consumer(
             {
                 "bootstrap.servers": tierd.address,
@@ -51,9 +51,9 @@ class Member:
             partition, offset = message.partition(), message.offset()
             assert partition is not None
             assert offset is not None
-            self.got.append((partition, offset))
+            self.received.append((partition, offset))
 
-    def reads(self) -> set[int]:
+    def assigned(self) -> set[int]:
         return {place.partition for place in self._consumer.assignment()}
 
     def commit(self) -> None:
@@ -63,10 +63,10 @@ class Member:
         self._consumer.close()
 
 
-def until_they_share(*members: Member) -> None:
-    """Together they read all, and nearly the same number each."""
+def wait_until_balanced(*members: Member) -> None:
+    """Poll until all partitions are assigned and evenly distributed."""
     while True:
-        shares = [member.reads() for member in members]
+        shares = [member.assigned() for member in members]
         if len(frozenset().union(*shares)) == PARTITIONS and max(map(len, shares)) == PARTITIONS // len(members):
             return
         for member in members:
@@ -80,42 +80,46 @@ def produce(tierd: Daemon) -> None:
     assert producer.flush(60) == 0
 
 
-def test_members_share_over_a_kill_in_the_middle_and_take_over(tierd: Daemon) -> None:
-    one = Member(tierd, **{"client.id": "one"})
-    until_they_share(one)
-    two = Member(tierd, **{"client.id": "two"})
-    while len(one.reads()) == PARTITIONS and not two.reads():
-        one.poll()
-        two.poll()
+def test_rebalance_survives_a_kill_and_a_member_leaving(tierd: Daemon) -> None:
+    first = Member(tierd, **{"client.id": "one"})
+    wait_until_balanced(first)
+    second = Member(tierd, **{"client.id": "two"})
+    while len(first.assigned()) == PARTITIONS and not second.assigned():
+        first.poll()
+        second.poll()
     tierd.kill()
     tierd.start()
-    until_they_share(one, two)
+    wait_until_balanced(first, second)
     produce(tierd)
-    while len(one.got) + len(two.got) < RECORDS:
-        one.poll()
-        two.poll()
-    assert len(set(one.got + two.got)) == len(one.got) + len(two.got), "nothing is read twice"
-    assert {len(member.got) for member in (one, two)} == {RECORDS // 2}
-    one.commit()
-    two.commit()
-    two.close()
-    until_they_share(one)
-    one.close()
+    while len(first.received) + len(second.received) < RECORDS:
+        first.poll()
+        second.poll()
+    assert len(set(first.received + second.received)) == len(first.received) + len(second.received), (
+        "nothing is read twice"
+    )
+    assert {len(member.received) for member in (first, second)} == {RECORDS // 2}
+    first.commit()
+    second.commit()
+    second.close()
+    wait_until_balanced(first)
+    first.close()
     late = Member(tierd)
-    until_they_share(late)
+    wait_until_balanced(late)
     produce(tierd)
-    while len(late.got) < RECORDS:
+    while len(late.received) < RECORDS:
         late.poll()
-    assert {offset >= RECORDS // PARTITIONS for _, offset in late.got} == {True}, "it goes on where the others stopped"
+    assert {offset >= RECORDS // PARTITIONS for _, offset in late.received} == {True}, (
+        "it resumes from the committed offsets"
+    )
     late.close()
 
 
-def test_both_protocols_take_turns_in_one_group(tierd: Daemon) -> None:
+def test_group_can_switch_between_both_protocols(tierd: Daemon) -> None:
     produce(tierd)
     for protocol in ("classic", "consumer", "classic"):
         member = Member(tierd, **{"group.protocol": protocol})
-        until_they_share(member)
-        while not member.got:
+        wait_until_balanced(member)
+        while not member.received:
             member.poll()
         member.commit()
         member.close()

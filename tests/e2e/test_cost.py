@@ -1,4 +1,4 @@
-"""`tierd cost` says what a real S3 server has counted, request by request; `tierd plan` foretells it."""
+"""`tierd cost` matches the request count of a real S3 server, and `tierd plan` predicts it."""
 
 import json
 from collections.abc import Iterator
@@ -29,13 +29,13 @@ SETTINGS = {
 
 @dataclass
 class Metered:
-    """Topic `big`, two segments of which one has two parts, and `small`; closed, not copied yet."""
+    """Topics `big` (two segments, one of them multipart) and `small`. Their segments are closed but not uploaded."""
 
     daemon: Daemon
     weed: Weed
     bucket: str
     before: int
-    """Requests that the server had counted for the bucket."""
+    """The server's request count for the bucket before the daemon started."""
     config: Path
     sent: list[Message] = field(default_factory=list)
 
@@ -43,10 +43,10 @@ class Metered:
     def counted(self) -> int:
         return self.weed.requests(self.bucket) - self.before
 
-    def ask(self, capsys: pytest.CaptureFixture[str], *words: str | Path) -> dict[str, Any]:
-        ended = tierd(capsys, *words, "--json", "--data", self.daemon.data, "-c", self.config)
-        assert ended.code == 0, ended.err
-        document: dict[str, Any] = json.loads(ended.out)
+    def run_json(self, capsys: pytest.CaptureFixture[str], *words: str | Path) -> dict[str, Any]:
+        result = tierd(capsys, *words, "--json", "--data", self.daemon.data, "-c", self.config)
+        assert result.code == 0, result.err
+        document: dict[str, Any] = json.loads(result.out)
         return document
 
 
@@ -66,58 +66,56 @@ def metered(weed_server: Weed, tmp_path: Path) -> Iterator[Metered]:
         yield found
 
 
-def test_what_is_planned_is_used_and_what_is_used_is_counted(
-    metered: Metered, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_plan_predicts_and_cost_counts_the_requests(metered: Metered, capsys: pytest.CaptureFixture[str]) -> None:
     daemon = metered.daemon
-    (planned,) = (one for one in metered.ask(capsys, "plan")["topics"] if one["topic"] == "big")
+    (planned,) = (row for row in metered.run_json(capsys, "plan")["topics"] if row["topic"] == "big")
     alter(daemon, "big", remote_log_copy_disable="false")
     copy(daemon, roll=True)
     evict(daemon)
     read_back(daemon, "big", metered.sent)
 
     def settled() -> dict[str, Any] | None:
-        """Between two looks at the bucket: the server's count before and after is the same."""
+        """Return the report if it matches the server's count and no request arrived meanwhile."""
         first = metered.counted
-        document = metered.ask(capsys, "cost")
+        document = metered.run_json(capsys, "cost")
         return document if document["total"]["requests"] == first == metered.counted else None
 
     document = until("the same count", settled)
     topics = {topic["topic"]: topic for topic in document["topics"]}
     assert topics.keys() == {"big", "small", None}
-    assert document["total"]["requests_cost"] == pytest.approx(sum(one["requests_cost"] for one in topics.values()))
+    assert document["total"]["requests_cost"] == pytest.approx(sum(row["requests_cost"] for row in topics.values()))
     check_plan(planned, topics["big"])
-    check_bytes_and_money(topics["big"], sum(len(one.value or b"") for one in metered.sent))
+    check_bytes_and_money(topics["big"], sum(len(row.value or b"") for row in metered.sent))
 
     assert 'tierd_bucket_requests_total{operation="UploadPart",topic="big"} 2.0' in http(daemon, "/metrics")
     assert daemon.stop() == 0
-    kept = metered.ask(capsys, "cost")
+    kept = metered.run_json(capsys, "cost")
     assert kept["total"]["requests"] >= document["total"]["requests"]
     assert kept["total"]["requests_cost"] >= document["total"]["requests_cost"]
-    assert metered.ask(capsys, "cost", "--month", "2001-01")["total"]["requests"] == 0
+    assert metered.run_json(capsys, "cost", "--month", "2001-01")["total"]["requests"] == 0
 
 
 def check_plan(planned: dict[str, Any], used: dict[str, Any]) -> None:
     wanted = planned["upload"]["requests"]
-    counted = {one["operation"]: one["requests"] for one in used["operations"]}
+    counted = {row["operation"]: row["requests"] for row in used["operations"]}
     assert (planned["segments"], planned["partitions"]) == (used["segments"], 1) == (2, 1)
     assert {name: counted[name] for name in wanted if name not in ("PutObject", "ListObjectsV2")} == {
         "CreateMultipartUpload": 1,
         "UploadPart": 2,
         "CompleteMultipartUpload": 1,
     }
-    # the plan has the head and the topic file once; until now they were written as often as there was time for it
+    # The plan counts the head and the topic file once; the daemon may have written them several times.
     assert -2 <= counted["PutObject"] - wanted["PutObject"] <= 8
     assert planned["stored_bytes"] == pytest.approx(used["stored_bytes"], rel=0.01)
 
 
 def check_bytes_and_money(used: dict[str, Any], log_bytes: int) -> None:
-    counted = {one["operation"]: one for one in used["operations"]}
+    counted = {row["operation"]: row for row in used["operations"]}
     assert counted["UploadPart"]["sent_bytes"] + counted["PutObject"]["sent_bytes"] > log_bytes
     assert counted["GetObject"]["received_bytes"] > log_bytes
     assert used["stored_bytes"] <= used["sent_bytes"]
-    writes = sum(one["requests"] for one in used["operations"] if one["class"] == "write")
-    reads = sum(one["requests"] for one in used["operations"] if one["class"] == "read")
+    writes = sum(row["requests"] for row in used["operations"] if row["class"] == "write")
+    reads = sum(row["requests"] for row in used["operations"] if row["class"] == "read")
     assert used["requests_cost"] == pytest.approx((2 * writes + reads) / 1000)
     assert used["egress_cost"] == pytest.approx(used["received_bytes"] / 2**20)
     assert used["storage_cost_per_month"] == pytest.approx(used["stored_bytes"] / 2**20)

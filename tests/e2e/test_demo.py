@@ -1,4 +1,4 @@
-"""`tierd demo` as its users run it."""
+"""`tierd demo`, run as a separate process."""
 
 import json
 import subprocess
@@ -10,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.e2e
 
 
-def test_the_demo_reads_all_back_from_both_tiers(tmp_path: Path) -> None:
+def test_demo_reads_all_records_back_from_both_tiers(tmp_path: Path) -> None:
     words = [sys.executable, "-m", "tierd", "demo", "--mib", "32", "--dir", str(tmp_path / "demo"), "--json"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=110, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""A whole tierd over several real disks: one fails, one is not mounted, one is lost."""
+"""The daemon on several real disks, of which one fails, is not mounted, or is lost."""
 
 import json
 from pathlib import Path
@@ -15,10 +15,10 @@ from tierd.wire.errors import ErrorCode
 pytestmark = pytest.mark.e2e
 
 
-# Failing.
+# Disk failures.
 
 
-def test_a_failing_disk_takes_only_its_own_partitions_away(tmp_path: Path) -> None:
+def test_disk_failure_takes_only_its_partitions_offline(tmp_path: Path) -> None:
     options = [*sets(http_address="127.0.0.1:0", segment_bytes="1MiB")]
     good, state = tmp_path / "good", tmp_path / "state"
     with (
@@ -45,9 +45,12 @@ def test_a_failing_disk_takes_only_its_own_partitions_away(tmp_path: Path) -> No
         metrics = tiers.http(daemon, "/metrics")
         assert f'tierd_directory_offline{{directory="{disk.path / "data"}"}} 1.0' in metrics
         assert f'tierd_directory_offline{{directory="{good}"}} 0.0' in metrics
-        told = health(daemon)
-        assert (told["status"], len(told["reasons"])) == ("degraded", 1 + len(bad))  # the directory, and what is in it
-        assert all(any(reason.startswith(f"t-{number}: is offline") for reason in told["reasons"]) for number in bad)
+        report = health(daemon)
+        assert (report["status"], len(report["reasons"])) == (
+            "degraded",
+            1 + len(bad),
+        )  # the directory and its partitions
+        assert all(any(reason.startswith(f"t-{number}: is offline") for reason in report["reasons"]) for number in bad)
         assert 'tierd_archiving_failures{operation="archive"} 2.0' in metrics
         assert "the partition is offline" in daemon.verb("copy", "--wait", expect=3).stderr
         assert daemon.stop() == 0
@@ -72,14 +75,14 @@ def test_a_failing_disk_takes_only_its_own_partitions_away(tmp_path: Path) -> No
         with connect(daemon) as client:
             for number in range(4):
                 end = client.produce("t", batch(), number).base_offset
-                # what was not fsynced is lost on the disk that failed, nothing else
+                # only unflushed data on the failed disk is lost
                 assert end in (0, 20) if number in bad else end == 23
                 assert read_all(client, "t", number, end + 3) == list(range(end + 3))
         tiers.copy(daemon, roll=True)
         assert daemon.stop() == 0
 
 
-def test_reads_of_a_failing_disk_count_too(tmp_path: Path) -> None:
+def test_read_error_takes_the_directory_offline(tmp_path: Path) -> None:
     with (
         mounts.ext4(tmp_path / "bad") as disk,
         tierd(tmp_path / "good", disk.path / "data", state=tmp_path / "state") as daemon,
@@ -90,7 +93,7 @@ def test_reads_of_a_failing_disk_count_too(tmp_path: Path) -> None:
             assert client.produce("t", batch(40, size=20_000), number).error_code == 0
         (bad,) = (row["partition"] for row in daemon.status()["partitions"] if "bad" in row["directory"])
         disk.fail()
-        for _ in range(10):  # the first of them may end the connection: its length was sent already
+        for _ in range(10):  # the first may close the connection, because its length prefix was already sent
             try:
                 with connect(daemon) as reader:
                     answer = reader.fetch("t", 0, bad, max_wait=100)
@@ -102,7 +105,7 @@ def test_reads_of_a_failing_disk_count_too(tmp_path: Path) -> None:
         assert directories(daemon)["data"]["state"] == "offline"
 
 
-def test_the_only_directory_must_be_usable(tmp_path: Path) -> None:
+def test_startup_is_refused_if_the_only_directory_is_unusable(tmp_path: Path) -> None:
     with mounts.ext4(tmp_path / "bad") as disk:
         disk.fail()
         with pytest.raises(DidNotStart) as refused, tierd(disk.path / "data", state=tmp_path / "state"):
@@ -111,7 +114,7 @@ def test_the_only_directory_must_be_usable(tmp_path: Path) -> None:
         assert "no data directory can be used" in refused.value.said
 
 
-def test_a_daemon_whose_last_disk_fails_ends(tmp_path: Path) -> None:
+def test_daemon_exits_when_its_last_disk_fails(tmp_path: Path) -> None:
     with (
         mounts.ext4(tmp_path / "bad") as disk,
         tierd(disk.path / "data", state=tmp_path / "state") as daemon,
@@ -124,7 +127,7 @@ def test_a_daemon_whose_last_disk_fails_ends(tmp_path: Path) -> None:
         assert "is offline" in daemon.log.read_text()
 
 
-# Directories come and go.
+# Adding, removing and losing directories.
 
 
 def refused(*data: Path, state: Path, remote: Path | None = None) -> str:
@@ -134,7 +137,7 @@ def refused(*data: Path, state: Path, remote: Path | None = None) -> str:
     return caught.value.said
 
 
-def test_a_directory_is_added_and_an_empty_one_left_out(tmp_path: Path) -> None:
+def test_directory_can_be_added_and_an_empty_one_omitted(tmp_path: Path) -> None:
     a, b, state = tmp_path / "a", tmp_path / "b", tmp_path / "state"
     with tierd(a, state=state) as daemon, connect(daemon) as client:
         client.create("t", 2)
@@ -143,8 +146,8 @@ def test_a_directory_is_added_and_an_empty_one_left_out(tmp_path: Path) -> None:
     with tierd(a, b, state=state) as daemon, connect(daemon) as client:
         client.create("u", 2)
         assert {row["directory"] for row in daemon.status()["partitions"] if row["topic"] == "u"} == {str(b)}
-        wishes = [{"name": "t", "partitions": (0, 1)}]
-        answer = client.call(34, 2, dirs=[{"path": str(b), "topics": wishes}])
+        assignments = [{"name": "t", "partitions": (0, 1)}]
+        answer = client.call(34, 2, dirs=[{"path": str(b), "topics": assignments}])
         assert [p.error_code for p in answer.results[0].partitions] == [0, 0]
         while directories(daemon)["a"]["partitions"]:
             client.fetch("t", 3, max_wait=100)
@@ -156,7 +159,7 @@ def test_a_directory_is_added_and_an_empty_one_left_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("again", [True, False], ids=["a new disk in its place", "left out"])
-def test_what_the_bucket_has_of_a_lost_directory_comes_back(tmp_path: Path, again: bool) -> None:
+def test_partitions_of_a_lost_directory_continue_from_the_bucket(tmp_path: Path, again: bool) -> None:
     a, b, state, bucket = tmp_path / "a", tmp_path / "b", tmp_path / "state", tmp_path / "bucket"
     with tierd(a, b, state=state, remote=bucket) as daemon, connect(daemon) as client:
         client.create("t", 4)
@@ -166,9 +169,9 @@ def test_what_the_bucket_has_of_a_lost_directory_comes_back(tmp_path: Path, agai
         (lost, *_) = (row["partition"] for row in daemon.status()["partitions"] if row["directory"] == str(a))
         assert daemon.stop() == 0
     (tmp_path / "a").rename(tmp_path / "broken")
-    said = refused(b, state=state, remote=bucket)
-    assert str(a) in said
-    assert "--lost" in said
+    stderr = refused(b, state=state, remote=bucket)
+    assert str(a) in stderr
+    assert "--lost" in stderr
     data = [b, a] if again else [b]
     with tierd(*data, state=state, remote=bucket, extra=["--lost", str(a)]) as daemon, connect(daemon) as client:
         for number in range(4):
@@ -180,8 +183,8 @@ def test_what_the_bucket_has_of_a_lost_directory_comes_back(tmp_path: Path, agai
         assert read_all(client, "t", lost, 13) == list(range(13))
 
 
-def test_what_an_offline_disk_held_back_counts_in_the_bucket_later(tmp_path: Path) -> None:
-    """Its records are older than the run that did without it; a catalog made anew must not take them for a fork."""
+def test_records_of_a_returning_disk_are_uploaded_and_stay_authoritative(tmp_path: Path) -> None:
+    """They are older than the run without that disk. A rebuilt catalog must not mistake them for a diverged log."""
     a, b, state, bucket = tmp_path / "a", tmp_path / "b", tmp_path / "state", tmp_path / "bucket"
     with tierd(a, b, state=state, remote=bucket) as daemon, connect(daemon) as client:
         client.create("t", 2)
@@ -190,29 +193,29 @@ def test_what_an_offline_disk_held_back_counts_in_the_bucket_later(tmp_path: Pat
         tiers.copy(daemon, roll=True)
         for number in range(2):
             client.produce("t", batch(10, size=500), number)  # only on the disks
-        (away,) = (row["partition"] for row in daemon.status()["partitions"] if row["directory"] == str(b))
+        (unplugged,) = (row["partition"] for row in daemon.status()["partitions"] if row["directory"] == str(b))
         assert daemon.stop() == 0
     b.rename(tmp_path / "unplugged")
     with tierd(a, b, state=state, remote=bucket) as daemon, connect(daemon) as client:
-        assert client.produce("t", batch(10), away).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-        assert client.produce("t", batch(10), 1 - away).base_offset == 20
+        assert client.produce("t", batch(10), unplugged).error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        assert client.produce("t", batch(10), 1 - unplugged).base_offset == 20
         assert daemon.stop() == 0
     (tmp_path / "unplugged").rename(b)
     with tierd(a, b, state=state, remote=bucket) as daemon:
         tiers.copy(daemon, roll=True)
-        assert daemon.partition("t", away)["copied_to"] == 20
+        assert daemon.partition("t", unplugged)["copied_to"] == 20
         assert daemon.stop() == 0
     for file in state.glob("catalog.sqlite*"):
         file.unlink()
     with tierd(a, b, state=state, remote=bucket) as daemon, connect(daemon) as client:
-        row = daemon.partition("t", away)
+        row = daemon.partition("t", unplugged)
         assert (row["copied_to"], row["log_end"]) == (20, 20)
         tiers.evict(daemon)
-        assert daemon.partition("t", away)["local_start"] == 20
-        assert read_all(client, "t", away, 20) == list(range(20))
+        assert daemon.partition("t", unplugged)["local_start"] == 20
+        assert read_all(client, "t", unplugged, 20) == list(range(20))
 
 
-def test_a_partition_moves_under_two_real_clients_and_a_bucket(tmp_path: Path) -> None:
+def test_partition_moves_between_directories_under_load(tmp_path: Path) -> None:
     a, b = tmp_path / "a", tmp_path / "b"
     options = sets(segment_bytes="1MiB", tierd_archive_max_age_ms="1d")
     sent = list(traffic.stream("t", 0, 6000, 1000))
@@ -221,15 +224,16 @@ def test_a_partition_moves_under_two_real_clients_and_a_bucket(tmp_path: Path) -
         for turn in range(4):
             with connect(daemon) as client:
                 target = b if daemon.partition("t")["directory"] == str(a) else a
-                wishes = [{"name": "t", "partitions": (0,)}]
-                answer = client.call(34, 2, dirs=[{"path": str(target), "topics": wishes}])
+                assignments = [{"name": "t", "partitions": (0,)}]
+                answer = client.call(34, 2, dirs=[{"path": str(target), "topics": assignments}])
                 assert answer.results[0].partitions[0].error_code == 0
                 traffic.produce_confluent(daemon.address, "t", sent[3000 + turn * 750 : 3750 + turn * 750])
                 while daemon.partition("t")["directory"] != str(target):
                     client.fetch("t", 0, max_wait=100)
         tiers.copy(daemon, roll=True)
         bases = [path.name[:20] for path in (tmp_path / "bucket").rglob("*.rsm-manifest")]
-        assert len(bases) == len(set(bases)), "nothing was committed twice"  # a try that a move cuts off leaves a log
+        # an attempt that a move interrupts leaves a `.log` object
+        assert len(bases) == len(set(bases)), "nothing was committed twice"
         assert traffic.digest(traffic.consume_confluent(daemon.address, "t", 0, 6000)) == traffic.digest(sent)
         tiers.evict(daemon)
         assert traffic.digest(traffic.consume_kafka_python(daemon.address, "t", 0, 6000)) == traffic.digest(sent)
@@ -241,7 +245,7 @@ def test_a_partition_moves_under_two_real_clients_and_a_bucket(tmp_path: Path) -
 
 @pytest.mark.kafka
 @pytest.mark.timeout(240)
-def test_kafkas_tools_show_and_move_partitions(tmp_path: Path) -> None:
+def test_kafka_tools_describe_and_move_partitions(tmp_path: Path) -> None:
     a, b = tmp_path / "a", tmp_path / "b"
     with (
         tierd(a, b, state=tmp_path / "state") as daemon,
@@ -261,8 +265,8 @@ def test_kafkas_tools_show_and_move_partitions(tmp_path: Path) -> None:
         plan = tmp_path / "plan.json"
         plan.write_text(json.dumps({"version": 1, "partitions": wish}))
         reassign = ("reassign.ReassignPartitionsCommand", "--reassignment-json-file", str(plan))
-        said = _tool(kafkas, *reassign, "--execute")
-        assert f"log directory to {b} for replica t-0 with broker 1" in said
+        output = _tool(kafkas, *reassign, "--execute")
+        assert f"log directory to {b} for replica t-0 with broker 1" in output
         done = "Reassignment of replica t-0-1 completed successfully"
         tiers.until("the move", lambda: done in _tool(kafkas, *reassign, "--verify"))
         shown = _log_dirs(kafkas)
@@ -271,13 +275,13 @@ def test_kafkas_tools_show_and_move_partitions(tmp_path: Path) -> None:
 
 
 def _tool(kafkas: tools.Tools, name: str, *arguments: str) -> str:
-    said = kafkas.run(name, *arguments)
-    assert said.status == 0, said
-    return said.text
+    output = kafkas.run(name, *arguments)
+    assert output.status == 0, output
+    return output.text
 
 
 def _log_dirs(kafkas: tools.Tools) -> list[dict[str, Any]]:
-    said = _tool(kafkas, "LogDirsCommand", "--describe", "--topic-list", "t")
-    document = json.loads(said[said.index("{") :])
+    output = _tool(kafkas, "LogDirsCommand", "--describe", "--topic-list", "t")
+    document = json.loads(output[output.index("{") :])
     rows: list[dict[str, Any]] = document["brokers"][0]["logDirs"]
     return rows

@@ -65,7 +65,7 @@ def snapshot(root):
 
 
 def run_all(capsys, root):
-    """Returns the results of each command."""
+    """Return the results of each command."""
     default, listed = arguments(root)
     results, before = {}, snapshot(root)
     for command in dry_run_commands():
@@ -116,7 +116,7 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         rounds.append(run_all(capsys, tmp_path))
         (evicted,) = rounds[-1]["evict"]
         assert evicted.code == Exit.PINNED
-        assert evicted.err.count(".rsm-manifest is not there any more") == 1
+        assert evicted.err.count(".rsm-manifest is missing from the bucket") == 1
         assert "would be evicted: 0 segments" in evicted.out
 
         tierd(capsys, "evict", *daemon.place)  # records the losses, so that `gaps accept` has work
@@ -126,5 +126,5 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         rounds.append(run_all(capsys, tmp_path))
 
     for command in rounds[0]:
-        results = [result for one in rounds for result in one[command]]
+        results = [result for round_results in rounds for result in round_results[command]]
         assert any(result.code == Exit.DONE for result in results), (command, results)

@@ -1,4 +1,4 @@
-"""A daemon whose bucket is compressed and encrypted: keys come and go, offsets stay readable, no secret is seen."""
+"""With a compressed and encrypted bucket, keys can be rotated, all offsets stay readable, and no secret is printed."""
 
 from pathlib import Path
 
@@ -24,14 +24,14 @@ def remotely(request: pytest.FixtureRequest, tmp_path: Path) -> Remotely:
 
 
 def settings(file: Path, remotely: Remotely, keys: list[Path], active: Path) -> None:
-    files = ", ".join(f'"{one}"' for one in keys)
+    files = ", ".join(f'"{key_file}"' for key_file in keys)
     file.write_text(
         f'[remote]\nurl = "{remotely.url}"\ncompression = "zstd"\nchunk.bytes = "64KiB"\n[remote.encryption]\n'
         f'key.active = "{active.stem}"\nkey.files = [{files}]\n[defaults]\nsegment.bytes = "1MiB"\n'
     )
 
 
-def test_keys_come_and_go_and_every_offset_stays_readable(
+def test_offsets_stay_readable_across_a_key_rotation(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
 ) -> None:
     old, new, toml = tmp_path / "old.pem", tmp_path / "new.pem", tmp_path / "tierd.toml"
@@ -73,6 +73,6 @@ def test_keys_come_and_go_and_every_offset_stays_readable(
         daemon.kill()
     assert run(["config", "show", "--effective", "--data", str(tmp_path / "data"), "-c", str(toml)]) == 0
     shown = capsys.readouterr()
-    said = daemon.log.read_text() + shown.out + shown.err
+    output = daemon.log.read_text() + shown.out + shown.err
     secrets = [line for file in (old, new) for line in file.read_text().splitlines() if "-----" not in line]
-    assert not [line for line in secrets if line in said]
+    assert not [line for line in secrets if line in output]

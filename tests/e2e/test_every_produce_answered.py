@@ -1,4 +1,4 @@
-"""Requests sent one behind the other while the broker is killed: each is answered, or its broker died."""
+"""Every pipelined Produce request gets a response unless the broker is killed."""
 
 import threading
 from collections.abc import Iterator
@@ -22,11 +22,11 @@ IN_FLIGHT = 5
 RECORDS = 3
 WRITERS = 2
 ROUNDS = 30
-"""Of each writer between two kills."""
+"""Rounds per writer between two kills."""
 
 
 class Unanswered(AssertionError):
-    """A client waited a minute, or lost its connection to a broker that lives."""
+    """A client waited for a minute, or lost its connection to a running broker."""
 
 
 @dataclass
@@ -37,7 +37,7 @@ class Kills:
 
 @dataclass
 class Writer:
-    """*name*: of its transactional id; None writes to a topic that is answered for once it is on the disk."""
+    """*name* is the transactional id. A writer without one writes to a topic that acknowledges after fsync."""
 
     daemon: Daemon
     kills: Kills
@@ -57,7 +57,7 @@ class Writer:
             self.moved.notify_all()
 
     def _connected(self) -> None:
-        """Until the broker is killed, or the writer is told to stop."""
+        """Write until the broker is killed or the writer is stopped."""
         seen = self.kills.over
         try:
             with connect(self.daemon) as client:
@@ -76,17 +76,17 @@ class Writer:
         if self.name is None:
             self._pipelined(client, "disk", {})
             return
-        told = client.call(
+        initialized = client.call(
             ApiKey.INIT_PRODUCER_ID, 5, transactional_id=self.name, transaction_timeout=60_000, producer_id=-1,
             producer_epoch=-1,
         )  # fmt: skip
-        if told.error_code == ErrorCode.NONE:  # else the last transaction is still being ended
-            who = {"producer_id": told.producer_id, "producer_epoch": told.producer_epoch}
-            self._pipelined(client, "t", {**who, "attributes": TRANSACTIONAL}, self.name)
-            client.call(ApiKey.END_TXN, 5, transactional_id=self.name, committed=True, **who)
+        if initialized.error_code == ErrorCode.NONE:  # otherwise the previous transaction is still completing
+            producer = {"producer_id": initialized.producer_id, "producer_epoch": initialized.producer_epoch}
+            self._pipelined(client, "t", {**producer, "attributes": TRANSACTIONAL}, self.name)
+            client.call(ApiKey.END_TXN, 5, transactional_id=self.name, committed=True, **producer)
 
     def _pipelined(self, client: Client, topic: str, producer: dict[str, int], name: str | None = None) -> None:
-        """IN_FLIGHT requests at once, then their answers, in order; what they say is not the question here."""
+        """Send IN_FLIGHT requests, then check that their responses arrive in order. Error codes do not matter here."""
         first = client._number + 1
         for number in range(IN_FLIGHT):
             given = {**producer, "base_sequence": RECORDS * number} if producer else {}
@@ -112,8 +112,8 @@ def writing(daemon: Daemon, kills: Kills) -> Iterator[list[Writer]]:
             thread.join()
 
 
-def written(writers: list[Writer]) -> None:
-    """Return when each has got on by ROUNDS."""
+def wait_for_rounds(writers: list[Writer]) -> None:
+    """Wait until each writer has completed ROUNDS more rounds."""
     for writer in writers:
         to = writer.rounds + ROUNDS
         with writer.moved:
@@ -129,17 +129,17 @@ def write_through_kills(root: Path, times: int) -> None:
         kills = Kills()
         with writing(daemon, kills) as writers:
             for _ in range(times):
-                written(writers)
+                wait_for_rounds(writers)
                 kills.begun += 1
                 daemon.kill()
                 daemon.start()
                 kills.over += 1
-            written(writers)
+            wait_for_rounds(writers)
         assert [failed for writer in writers for failed in writer.failed] == []
         daemon.stop()
 
 
-def test_every_produce_is_answered_or_its_broker_died(tmp_path: Path) -> None:
+def test_every_produce_is_answered_across_a_kill(tmp_path: Path) -> None:
     write_through_kills(tmp_path, 1)
 
 

@@ -1,4 +1,4 @@
-"""A bucket with versions, a lifecycle rule and data in Glacier, beside a whole tierd; moto has all three."""
+"""The daemon on a moto bucket with versioning, a lifecycle rule, and data in Glacier."""
 
 from pathlib import Path
 from typing import Any
@@ -18,8 +18,8 @@ STORAGE_ERROR = 56
 MIB = 1024 * 1024
 
 
-def made(endpoint: str, name: str) -> Any:
-    """A versioned bucket whose objects go after a year, by somebody's rule."""
+def create_versioned_bucket(endpoint: str, name: str) -> Any:
+    """Create a versioned bucket with a lifecycle rule that expires objects after a year."""
     client: Any = boto3.client(
         "s3",
         endpoint_url=endpoint,
@@ -35,8 +35,8 @@ def made(endpoint: str, name: str) -> Any:
     return client
 
 
-def test_one_partition_is_frozen_and_thaws_and_the_bucket_s_traps_are_told(tmp_path: Path, moto_endpoint: str) -> None:
-    client = made(moto_endpoint, "frozen-e2e")
+def test_glacier_data_and_risky_bucket_settings_are_reported(tmp_path: Path, moto_endpoint: str) -> None:
+    client = create_versioned_bucket(moto_endpoint, "frozen-e2e")
     sets = (
         *("--set", f"remote.s3.endpoint={moto_endpoint}"),
         *("--set", "remote.s3.region=us-east-1"),
@@ -48,21 +48,21 @@ def test_one_partition_is_frozen_and_thaws_and_the_bucket_s_traps_are_told(tmp_p
         tiers.evict(tierd)
         warm = tiers.fill(tierd, "warm", 1)
         with Asker(tierd.address) as asker:
-            assert tiers.until("the reader is told", lambda: asker.fetch("cold", 0, MIB).error) == STORAGE_ERROR
+            assert tiers.until("the fetch fails", lambda: asker.fetch("cold", 0, MIB).error) == STORAGE_ERROR
         tiers.read_back(tierd, "warm", warm)
         status = tierd.status()
-        (problem,) = [one for one in status["problems"] if one["where"] == "cold-0"]
+        (problem,) = [row for row in status["problems"] if row["where"] == "cold-0"]
         assert problem["kind"] == "unreadable"
         assert "restore --thaw" in problem["detail"]
-        notes = tiers.until("the bucket was looked at", lambda: (tierd.status()["bucket"] or {}).get("notes"))
+        notes = tiers.until("the bucket check", lambda: (tierd.status()["bucket"] or {}).get("notes"))
         assert any("lifecycle rule 'old'" in note and "offsets will be lost" in note for note in notes)
         assert any("versioning is enabled" in note for note in notes)
         assert "bucket: lifecycle rule 'old'" in tierd.verb("status").stdout
 
-        (frozen,) = [one["Key"] for one in _contents(client) if one["StorageClass"] == "DEEP_ARCHIVE"]
+        (frozen,) = [row["Key"] for row in _contents(client) if row["StorageClass"] == "DEEP_ARCHIVE"]
         client.restore_object(Bucket="frozen-e2e", Key=frozen, RestoreRequest={"Days": 1})
         tiers.read_back(tierd, "cold", sent)
-        assert [one for one in tierd.status()["problems"] if one["where"] == "cold-0"] == []
+        assert [row for row in tierd.status()["problems"] if row["where"] == "cold-0"] == []
         assert tierd.stop() == 0
     client.close()
 

@@ -1,4 +1,4 @@
-"""A whole tierd whose disk gets full, and has room again."""
+"""The daemon's data disk fills up, and space is freed again."""
 
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize("reserve", ["4MiB", "0"], ids=["down to the reserve", "down to the last byte"])
-def test_a_full_disk_refuses_and_then_serves_again(tmp_path: Path, reserve: str) -> None:
+def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, reserve: str) -> None:
     options = sets(segment_bytes="1MiB", tierd_disk_reserve_bytes=reserve, file_delete_delay_ms="0")
     with (
         mounts.small_disk(tmp_path / "disk", 24 * MIB) as disk,
@@ -24,9 +24,9 @@ def test_a_full_disk_refuses_and_then_serves_again(tmp_path: Path, reserve: str)
     ):
         client.create("t")
         records, end = batch(50, size=2000), 0
-        while (answer := client.produce("t", records)).error_code == 0:
-            end = answer.base_offset + 50
-        assert answer.error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        while (response := client.produce("t", records)).error_code == 0:
+            end = response.base_offset + 50
+        assert response.error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert end * 2000 > 15 * MIB
         assert client.produce("t", records).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert read_all(client, "t", 0, end) == list(range(end))
@@ -37,8 +37,8 @@ def test_a_full_disk_refuses_and_then_serves_again(tmp_path: Path, reserve: str)
         daemon.verb("evict")
         freed = daemon.partition("t")
         assert freed["local_start"] == copied
-        answer = _once_there_is_room(client, records)
-        assert (answer.error_code, answer.base_offset) == (0, end)
+        response = _produce_when_space_is_free(client, records)
+        assert (response.error_code, response.base_offset) == (0, end)
         daemon.kill()
         daemon.start()
         with connect(daemon) as again:
@@ -46,18 +46,18 @@ def test_a_full_disk_refuses_and_then_serves_again(tmp_path: Path, reserve: str)
         assert not list((tmp_path / "state" / "set-aside").rglob("*.log*"))
 
 
-def _once_there_is_room(client: Client, records: bytes) -> Any:
-    """Marked files go at the next tick of an idle broker (5 s), free space is looked at each second; a long poll is the
-    pause."""
+def _produce_when_space_is_free(client: Client, records: bytes) -> Any:
+    """Retry the Produce, using a long poll as the delay. An idle broker deletes files every 5 s and checks free space
+    every second."""
     for _ in range(240):
-        answer = client.produce("t", records)
-        if answer.error_code == 0:
+        response = client.produce("t", records)
+        if response.error_code == 0:
             break
         client.fetch("t", client.list_offsets("t", -1).offset, max_wait=250)
-    return answer
+    return response
 
 
-def test_a_full_disk_survives_a_kill(tmp_path: Path) -> None:
+def test_daemon_restarts_on_a_full_disk_after_a_kill(tmp_path: Path) -> None:
     options = sets(segment_bytes="1MiB", tierd_disk_reserve_bytes="1MiB")
     with (
         mounts.small_disk(tmp_path / "disk", 12 * MIB) as disk,
@@ -66,8 +66,8 @@ def test_a_full_disk_survives_a_kill(tmp_path: Path) -> None:
         with connect(daemon) as client:
             client.create("t")
             end = 0
-            while (answer := client.produce("t", batch(50, size=2000))).error_code == 0:
-                end = answer.base_offset + 50
+            while (response := client.produce("t", batch(50, size=2000))).error_code == 0:
+                end = response.base_offset + 50
         daemon.kill()
         filler = disk / "filler"
         with filler.open("wb") as file:

@@ -1,4 +1,4 @@
-"""The disk of data and state gets full to the last byte: nothing is lost, evicting makes room, a start comes up."""
+"""The disk with the data and state directories is completely full: no data is lost, and eviction and startup work."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,8 +24,8 @@ SETTINGS = (
 )
 
 
-class Elsewhere(Daemon):
-    """Its own log has room."""
+class DaemonWithSeparateLog(Daemon):
+    """Writes its log to another disk."""
 
     @property
     def log(self) -> Path:
@@ -34,9 +34,9 @@ class Elsewhere(Daemon):
 
 @contextmanager
 def on_a_small_disk(tmp_path: Path) -> Iterator[tuple[Path, Daemon]]:
-    extra = [word for one in SETTINGS for word in ("--set", one)]
+    extra = [word for setting in SETTINGS for word in ("--set", setting)]
     with mounts.small_disk(tmp_path / "disk", 32 * MIB) as disk:
-        daemon = Elsewhere(disk / "data", f"file:{tmp_path / 'bucket'}", extra=extra)
+        daemon = DaemonWithSeparateLog(disk / "data", f"file:{tmp_path / 'bucket'}", extra=extra)
         try:
             yield disk, daemon.start()
         finally:
@@ -53,16 +53,16 @@ def state(daemon: Daemon) -> Path:
 
 
 def produce(daemon: Daemon, batches: int) -> int:
-    """The log end after it."""
+    """Produce the batches and return the log end offset."""
     with connect(daemon) as client:
         client.create("t")
         for _ in range(batches):
-            answer = client.produce("t", batch(RECORDS, size=2000))
-            assert answer.error_code == 0
-    return int(answer.base_offset) + RECORDS
+            response = client.produce("t", batch(RECORDS, size=2000))
+            assert response.error_code == 0
+    return int(response.base_offset) + RECORDS
 
 
-def refused(daemon: Daemon) -> None:
+def assert_produce_rejected(daemon: Daemon) -> None:
     with connect(daemon) as client:
         assert client.produce("t", batch(RECORDS, size=2000)).error_code == ErrorCode.KAFKA_STORAGE_ERROR
 
@@ -71,25 +71,25 @@ def read_all(daemon: Daemon, end: int) -> None:
     found: list[int] = []
     with connect(daemon) as client:
         while not found or found[-1] < end - 1:
-            answer = client.fetch("t", found[-1] + 1 if found else 0, max_wait=2000)
-            assert answer.error_code == 0
-            found += offsets_of(answer.records)
+            response = client.fetch("t", found[-1] + 1 if found else 0, max_wait=2000)
+            assert response.error_code == 0
+            found += offsets_of(response.records)
     assert found == list(range(end))
 
 
 def produce_again(daemon: Daemon, end: int) -> None:
-    """tierd looks at the free space once a second; a long poll is the pause."""
+    """Retry until tierd's next free space check, using a long poll as the delay."""
     with connect(daemon) as client:
-        for _ in range(240):  # a minute; it takes a second or two where the machine has time
-            answer = client.produce("t", batch(RECORDS, size=2000))
-            if answer.error_code == 0:
+        for _ in range(240):  # up to a minute; usually a second or two
+            response = client.produce("t", batch(RECORDS, size=2000))
+            if response.error_code == 0:
                 break
             client.fetch("t", end, max_wait=250)
-    assert (answer.error_code, answer.base_offset) == (0, end)
+    assert (response.error_code, response.base_offset) == (0, end)
 
 
 @pytest.mark.parametrize("killed", [False, True], ids=["while it runs", "and at a start"])
-def test_evicting_makes_room_on_a_disk_that_is_full(tmp_path: Path, killed: bool) -> None:
+def test_eviction_frees_space_on_a_completely_full_disk(tmp_path: Path, killed: bool) -> None:
     with on_a_small_disk(tmp_path) as (disk, daemon):
         end = produce(daemon, 90)
         daemon.verb("copy", "--wait")
@@ -102,11 +102,11 @@ def test_evicting_makes_room_on_a_disk_that_is_full(tmp_path: Path, killed: bool
         filler = mounts.fill(disk)
         if killed:
             daemon.start()
-        refused(daemon)
+        assert_produce_rejected(daemon)
         daemon.verb("evict")
         assert daemon.partition("t")["local_start"] == copied
         assert killed or daemon.tierer_pids() == [tierer]
-        produce_again(daemon, end)  # the evicted files have gone
+        produce_again(daemon, end)  # the evicted files have been deleted
         assert daemon.stop() == 0
         filler.unlink()
         daemon.start()
@@ -116,7 +116,7 @@ def test_evicting_makes_room_on_a_disk_that_is_full(tmp_path: Path, killed: bool
         assert daemon.stop() == 0
 
 
-def test_without_ballast_too_a_start_is_worth_another_try(tmp_path: Path) -> None:
+def test_startup_without_ballast_fails_cleanly_and_can_be_retried(tmp_path: Path) -> None:
     with on_a_small_disk(tmp_path) as (disk, daemon):
         end = produce(daemon, 30)
         daemon.kill()
@@ -134,7 +134,7 @@ def test_without_ballast_too_a_start_is_worth_another_try(tmp_path: Path) -> Non
         produce_again(daemon, end)
 
 
-def test_a_tierer_on_a_full_disk_goes_on_when_there_is_room(tmp_path: Path) -> None:
+def test_tierer_continues_when_space_is_freed(tmp_path: Path) -> None:
     with on_a_small_disk(tmp_path) as (disk, daemon):
         end = produce(daemon, 30)
         tierers = daemon.tierer_pids()
@@ -142,7 +142,7 @@ def test_a_tierer_on_a_full_disk_goes_on_when_there_is_room(tmp_path: Path) -> N
         filler = mounts.fill(disk)
         with connect(daemon) as client:
             client.create("other")
-        refused(daemon)
+        assert_produce_rejected(daemon)
         daemon.verb("copy", "--wait", "--timeout", "3", expect=None)
         filler.unlink()
         produce_again(daemon, end)
@@ -152,7 +152,7 @@ def test_a_tierer_on_a_full_disk_goes_on_when_there_is_room(tmp_path: Path) -> N
         read_all(daemon, end + RECORDS)
 
 
-def test_a_read_of_the_bucket_that_finds_no_room_is_refused(tmp_path: Path) -> None:
+def test_remote_read_fails_while_the_cache_has_no_space(tmp_path: Path) -> None:
     with on_a_small_disk(tmp_path) as (disk, daemon):
         end = produce(daemon, 30)
         daemon.verb("copy", "--wait")

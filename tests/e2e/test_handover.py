@@ -1,4 +1,4 @@
-"""A Kafka that is given what `tierd export-metadata` writes knows what the bucket has."""
+"""Kafka serves the bucket's segments after it is given the output of `tierd export-metadata`."""
 
 import shutil
 import subprocess
@@ -31,8 +31,8 @@ _TIERED = {
 }
 
 
-def test_kafka_goes_on_from_what_was_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """As the page about it says, with a plugin that finds segments under the keys of Aiven's: local ones may go."""
+def test_kafka_takes_over_from_the_exported_metadata(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Follow the documented procedure, with a plugin that uses Aiven's keys. Kafka then evicts its local segments."""
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
     remote = ("--remote", f"file:{bucket}")
     plugin = _compiled(tmp_path / "plugin")
@@ -42,10 +42,10 @@ def test_kafka_goes_on_from_what_was_exported(tmp_path: Path, capsys: pytest.Cap
         broker.format()
         assert tierd(capsys, "restore", *remote, "--to", broker.data, "--keep-ids", "--kafka").code == 0
         broker.start()
-        made = [broker.data / f"{TOPIC}-{number}" / file_names.PARTITION_METADATA for number in range(3)]
-        until("its topic", lambda: all(path.exists() for path in made))
+        metadata_files = [broker.data / f"{TOPIC}-{number}" / file_names.PARTITION_METADATA for number in range(3)]
+        until("its topic", lambda: all(path.exists() for path in metadata_files))
         broker.kill()
-        topic_id = parse_partition_metadata(made[0].read_bytes(), "")
+        topic_id = parse_partition_metadata(metadata_files[0].read_bytes(), "")
         for path in broker.data.glob(f"{TOPIC}-*"):
             shutil.rmtree(path)
         where = ("--to", broker.data, "--topic-id", str(topic_id), "--partitions", "3")
@@ -57,7 +57,7 @@ def test_kafka_goes_on_from_what_was_exported(tmp_path: Path, capsys: pytest.Cap
             until("knows", lambda: asker.list_offsets("plain", LATEST_TIERED).offset == 239)
             until("evicts", lambda: asker.list_offsets("plain", EARLIEST_LOCAL).offset == 240)
         read = consume_confluent(broker.address, "plain", 0, 240)
-        assert [one.offset for one in read] == list(range(240))
+        assert [message.offset for message in read] == list(range(240))
     finally:
         broker.kill()
 
@@ -75,7 +75,7 @@ def _compiled(folder: Path) -> Path:
 
 
 def _tier(address: str, topic: str) -> None:
-    """Nothing stays on its disk but the active segment."""
+    """Enable tiering, with a local retention that keeps only the active segment."""
     wanted = {"remote.storage.enable": "true", "local.retention.ms": "1"}
     entries = [ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET) for name, value in wanted.items()]
     resource = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=entries)

@@ -1,4 +1,4 @@
-"""A whole tierd among peers that announce much and send little: its memory stays bounded, others are served."""
+"""Peers that announce large requests or send huge ones neither exhaust memory nor block other clients."""
 
 import os
 import resource
@@ -22,7 +22,7 @@ LIMIT, LARGEST = 128 * MIB, 64 * MIB
 ANNOUNCED = 60 * MIB
 PEERS = 400
 LOOP_TAKES_S = 8.0
-"""Below the ten seconds after which a peer that stands still is closed: who waits for that waits longer."""
+"""Less than the ten seconds after which a stalled peer is closed, so that waiting for that fails the test."""
 
 
 def rss_bytes(daemon: Daemon, what: str = "VmRSS") -> int:
@@ -32,7 +32,7 @@ def rss_bytes(daemon: Daemon, what: str = "VmRSS") -> int:
 
 @contextmanager
 def announcing(address: tuple[str, int], count: int, size: int) -> Iterator[list[socket.socket]]:
-    """Connections that each have announced a request of *size*."""
+    """Open connections that have each sent the length prefix of a request of *size* bytes."""
     with ExitStack() as stack:
         peers = []
         for _ in range(count):
@@ -44,7 +44,7 @@ def announcing(address: tuple[str, int], count: int, size: int) -> Iterator[list
 
 
 def send_some(peers: list[socket.socket], size: int) -> int:
-    """As much of *size* as each takes at once."""
+    """Send as much of *size* bytes as each socket accepts without blocking."""
     sent = 0
     for peer in peers:
         try:
@@ -80,13 +80,13 @@ def test_memory_stays_bounded_and_others_are_served(tmp_path: Path) -> None:
                 sent = 0
                 for _ in range(12):
                     sent += send_some(peers, MIB)
-                    honest.produce("orders", batch())  # The loop has seen to the others as well.
+                    honest.produce("orders", batch())  # by now the loop has also read from the other peers
                 assert sent > LIMIT
                 for size in (1_000, 50_000, 200_000, 1_000_000):
-                    begun = time.monotonic()
+                    started_s = time.monotonic()
                     with Client(at) as another:
                         assert another.produce("orders", batch(1, size=size)).error_code == 0
-                    took[size] = time.monotonic() - begun
+                    took[size] = time.monotonic() - started_s
                 grown = rss_bytes(daemon, "VmHWM") - before
         print({size: round(s, 3) for size, s in took.items()}, grown / MIB, sent / MIB)
         assert max(took.values()) < LOOP_TAKES_S
@@ -96,8 +96,8 @@ def test_memory_stays_bounded_and_others_are_served(tmp_path: Path) -> None:
 
 ROWS = 90_000
 STALL_S = 1.5
-"""Or half of what the request itself takes: without turns and threads others wait for all of it, ten seconds for some
-of these; a busy machine alone gives a tenth."""
+"""The limit is this or half the request's own duration. Without yielding, others would wait for all of it, up to ten
+seconds; a busy machine alone causes a tenth."""
 
 
 def partitions_named(numbers: Iterable[int]) -> dict[str, Any]:
@@ -134,8 +134,8 @@ GREEDY = {
 }
 
 
-class Other(threading.Thread):
-    """Another client, which asks something small over and over and remembers the longest answer."""
+class LatencyProbe(threading.Thread):
+    """A second client that repeats a small request and records its longest response time."""
 
     def __init__(self, at: tuple[str, int]) -> None:
         super().__init__()
@@ -146,9 +146,9 @@ class Other(threading.Thread):
     def run(self) -> None:
         with Client(self._at) as client:
             while not self.over.is_set():
-                begun = time.monotonic()
+                started_s = time.monotonic()
                 client.list_offsets("orders", -1)
-                self.longest_s = max(self.longest_s, time.monotonic() - begun)
+                self.longest_s = max(self.longest_s, time.monotonic() - started_s)
 
 
 @pytest.fixture(scope="module")
@@ -163,21 +163,19 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Daemon, t
 
 
 @pytest.mark.parametrize("name", list(GREEDY))
-def test_a_request_that_names_very_much_does_not_hold_up_others(
-    served: tuple[Daemon, tuple[str, int]], name: str
-) -> None:
+def test_huge_request_does_not_block_other_clients(served: tuple[Daemon, tuple[str, int]], name: str) -> None:
     daemon, at = served
     key, version, fields = GREEDY[name]
     raw = request_frame(key, version, 1, **fields)
     before = rss_bytes(daemon)
-    other = Other(at)
+    other = LatencyProbe(at)
     with Client(at) as greedy:
         other.start()
         try:
-            begun = time.monotonic()
+            started_s = time.monotonic()
             greedy.send_raw(raw)
             assert greedy.frame()
-            took_s = time.monotonic() - begun
+            took_s = time.monotonic() - started_s
         finally:
             other.over.set()
             other.join()
@@ -202,7 +200,7 @@ def cpu_s(daemon: Daemon) -> float:
 
 @pytest.mark.usefixtures("many_files")
 def test_connections_leave_descriptors_for_files(tmp_path: Path) -> None:
-    """With few open files allowed, more connections than that: they are turned away, and logs still find theirs."""
+    """Connections beyond a low open file limit are rejected, so that logs can still open their files."""
     daemon = Daemon(tmp_path / "data", program=LIMITED, extra=["--set=segment.bytes=1MiB"])
     try:
         host, port = daemon.start().address.rsplit(":", 1)
@@ -218,7 +216,7 @@ def test_connections_leave_descriptors_for_files(tmp_path: Path) -> None:
             before = cpu_s(daemon)
             honest.send_fetch([("orders", 0, 3, MIB)], max_wait=2000)
             assert not honest.fetched()[0].records
-            assert cpu_s(daemon) - before < 1.0, "it spins"
+            assert cpu_s(daemon) - before < 1.0, "the daemon is busy-looping"
         assert daemon.stop() == 0
     finally:
         daemon.kill()

@@ -1,4 +1,4 @@
-"""A transaction whose end never reached the bucket holds nothing up in a log that is made from there."""
+"""A transaction whose end marker never reached the bucket does not block a restored or recovered log."""
 
 from pathlib import Path
 
@@ -11,7 +11,9 @@ from kit.daemon import running
 pytestmark = pytest.mark.e2e
 
 
-def test_it_is_aborted_after_a_restore_and_a_recovery(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_open_transaction_is_aborted_after_restore_and_recovery(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     bucket = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "lost", bucket) as lost:
         tiers.create(lost, "t", segment_bytes="1048576")
@@ -21,7 +23,7 @@ def test_it_is_aborted_after_a_restore_and_a_recovery(tmp_path: Path, capsys: py
         tiers.copy(lost)
         assert lost.stop() == 0
     restored = tierd(capsys, "restore", "--remote", bucket, "--to", tmp_path / "restored")
-    assert "t-0: the bucket lacks the end of the transaction at offset 2" in restored.err
+    assert "t-0: the transaction at offset 2 is still open" in restored.err
     for place, *how in (("restored",), ("recovered", bucket, "--recover", "--take-over")):
         with running(tmp_path / place, *how) as daemon:
             transactions.write(transactions.producer(daemon.address, "one"), "t", [b"after"], commit=True)

@@ -13,11 +13,11 @@ from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
 
 
-async def all_failures(broker: Broker, link: TiererClient | None) -> tuple[list[Failure], list[Problem]]:
+async def all_failures(broker: Broker, tierer: TiererClient | None) -> tuple[list[Failure], list[Problem]]:
     """Return all archiving failures, and the problems that they add to the broker's own."""
-    if link is None:
+    if tierer is None:
         return [], []
-    remote = [*export_failures(broker), *await _tierer_failures(link)]
+    remote = [*export_failures(broker), *await _tierer_failures(tierer)]
     return [*unarchived_partitions(broker.partitions), *remote], _problems(remote)
 
 
@@ -26,13 +26,13 @@ def export_failures(broker: Broker) -> list[Failure]:
     return [export.failure for export in broker.components.exports if export.failure is not None]
 
 
-async def _tierer_failures(link: TiererClient) -> tuple[Failure, ...]:
+async def _tierer_failures(tierer: TiererClient) -> tuple[Failure, ...]:
     """Return nothing while the tierer is unresponsive, which is reported separately."""
-    if link.heartbeat.unresponsive_reason is not None:
+    if tierer.heartbeat.unresponsive_reason is not None:
         return ()
     try:
         async with asyncio.timeout(TIERER_WAIT_S):
-            return await link.call(m.GetFailures())
+            return await tierer.call(m.GetFailures())
     except (TierdError, TimeoutError):
         return ()
 

@@ -21,11 +21,11 @@ SettingsLoader = Callable[[], Settings]
 
 
 class ConfigReloader:
-    """Event loop thread only."""
+    """Applies changed settings to the broker and the tierer. Event loop thread only."""
 
-    def __init__(self, broker: Broker, link: TiererClient | None, read: SettingsLoader) -> None:
+    def __init__(self, broker: Broker, tierer: TiererClient | None, read: SettingsLoader) -> None:
         self._broker = broker
-        self._link = link
+        self._tierer = tierer
         self._read = read
         self._lock = asyncio.Lock()
 
@@ -36,13 +36,11 @@ class ConfigReloader:
         """
         async with self._lock:
             current = self._broker.settings
-            diff, settings = await asyncio.get_running_loop().run_in_executor(
-                None, lambda: _compare(current, self._read())
-            )
+            diff, settings = await asyncio.to_thread(lambda: _compare(current, self._read()))
             if settings != current:
                 self._broker.reconfigure(settings)
-                if self._link is not None:
-                    await self._link.reconfigure(tierer_options(settings))
+                if self._tierer is not None:
+                    await self._tierer.reconfigure(tierer_options(settings))
         for change in diff:
             level, label = (logging.INFO, "changed") if change.live else (logging.WARNING, "needs a restart")
             log.log(level, "%s: %s", label, change)

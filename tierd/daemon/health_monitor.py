@@ -11,7 +11,7 @@ from tierd.broker.monitoring.problems import Problem, ProblemKind, list_problems
 from tierd.broker.monitoring.status import TIERER_WAIT_S, build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.daemon.archiving_failures import all_failures, export_failures
-from tierd.daemon.commands.sweep_gaps_pause import abort_on_error
+from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.tiering.core.bucket_usage import UsageRow
@@ -28,18 +28,18 @@ _MAX_LISTED = 5
 class HealthMonitor:
     """Event loop thread only. All methods are fast and read-only."""
 
-    def __init__(self, broker: Broker, link: TiererClient | None) -> None:
+    def __init__(self, broker: Broker, tierer: TiererClient | None) -> None:
         self._broker = broker
-        self._link = link
+        self._tierer = tierer
 
     def summary(self) -> str:
         """Return the status line for systemd."""
-        claim = "no bucket" if self._link is None else f"claim {self._link.claim.state}"
+        claim = "no bucket" if self._tierer is None else f"claim {self._tierer.claim.state}"
         if self._broker.settings.is_archive:
             claim = "archive mode (read-only)"
         elif self._broker.settings.is_watch:
             claim = f"watch mode for Kafka node {self._broker.settings.node_id}"
-        elif self._link is not None and self._link.heartbeat.paused:
+        elif self._tierer is not None and self._tierer.heartbeat.paused:
             claim += ", copying is paused (tierd resume)"
         if self._throttled_directories():
             claim += ", low on disk space: producers are throttled"
@@ -55,13 +55,13 @@ class HealthMonitor:
 
     async def refresh(self) -> None:
         """Update the tierer state that `health` reports."""
-        if self._link is not None:
-            await self._link.heartbeat.refresh()
+        if self._tierer is not None:
+            await self._tierer.heartbeat.refresh()
 
     def health(self) -> Health:
         failing, degraded = self._reasons()
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
-        claim = None if self._link is None else str(self._link.claim.state)
+        claim = None if self._tierer is None else str(self._tierer.claim.state)
         details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
         return Health(state, (*failing, *degraded), details)
 
@@ -84,23 +84,23 @@ class HealthMonitor:
             for name, expires_ms in self._broker.listeners.expiries_ms.items()
             if expires_ms < self._broker.partitions.clock.now_ms()
         ]
-        if self._link is not None:
-            claim = self._link.claim
+        if self._tierer is not None:
+            claim = self._tierer.claim
             if claim.state is ClaimState.LOST:
                 failing.append(f"the bucket has another owner: {claim.detail}")
             elif claim.state is ClaimState.PENDING:
                 degraded.append(f"uploads are suspended: {claim.detail}")
-            if self._link.problem is not None:
-                degraded.append(self._link.problem)
-            degraded += self._link.heartbeat.blocking_conditions
-            degraded += self._link.heartbeat.failures
+            if self._tierer.problem is not None:
+                degraded.append(self._tierer.problem)
+            degraded += self._tierer.heartbeat.blocking_conditions
+            degraded += self._tierer.heartbeat.failures
             degraded += map(str, export_failures(self._broker))
         degraded += _summarize(list_problems(self._broker.partitions))
         return failing, degraded
 
     async def samples(self) -> Iterable[Sample]:
         document, (failures, failure_problems) = await asyncio.gather(
-            build_status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
+            build_status(self._broker.partitions, self._tierer), all_failures(self._broker, self._tierer)
         )
         rows = document["partitions"]
         assert isinstance(rows, list)
@@ -115,14 +115,11 @@ class HealthMonitor:
 
     async def _bucket_samples(self) -> list[Sample]:
         """Return the tierer's bucket request counters, or nothing while it is unresponsive."""
-        if self._link is None:
+        if self._tierer is None:
             return []
-        link = self._link
         try:
             async with asyncio.timeout(TIERER_WAIT_S):
-                rows = await abort_on_error(
-                    link.call(m.GetUsage(since_start=True)), lambda: link.heartbeat.unresponsive_reason
-                )
+                rows = await call_tierer(self._tierer, m.GetUsage(since_start=True))
         except (TierdError, TimeoutError):
             return []
         return [sample for row in rows for sample in _usage_samples(row)]
@@ -162,7 +159,7 @@ class HealthMonitor:
         yield Sample("tierd_moves", len(list(self._broker.moves)))
 
     def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
-        if self._link is not None:
+        if self._tierer is not None:
             counts = Counter(failure.operation for failure in failures)
             yield from (Sample("tierd_archiving_failures", counts[name], (name.value,)) for name in Operation)
 
@@ -172,18 +169,18 @@ class HealthMonitor:
             yield Sample("tierd_problems", counts[kind], (str(kind),))
 
     def _tier_samples(self) -> list[Sample]:
-        if self._link is None:
+        if self._tierer is None:
             return []
         return [
-            *(Sample("tierd_claim", int(self._link.claim.state is state), (str(state),)) for state in ClaimState),
-            Sample("tierd_tierer_up", int(self._link.ready and self._link.heartbeat.unresponsive_reason is None)),
-            Sample("tierd_tierer_silent_seconds", self._link.heartbeat.unresponsive_ms / 1000),
-            Sample("tierd_tierer_silent_milliseconds", self._link.heartbeat.unresponsive_ms),
-            Sample("tierd_bucket_silent_seconds", self._link.heartbeat.bucket_unresponsive_ms / 1000),
-            Sample("tierd_bucket_silent_milliseconds", self._link.heartbeat.bucket_unresponsive_ms),
-            Sample("tierd_tierer_starts", 1 + self._link.restarts),
-            Sample("tierd_copies_paused", int(self._link.heartbeat.paused)),
-            Sample("tierd_pinned_bytes", self._link.heartbeat.pinned_bytes),
+            *(Sample("tierd_claim", int(self._tierer.claim.state is state), (str(state),)) for state in ClaimState),
+            Sample("tierd_tierer_up", int(self._tierer.ready and self._tierer.heartbeat.unresponsive_reason is None)),
+            Sample("tierd_tierer_silent_seconds", self._tierer.heartbeat.unresponsive_ms / 1000),
+            Sample("tierd_tierer_silent_milliseconds", self._tierer.heartbeat.unresponsive_ms),
+            Sample("tierd_bucket_silent_seconds", self._tierer.heartbeat.bucket_unresponsive_ms / 1000),
+            Sample("tierd_bucket_silent_milliseconds", self._tierer.heartbeat.bucket_unresponsive_ms),
+            Sample("tierd_tierer_starts", 1 + self._tierer.restarts),
+            Sample("tierd_copies_paused", int(self._tierer.heartbeat.paused)),
+            Sample("tierd_pinned_bytes", self._tierer.heartbeat.pinned_bytes),
         ]
 
 

@@ -11,25 +11,25 @@ from tierd.tiering.service.client import TiererClient
 class MetadataBackupClient:
     """The broker's OffsetBackupStore and AccessBackupStore. Event loop thread only. Methods raise RemoteUnavailable."""
 
-    def __init__(self, link: TiererClient) -> None:
-        self._link = link
+    def __init__(self, tierer: TiererClient) -> None:
+        self._tierer = tierer
 
     @property
     def claim(self) -> Claim:
-        return self._link.claim
+        return self._tierer.claim
 
     async def keep_groups(self, raw: bytes) -> None:
-        await self._link.call(m.WriteBackup(Series.GROUPS, raw))
+        await self._tierer.call(m.WriteBackup(Series.GROUPS, raw))
 
     async def newest_groups(self) -> GroupFile | None:
         """Return the newest intact group offset backup, or None."""
-        raw = await self._link.call(m.ReadBackup(Series.GROUPS))
+        raw = await self._tierer.call(m.ReadBackup(Series.GROUPS))
         return None if raw is None else parse_groups(raw, "the newest group file")
 
     async def keep_access(self, raw: bytes) -> None:
-        await self._link.call(m.WriteBackup(Series.ACCESS, raw))
+        await self._tierer.call(m.WriteBackup(Series.ACCESS, raw))
 
     async def newest_access(self) -> AccessFile | None:
         """Return the newest ACL and quota backup, or None. Raise CorruptFile if it cannot be parsed."""
-        raw = await self._link.call(m.ReadBackup(Series.ACCESS))
+        raw = await self._tierer.call(m.ReadBackup(Series.ACCESS))
         return None if raw is None else parse_access(raw, "the newest access file")

@@ -38,9 +38,7 @@ def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
     if known is None:
         registry.put(_MODE, mode)
     elif known != mode:
-        raise StartRefused(
-            f"{state_dir} was used in {known} mode and cannot be used in {mode} mode: pass another --state"
-        )
+        raise StartRefused(f"{state_dir} was used in {known} mode, not in {mode} mode: pass another --state")
 
 
 def record_url(registry: Registry, url: str | None) -> None:

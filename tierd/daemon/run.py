@@ -1,5 +1,4 @@
-"""The daemon's main loop: startup, signals and shutdown. Signal handlers only set events; this module owns all
-tasks."""
+"""The daemon's startup, signal handling and shutdown. Signal handlers only set events; this module owns all tasks."""
 
 import asyncio
 import logging
@@ -90,7 +89,7 @@ class _Daemon:
         return Exit.DONE
 
     async def _open(self) -> None:
-        """Open the logs in a thread. Raise OpeningStopped if a signal arrives before all are open."""
+        """Open the logs in a thread. Raise LoadCancelled if a signal arrives before all are open."""
         opening = asyncio.get_running_loop().run_in_executor(None, self._storage.open)
         try:
             await self._progress.report_until_done(opening)
@@ -110,17 +109,17 @@ class _Daemon:
 
     async def _serve(self) -> None:
         broker: Broker
-        link: TiererClient | None
+        tierer: TiererClient | None
         if self._settings.mode != OWN:
-            broker, link = await assemble_read_only(self._storage)
+            broker, tierer = await assemble_read_only(self._storage)
         else:
-            broker, link = await self._assemble_broker()
+            broker, tierer = await self._assemble_broker()
         notice = None if self._settings.mode != OWN else explain_adopted(self._settings)
         if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
             log.info("%s", notice)
-        monitor = HealthMonitor(broker, link)
-        reloader = ConfigReloader(broker, link, self._read)
-        commands = ControlCommands(broker, link, self._settings.state_dir).handlers()
+        monitor = HealthMonitor(broker, tierer)
+        reloader = ConfigReloader(broker, tierer, self._read)
+        commands = ControlCommands(broker, tierer, self._settings.state_dir).handlers()
         control = ControlServer(self._settings.control_socket, {**commands, "reload": reloader.handle_request})
         http = self._http_server(monitor)
         stall_detector = EventLoopStallDetector(self._storage.clock)
@@ -140,7 +139,7 @@ class _Daemon:
             self._notifier.ready(monitor.summary())
             await self._until_stopped(broker, monitor, reloader)
         finally:
-            await self._shut_down(broker, link, control, http)
+            await self._shut_down(broker, tierer, control, http)
             stall_detector.stop()
 
     async def _assemble_broker(self) -> tuple[Broker, TiererClient | None]:
@@ -200,20 +199,20 @@ class _Daemon:
             self._claim_recorded = True
 
     def _keep_ballast(self) -> None:
-        """Restore the ballast file in a thread, because the event loop must not block on disk I/O."""
+        """Create or release the ballast file in a thread, because the event loop must not block on disk I/O."""
         if self._ballast is None or self._ballast.done():
             loop, state_dir = asyncio.get_running_loop(), self._settings.state_dir
             self._ballast = loop.run_in_executor(None, ballast.maintain_ballast, state_dir)
 
     async def _shut_down(
-        self, broker: Broker, link: TiererClient | None, control: ControlServer, http: HttpServer | None
+        self, broker: Broker, tierer: TiererClient | None, control: ControlServer, http: HttpServer | None
     ) -> None:
         """Stop the broker, then the tierer, then the control and HTTP servers. Never wait for the bucket."""
         self._notifier.stopping("stopping")
         log.info("stopping")
         await self._stop_broker(broker)
-        if link is not None:
-            await link.close()
+        if tierer is not None:
+            await tierer.close()
         await control.stop()
         if http is not None:
             await http.stop()

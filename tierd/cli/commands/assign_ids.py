@@ -49,7 +49,7 @@ def assign_ids(options: CommandLineOptions, topics: tuple[str, ...], dry_run: bo
     """
     settings = load(options, need_data=True)
     if settings.mode != OWN:
-        raise click.UsageError(f"assign-ids is for mode own; mode {settings.mode} never changes partition directories")
+        raise click.UsageError(f"assign-ids needs own mode; {settings.mode} mode never changes partition directories")
     require_directories(settings.data_dirs)
     clock, disk = SystemClock(), PosixDisk()
     with ExitStack() as stack:

@@ -44,9 +44,7 @@ def check(options: CommandLineOptions, as_json: bool) -> int:
             raise SettingsError(problems)
     except SettingsError as error:
         if as_json:
-            rows = [
-                {"path": problem.path, "value": problem.given, "reason": problem.reason} for problem in error.problems
-            ]
+            rows = [{"path": bad.path, "value": bad.given, "reason": bad.reason} for bad in error.problems]
             print_json({"problems": rows, "cautions": []})
             return 2
         raise
@@ -136,19 +134,19 @@ class _SettingRow:
 
 
 def _daemon_rows(settings: Settings, effective: bool) -> Iterator[_SettingRow]:
-    for location in daemon_settings():
-        yield from _daemon_row(location, settings, location.setting.path, effective)
+    for field in daemon_settings():
+        yield from _daemon_row(field, settings, field.setting.path, effective)
     for name, endpoint in settings.listeners.items():
-        for location in daemon_settings(Endpoint):
-            path = f"listeners.{name}.{location.setting.path.removeprefix('listener.')}"
-            yield from _daemon_row(location, endpoint, path, effective)
+        for field in daemon_settings(Endpoint):
+            path = f"listeners.{name}.{field.setting.path.removeprefix('listener.')}"
+            yield from _daemon_row(field, endpoint, path, effective)
 
 
-def _daemon_row(location: SettingField, section: Section, path: str, effective: bool) -> Iterator[_SettingRow]:
-    value = get_value(location, section)
-    is_default = not location.required and value == location.default
+def _daemon_row(field: SettingField, section: Section, path: str, effective: bool) -> Iterator[_SettingRow]:
+    value = get_value(field, section)
+    is_default = not field.required and value == field.default
     if effective or not is_default:
-        text = format_value(location, value)
+        text = format_value(field, value)
         plain = value if isinstance(value, int | float) else None if value is None else text
         yield _SettingRow(path, text, plain, "built in" if is_default else "")
 

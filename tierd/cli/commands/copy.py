@@ -13,9 +13,7 @@ from tierd.config.load import CommandLineOptions, load
 @click.command("copy", epilog="Example: tierd copy --data data --roll --wait")
 @location_options
 @click.option("--wait", is_flag=True, help="Wait until every segment that can be copied is in the bucket.")
-@click.option(
-    "--timeout", "timeout_s", metavar="S", type=click.FloatRange(min=0), help="With --wait: timeout in seconds."
-)
+@click.option("--timeout", "timeout_s", metavar="S", type=click.FloatRange(min=0), help="With --wait: seconds to wait.")
 @click.option("--roll", is_flag=True, help="Roll active segments first, so that they are copied too.")
 @dry_run_option
 @json_option

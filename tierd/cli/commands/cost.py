@@ -1,7 +1,7 @@
 """`tierd cost`: bucket usage by topic and operation, priced with the `prices.*` settings."""
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,7 @@ import click
 from tierd.base.errors import TierdError
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import json_option, location_options
-from tierd.cli.common.output import money, print_json, size
+from tierd.cli.common.output import money, print_document, size
 from tierd.cli.common.parameter_types import MonthType
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
@@ -27,9 +27,7 @@ _NO_TOPIC = "(none)"
 
 @click.command("cost", epilog="Example: tierd cost --data data --month 2026-11")
 @location_options
-@click.option(
-    "--month", metavar="YYYY-MM", type=MonthType(), help="Month to report, in UTC. Default: the current month."
-)
+@click.option("--month", metavar="YYYY-MM", type=MonthType(), help="Month, in UTC. Default: the current month.")
 @json_option
 def cost(options: CommandLineOptions, month: str | None, as_json: bool) -> int:
     """Show a month's bucket requests and traffic by topic and operation, their cost, and the monthly storage cost.
@@ -44,11 +42,7 @@ def cost(options: CommandLineOptions, month: str | None, as_json: bool) -> int:
         if not settings.state_dir.exists():
             raise  # a mistyped path must not be reported as free of cost
         document = _offline_document(settings, month)
-    if as_json:
-        print_json(document)
-    else:
-        for line in _format_table(document):
-            click.echo(line)
+    print_document(document, as_json, _print_table)
     return 0
 
 
@@ -81,17 +75,16 @@ def _read_usage(path: Path, month: str) -> "list[UsageRow]":
         ) from error
 
 
-def _format_table(document: Mapping[str, Any]) -> Iterator[str]:
+def _print_table(document: Mapping[str, Any]) -> None:
     rows: list[tuple[str, ...]] = [_COLUMNS]
     for topic in document["topics"]:
         rows.append(_topic_cells(topic["topic"] or _NO_TOPIC, topic))
         rows += [_operation_cells(operation) for operation in topic["operations"]]
     rows.append(_topic_cells("total", document["total"]))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    yield f"{document['month']} (UTC), costs in {document['currency']}, storage class {document['storage_class']}"
-    for row in rows:
-        cells = zip(row, widths, strict=True)
-        yield "  ".join(f"{text:{'>' if index else '<'}{width}}" for index, (text, width) in enumerate(cells)).rstrip()
+    click.echo(f"{document['month']} (UTC), costs in {document['currency']}, storage class {document['storage_class']}")
+    for name, *cells in rows:
+        click.echo("  ".join([name.ljust(widths[0]), *map(str.rjust, cells, widths[1:])]).rstrip())
 
 
 def _topic_cells(name: str, topic: Mapping[str, Any]) -> tuple[str, ...]:
@@ -107,15 +100,6 @@ def _topic_cells(name: str, topic: Mapping[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _operation_cells(operation: Mapping[str, Any]) -> tuple[str, ...]:
-    sent, received = (size(operation[name]) if operation[name] else "" for name in ("sent_bytes", "received_bytes"))
-    return (
-        f"  {operation['operation']}",
-        f"{operation['requests']:,}",
-        sent,
-        received,
-        money(operation["cost"]),
-        "",
-        "",
-        "",
-    )
+def _operation_cells(row: Mapping[str, Any]) -> tuple[str, ...]:
+    sent, received = (size(row[name]) if row[name] else "" for name in ("sent_bytes", "received_bytes"))
+    return (f"  {row['operation']}", f"{row['requests']:,}", sent, received, money(row["cost"]), "", "", "")

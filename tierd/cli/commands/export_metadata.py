@@ -15,6 +15,7 @@ from tierd.base.exit_codes import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.options import (
+    PATH,
     config_option,
     dry_run_option,
     json_option,
@@ -42,7 +43,6 @@ from tierd.tiering.restore.generated_partition import make_partition
 from tierd.tiering.restore.partition_directory import staging_path
 
 _THREADS = 8
-_PATH = click.Path(path_type=Path)
 
 
 def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str | None) -> Uuid | None:
@@ -54,13 +54,11 @@ def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str
 
 @click.command("export-metadata", epilog="Example: tierd export-metadata --remote s3://my-bucket/logs/ --to kafka-logs")
 @remote_option
-@click.option("--to", metavar="DIR", type=_PATH, required=True, help="Log directory of a stopped Kafka broker.")
+@click.option("--to", metavar="DIR", type=PATH, required=True, help="Log directory of a stopped Kafka broker.")
 @click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
 @click.option("--partitions", metavar="N", type=click.IntRange(1, 10_000), default=PARTITIONS, show_default=True,
               help=f"Number of partitions of {TOPIC}.")  # fmt: skip
-@click.option(
-    "--topic-id", metavar="ID", callback=_parse_topic_id, help="Id of that topic, if Kafka has it. Default: a new id."
-)
+@click.option("--topic-id", metavar="ID", callback=_parse_topic_id, help="Its topic id, if it exists. Default: new.")
 @click.option(
     "--node-id", "broker_id", metavar="N", type=click.IntRange(0), default=0, help="Broker id in deletion records."
 )
@@ -90,18 +88,16 @@ def export_metadata(
     settings = load(replace(options, data=(to,)))
     url, target = require_bucket_url(settings), settings.data_dirs[0]
     _check_topic_absent(target)
-    with scan_bucket(settings, url) as bucket_survey:
-        export = plan_export(bucket_survey, topics)
-        document = _document(bucket_survey.bucket, export, partitions, dry_run=dry_run)
+    with scan_bucket(settings, url) as inventory:
+        export = plan_export(inventory, topics)
+        document = _document(inventory.bucket, export, partitions, dry_run=dry_run)
         unreadable: Sequence[SkippedSegment] = ()
         if not dry_run:
             topic_id = topic_id or Uuid(token_bytes(ID_BYTES))
-            unreadable = _write_partitions(bucket_survey.bucket, export, target, topic_id, partitions, broker_id)
+            unreadable = _write_partitions(inventory.bucket, export, target, topic_id, partitions, broker_id)
             document |= {"topic_id": str(topic_id)}
     if as_json:
-        print_json(
-            document | {"unreadable": [{"key": manifest.key, "reason": manifest.reason} for manifest in unreadable]}
-        )
+        print_json(document | {"unreadable": [{"key": row.key, "reason": row.reason} for row in unreadable]})
     else:
         _print_report(export, unreadable, target, partitions, dry_run=dry_run)
         click.echo(f"configure the plugin with rsm.config.key.prefix={document['key_prefix']}")

@@ -33,9 +33,7 @@ def list_(options: CommandLineOptions, as_json: bool) -> int:
 @gaps.command("accept", epilog="Example: tierd gaps accept orders-0 --data data --why 'deleted by mistake'")
 @click.argument("partition", metavar="TOPIC-PARTITION", type=PartitionType())
 @location_options
-@click.option(
-    "--offsets", metavar="FIRST-LAST", type=OffsetRangeType(), help="Accept only this range. Default: all gaps."
-)
+@click.option("--offsets", metavar="FIRST-LAST", type=OffsetRangeType(), help="Accept only this range. Default: all.")
 @click.option("--why", metavar="TEXT", required=True, help="Reason for the loss; stored in the bucket.")
 @click.option("--who", metavar="NAME", help="Who accepts the loss. Default: USER@HOST.")
 @dry_run_option
@@ -85,10 +83,8 @@ def _print_gaps(reply: Reply, *, as_json: bool, label: str = "accepted") -> None
         print_json(reply.result)
         return
     for row in reply.result:
-        prefix = f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: "
-        click.echo(
-            prefix + (f"{label} by {row['who']}{_accepted_at(row)}: {row['why']}" if row["accepted"] else row["why"])
-        )
+        detail = f"{label} by {row['who']}{_accepted_at(row)}: {row['why']}" if row["accepted"] else row["why"]
+        click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {detail}")
 
 
 def _accepted_at(row: dict[str, Any]) -> str:

@@ -16,12 +16,13 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
-from tierd.cli.common.options import config_option, dry_run_option, json_option, pass_options, set_option
+from tierd.cli.common.options import PATH, config_option, dry_run_option, json_option, pass_options, set_option
 from tierd.cli.common.output import print_json, progress_bar, size
 from tierd.cli.common.state_lock import lock_state_dir
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY
+from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.offline.state_reader import require_directories
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.status.failures import printable
@@ -38,14 +39,13 @@ from tierd.tiering.model.command_results import CommandProgress, Outcome
 from tierd.tiering.model.options import TiererOptions
 
 _HOLDER = "import_id"
-_PATH = click.Path(path_type=Path)
 
 
 @click.command("import", epilog="Example: tierd import --from logs --remote s3://my-bucket/ --state state")
-@click.option("--from", "sources", metavar="DIR", type=_PATH, multiple=True, required=True,
+@click.option("--from", "sources", metavar="DIR", type=PATH, multiple=True, required=True,
               help="Kafka log directory, which is only read; may be repeated.")  # fmt: skip
 @click.option("--remote", metavar="URL", required=True, help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
-@click.option("--state", metavar="DIR", type=_PATH, required=True, help="Directory that stores the import's progress.")
+@click.option("--state", metavar="DIR", type=PATH, required=True, help="Directory that stores the import's progress.")
 @click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Select matching topics; may be repeated.")
 @click.option("--active", is_flag=True, help="Include active segments, after Kafka's final clean shutdown.")
 @config_option
@@ -112,8 +112,6 @@ def _open_bucket(settings: Settings, clock: SystemClock) -> Bucket:
 
 
 def _import(settings: Settings, sources: Sources) -> ImportReport:
-    from tierd.daemon.claim_identity import new_identity  # imports the whole daemon
-
     clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
     ring = load_key_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
     make_directory(disk, state_dir)
@@ -153,10 +151,8 @@ def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
     else:
         for row in rows:
             if row["segments"]:
-                contents = (
-                    f"offsets {row['start']} to {row['stop'] - 1}, {row['segments']} segments, {size(row['bytes'])}"
-                )
-                click.echo(f"{row['topic']}-{row['partition']}: {contents}")
+                name, offsets = f"{row['topic']}-{row['partition']}", f"offsets {row['start']} to {row['stop'] - 1}"
+                click.echo(f"{name}: {offsets}, {row['segments']} segments, {size(row['bytes'])}")
         _print_report(report, "would be imported", f"{sum(requests.values())} requests")
     return Exit.FAILED if report.errors else Exit.DONE
 
@@ -198,7 +194,7 @@ def _document(settings: Settings, report: ImportReport, *, dry_run: bool) -> dic
     }
 
 
-def _print_report(report: ImportReport, done: str, detail: str) -> None:
+def _print_report(report: ImportReport, outcome: str, detail: str) -> None:
     for label, notices in (("warning", report.warnings), ("left", report.errors), ("left", report.deferred)):
         for notice in _sorted(notices):
             click.echo(f"{label}: {notice.name}: {printable(notice.reason)}", err=True)
@@ -209,4 +205,4 @@ def _print_report(report: ImportReport, done: str, detail: str) -> None:
         click.echo(f"not imported: {contents}: use --active after Kafka's final shutdown", err=True)
     replaced = f", {report.replaced} of them replacements" if report.replaced else ""
     more = f"; {printable(detail)}" if detail else ""
-    click.echo(f"{done}: {report.segments} segments{replaced}, {size(report.size_bytes)}{more}")
+    click.echo(f"{outcome}: {report.segments} segments{replaced}, {size(report.size_bytes)}{more}")

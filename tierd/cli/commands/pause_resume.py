@@ -1,7 +1,4 @@
-"""`tierd pause`: makes a running daemon stop uploading segments until `tierd resume`.
-
-`tierd resume`: makes a running daemon continue uploading after `tierd pause`.
-"""
+"""`tierd pause` and `tierd resume`: make a running daemon stop and continue uploading segments."""
 
 import time
 from collections.abc import Mapping

@@ -18,26 +18,17 @@ from tierd.config.state_files import REGISTRY
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.config.topic_settings import MIB
 from tierd.daemon.offline.state_reader import data_dirs_of, read_registry, require_directories, scan_data_directory
-from tierd.storage.format import file_names
+from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, forecast_costs
 
-_INDEX_SUFFIXES = (
-    file_names.Suffix.INDEX,
-    file_names.Suffix.TIME_INDEX,
-    file_names.Suffix.TXN_INDEX,
-    file_names.Suffix.SNAPSHOT,
-)
+_INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNAPSHOT)
 
 
 @click.command("plan", epilog="Example: tierd plan --data kafka-logs --per-day 50GiB")
 @location_options
 @set_option
-@click.option(
-    "--rate", metavar="SIZE", type=SizeType(1), default=100 * MIB, help="Upload rate per second. Default: 100MiB."
-)
-@click.option(
-    "--per-day", metavar="SIZE", type=SizeType(), help="Bytes produced per day. Default: from the existing logs."
-)
+@click.option("--rate", metavar="SIZE", type=SizeType(1), default=100 * MIB, help="Upload rate/s. Default: 100MiB.")
+@click.option("--per-day", metavar="SIZE", type=SizeType(), help="Bytes produced per day. Default: as in the logs.")
 @click.option("--read-per-day", metavar="SIZE", type=SizeType(), default=0, help="Remote reads per day. Default: 0.")
 @json_option
 def plan(options: CommandLineOptions, rate: int, per_day: int | None, read_per_day: int, as_json: bool) -> int:
@@ -86,7 +77,7 @@ def _tiered_partitions(settings: Settings) -> Iterator[PartitionSizes]:
 
 def _index_bytes(log: Path, base: int) -> int:
     """Return the size of a segment's index and snapshot files."""
-    files = (log.with_name(file_names.segment_file(base, suffix)) for suffix in _INDEX_SUFFIXES)
+    files = (log.with_name(segment_file(base, suffix)) for suffix in _INDEX_SUFFIXES)
     return sum(file.stat().st_size for file in files if file.exists())
 
 

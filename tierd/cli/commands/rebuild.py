@@ -14,7 +14,7 @@ from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import Uuid
 from tierd.cli.common.options import dry_run_option, json_option, location_options
-from tierd.cli.common.output import print_json, size, stderr_console
+from tierd.cli.common.output import print_document, size, stderr_console
 from tierd.cli.common.state_lock import lock_state_dir
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
@@ -37,10 +37,7 @@ def rebuild(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     url, archive_id = _stored_bucket(settings)
     with lock_state_dir(settings.state_dir, "tierd is running: stop it first"), _progress() as show:
         result = _rebuild_catalog(settings, url, archive_id, show, dry_run=dry_run)
-    if as_json:
-        print_json(result)
-    else:
-        _print_report(result)
+    print_document(result, as_json, _print_report)
     return Exit.DONE
 
 
@@ -110,10 +107,10 @@ def _print_report(result: dict[str, Any]) -> None:
     label = "would be rebuilt" if result["dry_run"] else "rebuilt"
     contents = f"{result['partitions']} partitions, {result['segments']} segments, {size(result['bytes'])}"
     comparison = f"the old catalog was {result['old']}"
-    if result["old"] == "used":
-        comparison = (
-            f"{result['different']} differences" if result["different"] else "the old catalog matched the bucket"
-        )
+    if result["old"] == "used" and result["different"]:
+        comparison = f"{result['different']} differences"
+    elif result["old"] == "used":
+        comparison = "the old catalog matched the bucket"
     click.echo(f"catalog {label} from {result['url']}: {contents}; {comparison}")
     if result["kept"] is not None:
         click.echo(f"the old catalog was moved to {result['kept']}")

@@ -11,7 +11,7 @@ from tierd.base.exit_codes import Exit
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.options import dry_run_option, json_option, location_options, set_option
-from tierd.cli.common.output import print_json, size
+from tierd.cli.common.output import print_document, size
 from tierd.cli.common.state_lock import lock_state_dir
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
@@ -55,10 +55,7 @@ def relocate(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
         result = _check_new_bucket(settings, url, registry) | {"dry_run": dry_run}
         if result["complete"] and not dry_run:
             remote_binding.record_remote(registry, settings.remote, claimed=True)
-    if as_json:
-        print_json(result)
-    else:
-        _print_report(result)
+    print_document(result, as_json, _print_report)
     return Exit.DONE if result["complete"] else Exit.FAILED
 
 

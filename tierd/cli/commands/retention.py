@@ -11,7 +11,7 @@ import click
 
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
-from tierd.cli.common.output import print_json, size
+from tierd.cli.common.output import print_document, size
 from tierd.cli.common.parameter_types import DurationType
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
@@ -26,9 +26,7 @@ from tierd.config.units import show_ms
 @click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="With --remote: any setting; may be repeated.")
 @click.option("--dry-run", is_flag=True, help="Required. Only the daemon enforces retention.")
 @click.option("--topic", metavar="NAME", help="Show only this topic.")
-@click.option(
-    "--within", metavar="DURATION", type=DurationType(), default=DAY_MS, help="How far to look ahead. Default: 1d."
-)
+@click.option("--within", metavar="DURATION", type=DurationType(), default=DAY_MS, help="Look-ahead time. Default: 1d.")
 @json_option
 def retention(options: CommandLineOptions, dry_run: bool, topic: str | None, within: int, as_json: bool) -> int:
     """Show which segments will be deleted from local disk and from the bucket, when, and under which limit.
@@ -37,18 +35,13 @@ def retention(options: CommandLineOptions, dry_run: bool, topic: str | None, wit
     --remote, and in archive mode, the command reads only the bucket and applies the retention settings of its owner.
     """
     if not dry_run:
-        raise click.UsageError(
-            "pass --dry-run: only the daemon enforces retention, every log.retention.check.interval.ms"
-        )
+        raise click.UsageError("pass --dry-run: only the daemon enforces retention, which it does periodically")
     if options.remote is not None:
         with TemporaryDirectory(prefix="tierd-") as empty_state:
             document = _preview_remote(load(replace(options, data=(), state=Path(empty_state))), within, topic)
     else:
         document = _preview_daemon(load(replace(options, sets=())), within, topic)
-    if as_json:
-        print_json(document)
-    else:
-        _print_preview(document)
+    print_document(document, as_json, _print_preview)
     return 0
 
 
@@ -56,10 +49,7 @@ def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> di
     if settings.is_archive or (settings.state_dir / ARCHIVE_DATA).is_dir():
         return _preview_remote(settings, within_ms, topic)
     try:
-        document: dict[str, Any] = send_request(
-            settings.control_socket, "retention", within_ms=within_ms, topic=topic
-        ).result
-        return document
+        return dict(send_request(settings.control_socket, "retention", within_ms=within_ms, topic=topic).result)
     except NotRunning:
         if not has_files(settings):
             raise
@@ -74,8 +64,8 @@ def _preview_remote(settings: Settings, within_ms: int, topic: str | None) -> di
     from tierd.daemon.remote_binding import with_stored_remote
 
     settings = with_stored_remote(settings)
-    with scan_bucket(settings, require_bucket_url(settings)) as bucket_survey:
-        return preview_bucket(settings, bucket_survey, within_ms, topic)
+    with scan_bucket(settings, require_bucket_url(settings)) as inventory:
+        return preview_bucket(settings, inventory, within_ms, topic)
 
 
 def _print_preview(document: Mapping[str, Any]) -> None:
@@ -87,9 +77,7 @@ def _print_preview(document: Mapping[str, Any]) -> None:
     for partition in partitions:
         for line in _format_partition(partition, now_ms):
             click.echo(f"{partition['topic']}-{partition['partition']}: {line}")
-    disk, bucket, log = (
-        sum(partition[f"{tier}_bytes"] for partition in partitions) for tier in ("local", "remote", "log")
-    )
+    disk, bucket, log = (sum(row[f"{tier}_bytes"] for row in partitions) for tier in ("local", "remote", "log"))
     period = f"within {show_ms(document['within_ms'])}" if document["within_ms"] else "now"
     if not (disk or bucket or log):
         click.echo(f"nothing expires {period}")

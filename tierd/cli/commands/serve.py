@@ -40,8 +40,7 @@ log = logging.getLogger(__name__)
 @click.option(
     "--mode",
     type=click.Choice((OWN, ARCHIVE, WATCH)),
-    help="own (default): be the broker. archive: as `tierd archive`. watch: tier a Kafka broker's logs, given by "
-    "--data.",
+    help="own (default): be the broker. archive: as `tierd archive`. watch: tier the Kafka logs in --data.",
 )
 @click.option(
     "--kafka-config",
@@ -63,15 +62,11 @@ def serve(options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, 
     if recover and settings.remote.url is None:
         raise click.UsageError("--recover requires a bucket: pass --remote URL")
     if recover and lost:
-        raise click.UsageError(
-            "use --recover if the whole host is lost, or --lost DIR for one data directory, not both"
-        )
+        raise click.UsageError("use --recover if the whole host is lost, or --lost DIR for one directory, not both")
     if settings.is_archive and (take_over or recover or lost):
         raise click.UsageError("--take-over, --recover and --lost do not apply to archive mode, which is read-only")
     if settings.is_watch and (take_over or recover or lost):
-        raise click.UsageError(
-            "--take-over, --recover and --lost do not apply to watch mode, where Kafka owns the logs"
-        )
+        raise click.UsageError("--take-over, --recover and --lost do not apply to watch mode: Kafka owns the logs")
     if not settings.is_watch and (settings.watch.kafka_config or settings.watch.bootstrap):
         raise click.UsageError("--kafka-config and --bootstrap require --mode watch")
     return run_until_stopped(settings, options, take_over=take_over, recover=recover, lost=lost)

@@ -11,7 +11,7 @@ from rich.table import Table
 
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options
-from tierd.cli.common.output import age, format_refused_delete, print_json, size
+from tierd.cli.common.output import age, format_refused_delete, print_document, size
 from tierd.config.load import CommandLineOptions, load
 from tierd.daemon.offline.status import offline_status
 from tierd.remote.status.views import ClaimState
@@ -47,10 +47,7 @@ def status(options: CommandLineOptions, as_json: bool) -> int:
         if not has_files(settings):
             raise
         document = offline_status(settings) | {"failures": None}
-    if as_json:
-        print_json(document)
-    else:
-        _print_status(document)
+    print_document(document, as_json, _print_status)
     return 0
 
 

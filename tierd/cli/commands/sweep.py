@@ -37,12 +37,9 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
     for row in result["leftovers"]:
         summary = f"{row['kind']}: {row['keys'][0]}"
         more = f" and {len(row['keys']) - 1} more" if len(row["keys"]) > 1 else ""
-        refused = (
-            f"; the bucket refuses to delete it: {row['refused']}{format_lock(row['until_ms'])}"
-            if row["refused"]
-            else ""
-        )
-        click.echo(f"{summary}{more}, {size(row['bytes'])}: {row['why']}{refused}")
+        refused = f"; the bucket refuses to delete it: {row['refused']}" if row["refused"] else ""
+        lock = format_lock(row["until_ms"]) if refused else ""
+        click.echo(f"{summary}{more}, {size(row['bytes'])}: {row['why']}{refused}{lock}")
     hidden = result["found"] - len(result["leftovers"])
     if hidden:
         click.echo(f"... and {hidden} more")

@@ -24,9 +24,14 @@ from tierd.config.state_files import CATALOG, VERIFY
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import open_store
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.verify import checkpoint as standing
-from tierd.tiering.verify.checkpoint import PartitionReport, VerifyCheckpoint
+from tierd.tiering.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.tiering.verify.checkpoint import (
+    PartitionReport,
+    VerifyCheckpoint,
+    load_checkpoint,
+    save_checkpoint,
+    starting_checkpoint,
+)
 from tierd.tiering.verify.findings import RangeVerdict, Verdict
 from tierd.tiering.verify.local_state import LocalState, read_local_state
 from tierd.tiering.verify.request_budget import Budget
@@ -72,9 +77,7 @@ def verify(
     with _load_settings(options) as (settings, has_state):
         url = settings.remote.url
         if url is None:
-            raise UsageError(
-                "no bucket given: pass --remote URL, or the --data, --state or -c of a tierd with a bucket"
-            )
+            raise UsageError("no bucket given: pass --remote URL, or a state directory that has a bucket")
         file = resume or (settings.state_dir / VERIFY if has_state else None)
         report = _run_verification(
             settings,
@@ -134,8 +137,6 @@ def _with_stored_remote(settings: Settings) -> Settings:
 
 
 def _local_state(settings: Settings) -> LocalState | None:
-    from tierd.tiering.catalog.catalog import HELD_EPOCH  # slow to import
-
     path = settings.state_dir / CATALOG
     if not path.exists():
         return None
@@ -160,14 +161,14 @@ def _run_verification(
 
     def keep(checkpoint: VerifyCheckpoint) -> None:
         if file is not None:
-            standing.save_checkpoint(disk, file, checkpoint)
+            save_checkpoint(disk, file, checkpoint)
 
-    saved = None if file is None else standing.load_checkpoint(file)
+    saved = None if file is None else load_checkpoint(file)
     ring = load_key_ring(settings.remote.encryption.key_files)
     bucket = replace(open_store(fresh.url, settings.remote, disk=disk, clock=clock), ring=ring)
     try:
         with progress_bar("verify") as show:
-            initial = standing.starting_checkpoint(saved, fresh, anew=anew)
+            initial = starting_checkpoint(saved, fresh, anew=anew)
             return Verifier(
                 bucket,
                 clock,
@@ -183,15 +184,7 @@ def _run_verification(
 
 
 def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[VerifyProgress], None]:
-    def report(progress: VerifyProgress) -> None:
-        counts = {
-            "segments_done": progress.segments_done,
-            "segments": progress.segments,
-            "bytes_done": progress.bytes_done,
-        }
-        show({**counts, "bytes": None, "detail": progress.detail})
-
-    return report
+    return lambda progress: show(asdict(progress) | {"bytes": None})
 
 
 def _document(report: VerifyReport) -> dict[str, Any]:
@@ -215,13 +208,8 @@ def _document(report: VerifyReport) -> dict[str, Any]:
 def _partition_row(report: PartitionReport) -> dict[str, Any]:
     fields = {name: getattr(report, name) for name in ("topic", "partition", "log_start", "copied_to", "segments")}
     ranges = [asdict(checked) for checked in report.ranges]
-    rest = {
-        "topic_id": str(report.topic_id),
-        "looked_into": report.looked_into,
-        "verdict": report.verdict,
-        "ranges": ranges,
-    }
-    return fields | rest
+    totals = {"topic_id": str(report.topic_id), "looked_into": report.looked_into, "verdict": report.verdict}
+    return fields | totals | {"ranges": ranges}
 
 
 def _print_report(report: VerifyReport, *, resumable: bool) -> None:
@@ -234,15 +222,12 @@ def _print_report(report: VerifyReport, *, resumable: bool) -> None:
     for partition in checkpoint.reports:
         ids.setdefault(partition.topic, set()).add(partition.topic_id)
     for partition in checkpoint.reports:
-        suffix = (
-            f" (topic id {partition.topic_id})" if len(ids[partition.topic]) > 1 else ""
-        )  # the topic name was reused
+        is_name_reused = len(ids[partition.topic]) > 1
+        suffix = f" (topic id {partition.topic_id})" if is_name_reused else ""
         for checked in partition.ranges:
             click.echo(f"{partition.topic}-{partition.partition}{suffix}: {_format_range(checked)}")
-    segments, checked_count = (
-        sum(partition.segments for partition in checkpoint.reports),
-        sum(partition.looked_into for partition in checkpoint.reports),
-    )
+    segments = sum(partition.segments for partition in checkpoint.reports)
+    checked_count = sum(partition.looked_into for partition in checkpoint.reports)
     scope = "checked with their records" if checkpoint.deep else "checked by metadata only (--deep reads the records)"
     click.echo(
         f"{report.verdict}: {len(checkpoint.reports)} partitions, {checked_count} of {segments} segments {scope},"

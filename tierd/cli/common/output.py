@@ -1,9 +1,4 @@
-"""Output helpers for all commands. Results go to stdout; progress and diagnostics go to stderr.
-
-Formatting of deletes that the bucket refused, for `tierd status` and `tierd sweep`.
-
-The final report of `tierd copy`, `tierd evict` and `tierd keys rotate`.
-"""
+"""Output helpers for all commands. Results go to stdout; progress and diagnostics go to stderr."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -20,6 +15,10 @@ from tierd.cli.common.control_client import Reply
 
 def print_json(document: object) -> None:
     click.echo(json.dumps(document, indent=2))
+
+
+def print_document(document: Any, as_json: bool, print_text: Callable[[Any], None]) -> None:
+    (print_json if as_json else print_text)(document)
 
 
 def stderr_console() -> Console:
@@ -88,7 +87,8 @@ def size(size_bytes: int | None) -> str:
 def format_refused_delete(refusal: Mapping[str, Any]) -> str:
     """Format one entry of `delete_refused`."""
     summary = f"{refusal['where']}: delete refused: {refusal['objects']}, {size(refusal['bytes'])}"
-    return f"{summary}: {refusal['why']}{format_lock(refusal['until_ms'])}; next attempt at {_format_time(refusal['again_ms'])}"
+    lock, retry = format_lock(refusal["until_ms"]), _format_time(refusal["again_ms"])
+    return f"{summary}: {refusal['why']}{lock}; next attempt at {retry}"
 
 
 def format_lock(until_ms: int | None) -> str:

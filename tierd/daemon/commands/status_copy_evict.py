@@ -19,76 +19,65 @@ from tierd.storage.fs import ballast
 from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback, outcome_of, with_failures
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
-from tierd.web.control_socket import Handler, Progress, Request
-from tierd.web.control_socket import Response as Answer
+from tierd.web.control_socket import Handler, Progress, Request, Response
 
 _GRACE_S = 2.0
 
 
 class ControlCommands:
-    """Event loop thread only."""
+    """Builds the handler table, and handles the commands of this module. Event loop thread only."""
 
-    def __init__(self, broker: Broker, link: TiererClient | None, state_dir: Path) -> None:
+    def __init__(self, broker: Broker, tierer: TiererClient | None, state_dir: Path) -> None:
         self._broker = broker
-        self._link = link
+        self._tierer = tierer
         self._state_dir = state_dir
 
     def handlers(self) -> dict[str, Handler]:
         table: dict[str, Handler] = {"status": self._status, "copy": self._copy, "evict": self._evict}
         table |= {"keys": self._keys, "rotate keys": self._rotate}
         users = UserCommands(self._broker.components.users, self._broker.components.audit)
-        queries = QueryCommands(self._broker, self._link, self._require_tierer)
+        queries = QueryCommands(self._broker, self._tierer, self._require_tierer)
         return {**table, **queries.handlers(), **users.handlers(), **BucketCommands(self._require_tierer).handlers()}
 
-    async def _status(self, request: Request, progress: Progress) -> Answer:
+    async def _status(self, request: Request, progress: Progress) -> Response:
         document, (failures, failure_problems) = await asyncio.gather(
-            build_status(self._broker.partitions, self._link), all_failures(self._broker, self._link)
+            build_status(self._broker.partitions, self._tierer), all_failures(self._broker, self._tierer)
         )
         assert isinstance(document["problems"], list)
         document["problems"] += [problem.row() for problem in failure_problems]
         document["failures"] = [failure.row() for failure in failures]
-        bucket = await bucket_conditions(self._link, archive=self._broker.settings.is_archive)
+        bucket = await bucket_conditions(self._tierer, archive=self._broker.settings.is_archive)
         slowed = self._broker.components.disk_throttle.throttled_dirs()
         warnings = [
             f"{directory.path} is low on space: producers are throttled (tierd.disk.slow.bytes)" for directory in slowed
         ]
-        if self._link is not None and self._link.problem is not None:
-            warnings.insert(0, self._link.problem)
-        return Answer(
-            {
-                **document,
-                "trouble": "; ".join(warnings) or None,
-                "bucket": bucket,
-                "fleet": await watch_node_reports(self._link),
-            }
-        )
+        if self._tierer is not None and self._tierer.problem is not None:
+            warnings.insert(0, self._tierer.problem)
+        fleet = await watch_node_reports(self._tierer)
+        return Response({**document, "trouble": "; ".join(warnings) or None, "bucket": bucket, "fleet": fleet})
 
-    async def _copy(self, request: Request, progress: Progress) -> Answer:
-        link = self._require_tierer()
+    async def _copy(self, request: Request, progress: Progress) -> Response:
+        tierer = self._require_tierer()
         if request.get("roll") and self._broker.settings.is_watch:
-            raise UsageError(
-                "--roll does not apply to watch mode: Kafka rolls segments by segment.ms and segment.bytes"
-            )
+            raise UsageError("--roll does not apply to watch mode: Kafka rolls by segment.ms and segment.bytes")
         if request.get("dry_run"):
             roll = bool(request.get("roll"))
             await self._broker.housekeeping.catch_up()
             if roll:
                 self._broker.housekeeping.report_active_segments()
-            return _to_response(
-                await _result_or_unavailable(link.call(m.PlanCopy(roll)), lambda: link.heartbeat.unresponsive_reason)
-            )
+            return await _respond(tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
         if request.get("roll"):
             await self._broker.housekeeping.roll()
         await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
         timeout_ms = request.get("timeout_ms")
         wait = bool(request.get("wait"))
-        work = link.run_command(m.Copy(wait, timeout_ms), _reporter(progress))
+        work = tierer.run_command(m.Copy(wait, timeout_ms), _reporter(progress))
         if wait:
             work = self._complete_copy(work)
         try:
             # The tierer enforces the timeout. This one ends the command if the tierer hangs.
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000 + _GRACE_S):
-                return _to_response(await _result_or_unavailable(work, lambda: link.heartbeat.unresponsive_reason))
+                return await _respond(work, lambda: tierer.heartbeat.unresponsive_reason)
         except TimeoutError:
             return _to_response(CommandResult(outcome=Outcome.TIMEOUT, detail="the tierer is not responding"))
 
@@ -102,62 +91,56 @@ class ControlCommands:
                 detail = f"consumer group offsets or ACLs are not in the bucket: {printable(str(error))}"
                 outcome = outcome_of(error) if isinstance(error, Exception) else Outcome.FAILED
                 result = replace(result, outcome=outcome, detail=detail)
-            failures, _ = await all_failures(self._broker, self._link)
+            failures, _ = await all_failures(self._broker, self._tierer)
             return with_failures(replace(result, failures=()), failures)
         return with_failures(result, list(unarchived_partitions(self._broker.partitions)))
 
-    async def _evict(self, request: Request, progress: Progress) -> Answer:
-        link = self._require_tierer()
+    async def _evict(self, request: Request, progress: Progress) -> Response:
+        tierer = self._require_tierer()
         if self._broker.settings.is_watch:
-            raise UsageError(
-                "evict does not apply to watch mode: Kafka deletes its segments by retention.ms and retention.bytes"
-            )
+            raise UsageError("evict does not apply to watch mode: Kafka's own retention deletes its segments")
         if not request.get("dry_run"):
             # Free the ballast if the disk is full, so that the eviction can be recorded.
             await asyncio.get_running_loop().run_in_executor(None, ballast.maintain_ballast, self._state_dir)
-        work = link.run_command(m.Evict(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return _to_response(await _result_or_unavailable(work, lambda: link.problem))
+        work = tierer.run_command(m.Evict(dry=bool(request.get("dry_run"))), _reporter(progress))
+        return await _respond(work, lambda: tierer.problem)
 
-    async def _keys(self, request: Request, progress: Progress) -> Answer:
+    async def _keys(self, request: Request, progress: Progress) -> Response:
         rows = [
             {"id": key.key_id, "active": key.active, "file": key.file, "segments": key.segments, "bytes": key.bytes}
             | {"complete": key.complete}
             for key in await self._require_tierer().call(m.ListKeys())
         ]
-        return Answer(rows)
+        return Response(rows)
 
-    async def _rotate(self, request: Request, progress: Progress) -> Answer:
-        link = self._require_tierer()
-        work = link.run_command(m.RotateKeys(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return _to_response(await _result_or_unavailable(work, lambda: link.heartbeat.unresponsive_reason))
+    async def _rotate(self, request: Request, progress: Progress) -> Response:
+        tierer = self._require_tierer()
+        work = tierer.run_command(m.RotateKeys(dry=bool(request.get("dry_run"))), _reporter(progress))
+        return await _respond(work, lambda: tierer.heartbeat.unresponsive_reason)
 
     def _require_tierer(self) -> TiererClient:
-        if self._link is None:
+        if self._tierer is None:
             raise UsageError("tierd runs without a bucket; start it with --remote URL")
         if self._broker.settings.is_archive:
-            raise UsageError(
-                "this command does not apply to archive mode, which only reads the bucket and has no local segments"
-            )
-        if not self._link.ready:
+            raise UsageError("this command does not apply to archive mode, which only reads the bucket")
+        if not self._tierer.ready:
             raise RemoteUnavailable("the tierer is restarting; try again")
-        return self._link
+        return self._tierer
 
 
-async def _result_or_unavailable(
-    work: Coroutine[Any, Any, CommandResult], get_error: Callable[[], str | None]
-) -> CommandResult:
-    """Return the result of *work*, or an UNAVAILABLE result as soon as *get_error* returns a message."""
+async def _respond(work: Coroutine[Any, Any, CommandResult], get_error: Callable[[], str | None]) -> Response:
+    """Respond with the result of *work*, or with UNAVAILABLE as soon as *get_error* returns a message."""
     try:
-        return await abort_on_error(work, get_error)
+        return _to_response(await abort_on_error(work, get_error))
     except WaitAborted as error:
-        return CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        return _to_response(CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error)))
 
 
 def _reporter(progress: Progress) -> ProgressCallback:
     return lambda update: progress(asdict(update) | {"detail": ""})
 
 
-def _to_response(result: CommandResult) -> Answer:
+def _to_response(result: CommandResult) -> Response:
     left = [
         {
             "topic": row.topic,
@@ -186,4 +169,4 @@ def _to_response(result: CommandResult) -> Answer:
         "bytes": result.bytes,
     }
     failures = [failure.row() for failure in result.failures]
-    return Answer({**totals, "left": left, "planned": planned, "failures": failures}, EXIT_CODES[result.outcome])
+    return Response({**totals, "left": left, "planned": planned, "failures": failures}, EXIT_CODES[result.outcome])

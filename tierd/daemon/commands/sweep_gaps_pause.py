@@ -19,8 +19,7 @@ from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
-from tierd.web.control_socket import Handler, Progress, Request
-from tierd.web.control_socket import Response as Answer
+from tierd.web.control_socket import Handler, Progress, Request, Response
 
 Result = TypeVar("Result")
 
@@ -54,8 +53,13 @@ async def abort_on_error(work: Coroutine[Any, Any, Result], get_error: Callable[
         await asyncio.gather(task, return_exceptions=True)
 
 
+async def call_tierer(tierer: TiererClient, request: TiererRequest[Reply]) -> Reply:
+    """Send *request* and return the reply. Raise WaitAborted if the tierer becomes unresponsive."""
+    return await abort_on_error(tierer.call(request), lambda: tierer.heartbeat.unresponsive_reason)
+
+
 class BucketCommands:
-    """Event loop thread only."""
+    """Handlers that forward a request to the tierer. Event loop thread only."""
 
     def __init__(self, require_tierer: Callable[[], TiererClient]) -> None:
         """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
@@ -72,13 +76,12 @@ class BucketCommands:
         }
 
     async def _call_tierer(self, request: TiererRequest[Reply]) -> Reply:
-        link = self._require_tierer()
-        return await abort_on_error(link.call(request), lambda: link.heartbeat.unresponsive_reason)
+        return await call_tierer(self._require_tierer(), request)
 
-    async def _sweep(self, request: Request, progress: Progress) -> Answer:
+    async def _sweep(self, request: Request, progress: Progress) -> Response:
         dry_run, purge = bool(request.get("dry_run")), bool(request.get("purge"))
         result = await self._call_tierer(m.SweepBucket(dry_run, purge))
-        return Answer(
+        return Response(
             {
                 "outcome": str(result.outcome),
                 "detail": result.detail,
@@ -94,28 +97,28 @@ class BucketCommands:
             EXIT_CODES[result.outcome],
         )
 
-    async def _recheck(self, request: Request, progress: Progress) -> Answer:
+    async def _recheck(self, request: Request, progress: Progress) -> Response:
         """Handle {topic_id, partition, ranges: [[start, stop]]} from `verify --heal`. Count the rechecked segments."""
         partition_id = PartitionId(Uuid.parse(str(request["topic_id"])), int(request["partition"]))
         ranges = [(int(start), int(stop)) for start, stop in request["ranges"]]
         segments = 0
         for start, stop in ranges:
             segments += await self._call_tierer(m.RecheckRange(partition_id, start, stop))
-        return Answer({"segments": segments})
+        return Response({"segments": segments})
 
-    async def _pause(self, request: Request, progress: Progress) -> Answer:
+    async def _pause(self, request: Request, progress: Progress) -> Response:
         """Handle {why, since_ms}."""
         pause = Pause(since_ms=int(request["since_ms"]), why=str(request["why"]))
         return await self._set_pause(pause, request)
 
-    async def _resume(self, request: Request, progress: Progress) -> Answer:
+    async def _resume(self, request: Request, progress: Progress) -> Response:
         return await self._set_pause(None, request)
 
-    async def _set_pause(self, pause: Pause | None, request: Request) -> Answer:
+    async def _set_pause(self, pause: Pause | None, request: Request) -> Response:
         dry_run = bool(request.get("dry_run"))
         reply = await self._call_tierer(m.SetPause(pause, dry_run))
         current = reply.before if dry_run else reply.after
-        return Answer(
+        return Response(
             {
                 "paused": current is not None,
                 "since_ms": None if current is None else current.since_ms,
@@ -127,17 +130,17 @@ class BucketCommands:
             }
         )
 
-    async def _gaps(self, request: Request, progress: Progress) -> Answer:
+    async def _gaps(self, request: Request, progress: Progress) -> Response:
         return _gap_rows(await self._call_tierer(m.GetGaps()))
 
-    async def _accept_gap(self, request: Request, progress: Progress) -> Answer:
+    async def _accept_gap(self, request: Request, progress: Progress) -> Response:
         names = ("topic", "partition", "start", "stop", "who", "why")
         fields = {name: request[name] for name in names}
         return _gap_rows(await self._call_tierer(m.AcceptGap(**fields, dry=bool(request.get("dry_run")))))
 
 
-def _gap_rows(gaps: tuple[GapRow, ...]) -> Answer:
-    return Answer([asdict(row) for row in gaps])
+def _gap_rows(gaps: tuple[GapRow, ...]) -> Response:
+    return Response([asdict(row) for row in gaps])
 
 
 def _leftover_row(row: SweptRow) -> dict[str, object]:

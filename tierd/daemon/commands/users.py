@@ -10,7 +10,7 @@ from tierd.web.control_socket import Handler, Progress, Request, Response
 
 
 class UserCommands:
-    """Event loop thread only."""
+    """Lists and changes SCRAM credentials, and audits the changes. Event loop thread only."""
 
     def __init__(self, users: CredentialStore, audit: Auditor | None) -> None:
         self._users = users

@@ -13,9 +13,7 @@ from tierd.broker.monitoring.status import local_waiting
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.state_machine import TransactionError
 from tierd.daemon.archiving_failures import all_failures
-from tierd.daemon.commands.sweep_gaps_pause import abort_on_error
-from tierd.ipc.rpc import Reply
-from tierd.ipc.rpc import Request as TiererRequest
+from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.remote.status.failures import Operation, printable
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.admin.cost_report import cost_document
@@ -24,8 +22,7 @@ from tierd.tiering.core.bucket_usage import month_of
 from tierd.tiering.retention.preview import RetentionPreview, preview_untiered
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
-from tierd.web.control_socket import Handler, Progress, Request
-from tierd.web.control_socket import Response as Answer
+from tierd.web.control_socket import Handler, Progress, Request, Response
 
 _Explanations = tuple[Explanation | None, Explanation | None, Explanation | None]
 
@@ -36,38 +33,34 @@ _PARTITIONS_PER_TURN = 100
 
 
 class QueryCommands:
-    """Event loop thread only."""
+    """Handlers that change nothing. Event loop thread only."""
 
-    def __init__(self, broker: Broker, link: TiererClient | None, require_tierer: Callable[[], TiererClient]) -> None:
+    def __init__(self, broker: Broker, tierer: TiererClient | None, require_tierer: Callable[[], TiererClient]) -> None:
         """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
         self._broker = broker
-        self._link = link
+        self._tierer = tierer
         self._require_tierer = require_tierer
 
     def handlers(self) -> dict[str, Handler]:
         return {"retention": self._retention, "cost": self._cost, "why": self._why}
 
-    async def _call_tierer(self, request: TiererRequest[Reply]) -> Reply:
-        link = self._require_tierer()
-        return await abort_on_error(link.call(request), lambda: link.heartbeat.unresponsive_reason)
-
-    async def _cost(self, request: Request, progress: Progress) -> Answer:
+    async def _cost(self, request: Request, progress: Progress) -> Response:
         """Handle {month}. None means the current month."""
-        if self._link is None:
+        if self._tierer is None:
             raise UsageError("tierd runs without a bucket, so there are no costs to report")
-        link, settings = self._link, self._broker.settings
+        settings = self._broker.settings
         month = request.get("month") or month_of(self._broker.partitions.clock.now_ms())
-        used = await abort_on_error(link.call(m.GetUsage(month)), lambda: link.heartbeat.unresponsive_reason)
-        stored = () if settings.is_archive else await self._call_tierer(m.GetStored())
+        used = await call_tierer(self._tierer, m.GetUsage(month))
+        stored = () if settings.is_archive else await call_tierer(self._require_tierer(), m.GetStored())
         storage_class = settings.remote.s3.storage_class.log  # `.log` objects hold nearly all bytes
-        return Answer(cost_document(settings.prices, used, stored, month=month, storage_class=storage_class))
+        return Response(cost_document(settings.prices, used, stored, month=month, storage_class=storage_class))
 
-    async def _retention(self, request: Request, progress: Progress) -> Answer:
+    async def _retention(self, request: Request, progress: Progress) -> Response:
         """Handle {within_ms, topic}: preview what retention deletes within that time."""
         within_ms, topic = int(request["within_ms"]), request.get("topic")
         blocker, (previews, unread) = None, await self._preview_untiered(within_ms, topic)
-        if self._link is not None:
-            reply = await self._call_tierer(m.PreviewRetention(within_ms, topic))
+        if self._tierer is not None:
+            reply = await call_tierer(self._require_tierer(), m.PreviewRetention(within_ms, topic))
             blocker = reply.blocking_reason
             previews += reply.previews
         if topic is not None and not previews and self._broker.partitions.topic(topic) is None:
@@ -81,7 +74,7 @@ class QueryCommands:
             "unread": unread,
             "partitions": [preview.document() for preview in previews],
         }
-        return Answer(document)
+        return Response(document)
 
     async def _preview_untiered(self, within_ms: int, topic: str | None) -> tuple[list[RetentionPreview], list[str]]:
         """Return the previews of the partitions that are not tiered, and errors for those that cannot be read."""
@@ -98,25 +91,21 @@ class QueryCommands:
     def _preview(self, partition: Partition, within_ms: int) -> RetentionPreview | None:
         if partition.deleted or partition.offline or partition.remote is not None:
             return None
-        if self._link is not None and partition.tiered:
+        if self._tierer is not None and partition.tiered:
             return None
         view, now_ms = partition.view(), self._broker.partitions.clock.now_ms()
         expiring = expired_segments(view, now_ms, now_ms + within_ms)
         return preview_untiered(view, expiring, now_ms=now_ms, within_ms=within_ms)
 
-    async def _why(self, request: Request, progress: Progress) -> Answer:
+    async def _why(self, request: Request, progress: Progress) -> Response:
         """Handle {topic, partition}: explain what blocks the next upload, eviction and remote delete."""
         topic, number = str(request["topic"]), int(request["partition"])
         partitions = self._broker.partitions
         partition = partitions.get(topic, number)
         topic_state = partitions.topic(topic)
         outage = None if topic_state is None else topic_state.offline.get(number)
-        failures = [
-            failed for failed in (await all_failures(self._broker, self._link))[0] if failed.affects(topic, number)
-        ]
-        unarchived = next(
-            (failed for failed in failures if failed.operation is Operation.ARCHIVE and failed.topic), None
-        )
+        failures = [row for row in (await all_failures(self._broker, self._tierer))[0] if row.affects(topic, number)]
+        unarchived = next((row for row in failures if row.operation is Operation.ARCHIVE and row.topic), None)
         if outage is not None:
             answers: _Explanations = (Explanation(reason="offline", detail=outage.reason), None, None)
         elif unarchived is not None and (partition is None or partition.archived):
@@ -128,7 +117,7 @@ class QueryCommands:
             answers = await self._explain(partition)
         names = ("copy", "local", "remote")
         documents = {name: explanation_document(why) for name, why in zip(names, answers, strict=True)}
-        return Answer({**documents, "failures": [failure.row() for failure in failures]})
+        return Response({**documents, "failures": [failure.row() for failure in failures]})
 
     async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
         """The tierer may not know a partition that it cannot archive."""
@@ -138,11 +127,11 @@ class QueryCommands:
             return None, None, None
 
     async def _explain(self, partition: Partition) -> _Explanations:
-        waiting = local_waiting(partition, has_tier=self._link is not None)
+        waiting = local_waiting(partition, has_tier=self._tierer is not None)
         if waiting is not None and partition.remote is None:
             return self._explain_locally(partition, waiting)
         try:
-            reply = await self._call_tierer(m.ExplainPartition(partition.id))
+            reply = await call_tierer(self._require_tierer(), m.ExplainPartition(partition.id))
         except RemoteUnavailable as error:
             return self._explain_locally(partition, Waiting(WaitReason.UNKNOWN, str(error)))
         copy, local = reply.copy, reply.local
@@ -170,33 +159,33 @@ class QueryCommands:
             return "the transaction coordinator is unavailable"
         for name, txn in transactions.items():
             if txn.producer_id == producer_id and txn.started_ms is not None and not txn.is_complete:
-                deadline = format_utc(txn.started_ms + txn.timeout_ms)
-                return f"transactional id {name}, open since {format_utc(txn.started_ms)}, aborted at {deadline} at the latest"
+                started, deadline = format_utc(txn.started_ms), format_utc(txn.started_ms + txn.timeout_ms)
+                return f"transactional id {name}, open since {started}, aborted at {deadline} at the latest"
         return (
             "no coordinator knows this transaction, so it will not time out; end it with kafka-transactions.sh "
             f"abort --topic {partition.name.topic} --partition {partition.name.partition} --start-offset {first}"
         )
 
 
-async def bucket_conditions(link: TiererClient | None, *, archive: bool) -> dict[str, object] | None:
+async def bucket_conditions(tierer: TiererClient | None, *, archive: bool) -> dict[str, object] | None:
     """Return the bucket's configuration notes and refused deletes, or None if the tierer cannot report them."""
-    if link is None or archive or not link.ready:
+    if tierer is None or archive or not tierer.ready:
         return None
     try:
         async with asyncio.timeout(_STATUS_TIMEOUT_S):
-            reply = await link.call(m.GetConditions())
+            reply = await tierer.call(m.GetConditions())
     except (RemoteUnavailable, TimeoutError):
         return None
     return {"notes": list(reply.notes), "delete_refused": [asdict(refusal) for refusal in reply.refused]}
 
 
-async def watch_node_reports(link: TiererClient | None) -> list[dict[str, object]]:
+async def watch_node_reports(tierer: TiererClient | None) -> list[dict[str, object]]:
     """Return the reports that watch-mode instances have stored in the bucket. Own mode has none."""
-    if link is None or not link.polls_bucket or not link.ready:
+    if tierer is None or not tierer.polls_bucket or not tierer.ready:
         return []
     try:
         async with asyncio.timeout(_STATUS_TIMEOUT_S):
-            reply = await link.call(m.GetFleet())
+            reply = await tierer.call(m.GetFleet())
     except (RemoteUnavailable, TimeoutError):
         return []
     return [

@@ -55,24 +55,24 @@ def _previews(
             yield preview.preview_released(catalog, row, deleted=row.part.topic_id in deleted)
 
 
-def preview_bucket(settings: Settings, survey: BucketInventory, within_ms: int, topic: str | None) -> dict[str, Any]:
+def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: int, topic: str | None) -> dict[str, Any]:
     """Preview retention with the topic settings in the bucket. Without them, as in Aiven's buckets, nothing expires."""
     now_ms, previews = time.time_ns() // 1_000_000, []
     defaults = replace(settings.topic_defaults, tiering=True)
-    topics = survey.scan().values()
-    if not topics and not survey.has_owner:
+    topics = inventory.scan().values()
+    if not topics and not inventory.has_owner:
         raise StartRefused(f"{settings.remote.url} holds no archive and no segment: check --remote")
     if topic is not None and all(archived.name != topic for archived in topics):
         raise UsageError(f"{settings.remote.url} has no topic {topic!r}")
     for archived in topics:
         for number, partition in enumerate(archived.partitions if topic in (None, archived.name) else ()):
             partition_id, name = PartitionId(archived.topic_id, number), TopicPartition(archived.name, number)
-            limits = defaults.resolve(archived.name, archived.config, adopted=not survey.has_owner)
+            limits = defaults.resolve(archived.name, archived.config, adopted=not inventory.has_owner)
             view = remote_only_view(partition_id, name, limits, partition.log_start, partition.log_end)
-            survey.catalog.ensure_partition(partition_id, archived.name, limits.tierd_delete_delay_ms)
-            previews.append(preview.preview_partition(survey.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
-    blocker = None if survey.has_owner else "tierd did not write this bucket, so it has no retention settings"
-    return _document([preview for preview in previews if not preview.is_empty], now_ms, within_ms, blocker, ())
+            inventory.catalog.ensure_partition(partition_id, archived.name, limits.tierd_delete_delay_ms)
+            previews.append(preview.preview_partition(inventory.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
+    blocker = None if inventory.has_owner else "tierd did not write this bucket, so it has no retention settings"
+    return _document([row for row in previews if not row.is_empty], now_ms, within_ms, blocker, ())
 
 
 def _document(
@@ -85,5 +85,5 @@ def _document(
         "within_ms": within_ms,
         "trouble": blocker,
         "unread": list(unread),
-        "partitions": [preview.document() for preview in previews],
+        "partitions": [row.document() for row in previews],
     }

@@ -9,7 +9,7 @@ from typing import Any
 from tierd import __version__
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.broker.monitoring.problems import ProblemKind, describe_lost_offsets
+from tierd.broker.monitoring.problems import Problem, ProblemKind, describe_lost_offsets
 from tierd.broker.monitoring.status import PartitionStatus, untiered
 from tierd.broker.partitions.registry import TopicRow
 from tierd.config.model import Settings
@@ -40,26 +40,18 @@ def offline_status(settings: Settings) -> dict[str, object]:
     directories = [
         _directory_row(path, len(names), state.errors.get(path)) for path, names in state.directories.items()
     ]
-    lost = [
-        {
-            "kind": ProblemKind.LOST.value,
-            "where": f"{row['topic']}-{row['partition']}",
-            "detail": describe_lost_offsets(*gap),
-        }
+    problems = [
+        Problem(ProblemKind.LOST, f"{row['topic']}-{row['partition']}", describe_lost_offsets(*gap))
         for row in rows
         for gap in row["gaps"]
     ]
     identified = {row["topic"] for row in rows if row["topic_id"] is not None}
-    without_id = [
-        {
-            "kind": ProblemKind.UNIDENTIFIED.value,
-            "where": str(stored.local.directory / str(stored.name)),
-            "detail": _NO_ID,
-        }
+    problems += [
+        Problem(ProblemKind.UNIDENTIFIED, str(stored.local.directory / str(stored.name)), _NO_ID)
         for stored in partitions
         if stored.local and stored.name.topic not in identified and not is_internal(stored.name.topic)
     ]
-    known = {"directories": directories, "problems": [*lost, *without_id], "partitions": rows}
+    known = {"directories": directories, "problems": [problem.row() for problem in problems], "partitions": rows}
     return {"version": __version__, "running": False, **unknown, **known}
 
 

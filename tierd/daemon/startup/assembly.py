@@ -162,7 +162,7 @@ async def assemble_own_mode(
     *begin_phase* receives a function that describes the progress of each slow phase. Raise StartRefused.
     """
     settings, registry, clock = storage.settings, storage.registry, storage.clock
-    recovering = disaster_recovery.begin_recovery(registry, storage.directories, settings.remote.url, asked_for=recover)
+    recovering = disaster_recovery.begin_recovery(registry, storage.directories, settings.remote.url, requested=recover)
     partitions = _load_partitions(storage)
     if take_over and recovering is None:
         _require_partitions(settings, partitions)
@@ -172,8 +172,8 @@ async def assemble_own_mode(
         broker = _build_broker(storage, partitions, None)
         await abort_inherited_transactions(partitions, broker.components.markers)
         return broker, None
-    local = TiererCallbacks(partitions, storage.clock)
-    local.tier = link = TiererClient(tierer_options(settings), clock, command=storage.tierer_command)
+    callbacks = TiererCallbacks(partitions, storage.clock)
+    callbacks.tier = tierer = TiererClient(tierer_options(settings), clock, command=storage.tierer_command)
     begin_phase(_describe_scan(clock))
     request = OpenRequest(
         views=tuple(partition.view() for partition in partitions),
@@ -188,26 +188,26 @@ async def assemble_own_mode(
         lost_host=recovering is not None,
         only_if_owner_idle=not take_over,
     )
-    report = await link.start(OwnSession(link, local, request))
+    report = await tierer.start(OwnSession(tierer, callbacks, request))
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
-    await _record_bucket_state(registry, partitions, local, link, report)
+    await _record_bucket_state(registry, partitions, callbacks, tierer, report)
     try:
-        await acl_recovery.restore_pending(registry, MetadataBackupClient(link), settings.access)
+        await acl_recovery.restore_pending(registry, MetadataBackupClient(tierer), settings.access)
         if recovering is not None:
             await recovering.create_topics(partitions, report)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
-            report.claim.epoch, report.remotes, link, waiting=report.waiting, outside=report.diverged
+            report.claim.epoch, report.remotes, tierer, waiting=report.waiting, outside=report.diverged
         )
-        broker = _build_broker(storage, partitions, link)
+        broker = _build_broker(storage, partitions, tierer)
         if recovering is not None:
-            await recovering.finish(broker, link)
+            await recovering.finish(broker, tierer)
         await abort_inherited_transactions(partitions, broker.components.markers)
     except BaseException:
-        await link.close()
+        await tierer.close()
         raise
-    local.begin_waiting()
-    return broker, link
+    callbacks.begin_waiting()
+    return broker, tierer
 
 
 def _load_partitions(storage: LocalStorage) -> PartitionManager:
@@ -235,7 +235,11 @@ def _require_partitions(settings: Settings, partitions: PartitionManager) -> Non
 
 
 async def _record_bucket_state(
-    registry: Registry, partitions: PartitionManager, local: TiererCallbacks, link: TiererClient, report: OpenReport
+    registry: Registry,
+    partitions: PartitionManager,
+    callbacks: TiererCallbacks,
+    tierer: TiererClient,
+    report: OpenReport,
 ) -> None:
     """Record what the tierer found in the bucket, for starting the partitions and for the next startup."""
     await partitions.changes.drain()
@@ -245,9 +249,9 @@ async def _record_bucket_state(
         if report.claimed_ms is not None or report.claim.state is not ClaimState.HELD:
             acl_recovery.mark_pending(registry, earlier=report.claimed_ms is not None)
         await clear_adopted_flags(
-            partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), link
+            partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), tierer
         )
-    if not local.unsaved_configs:  # otherwise the next startup must read the bucket's newer settings again
+    if not callbacks.unsaved_configs:  # otherwise the next startup must read the bucket's newer settings again
         registry_state.record_epoch(registry, report.claim.epoch)
     if report.claim.state is ClaimState.HELD:
         registry_state.record_archive_id(registry, report.archive_id)
@@ -272,21 +276,21 @@ async def assemble_read_only(storage: LocalStorage) -> tuple[Broker, TiererClien
     """
     settings, registry, clock, partitions = storage.settings, storage.registry, storage.clock, _load_partitions(storage)
     directory = storage.directories[0]
-    link = TiererClient(
+    tierer = TiererClient(
         tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else storage.archive_command
     )
     if settings.is_watch:
-        await link.start(WatchSession(link, WatchedTopics(partitions, directory)))
+        await tierer.start(WatchSession(tierer, WatchedTopics(partitions, directory)))
     else:
-        await link.start(ArchiveSession(link, ArchivedTopics(partitions, remote_only_log_factory(directory))))
+        await tierer.start(ArchiveSession(tierer, ArchivedTopics(partitions, remote_only_log_factory(directory))))
     remote_binding.store_remote(registry, settings.remote)
     try:
         local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
         await partitions.begin(local_epoch + 1, {}, None)
     except BaseException:
-        await link.close()
+        await tierer.close()
         raise
-    return _build_broker(storage, partitions, link), link
+    return _build_broker(storage, partitions, tierer), tierer
 
 
 def tierer_options(settings: Settings) -> TiererOptions:
@@ -303,19 +307,19 @@ def tierer_options(settings: Settings) -> TiererOptions:
     )
 
 
-def _build_broker(storage: LocalStorage, partitions: PartitionManager, link: TiererClient | None) -> Broker:
+def _build_broker(storage: LocalStorage, partitions: PartitionManager, tierer: TiererClient | None) -> Broker:
     settings, clock = storage.settings, storage.clock
     worker = WorkerClient(clock, command=LOW_PRIORITY_COMMAND) if settings.cleaner.enabled else None
     return Broker(
         settings,
         storage.registry,
         partitions,
-        link,
+        tierer,
         clock,
         cluster_id=storage.cluster_id,
         worker=worker,
         looker=WorkerClient(clock),
-        files=None if link is None else MetadataBackupClient(link),
+        files=None if tierer is None else MetadataBackupClient(tierer),
     )
 
 

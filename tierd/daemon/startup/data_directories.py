@@ -81,9 +81,7 @@ class DataDirectories:
             previous_id = self._id_at(path, present_ids)
             reason = probe.problem
             if reason is None and probe.meta is None and previous_id is not None and path not in self.lost:
-                reason = (
-                    f"data directory {previous_id} was here, but {META_PROPERTIES} is missing: is its disk mounted?"
-                )
+                reason = f"data directory {previous_id} was here, but has no {META_PROPERTIES}: is its disk mounted?"
             if reason is None:
                 try:
                     opened = lock(path, cluster)
@@ -100,14 +98,8 @@ class DataDirectories:
 
     def _id_at(self, path: Path, present_ids: Iterable[str]) -> str | None:
         """Return the id of the directory that was last at *path*, unless that id is present at another path."""
-        return next(
-            (
-                known_id
-                for known_id, last_path in self._known.items()
-                if last_path == path and known_id not in present_ids
-            ),
-            None,
-        )
+        candidates = (known_id for known_id, last_path in self._known.items() if last_path == path)
+        return next((known_id for known_id in candidates if known_id not in present_ids), None)
 
     def _mark_unusable(self, path: Path, directory_id: str | None, reason: str) -> None:
         log.error("data directory cannot be used", extra={"path": str(path), "why": reason})
@@ -178,10 +170,8 @@ class DataDirectories:
     def record(self, registry: Registry) -> None:
         """Record the directories, after all their partitions are registered. An empty one may be omitted later."""
         paths = {str(directory.directory_id): str(directory.path) for directory in self.usable}
-        offline = {
-            unusable_dir.id: str(unusable_dir.path) for unusable_dir in self.unusable if unusable_dir.id is not None
-        }
-        has_unidentified = any(unusable_dir.id is None for unusable_dir in self.unusable)
+        offline = {failed.id: str(failed.path) for failed in self.unusable if failed.id is not None}
+        has_unidentified = any(failed.id is None for failed in self.unusable)
         unaccounted = {known: str(path) for known, path in self._known.items() if has_unidentified and path is not None}
         all_paths = {**unaccounted, **offline, **paths}
         registry.put(_DIRECTORIES, json.dumps(sorted(all_paths)))

@@ -38,10 +38,10 @@ class DisasterRecovery:
             raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
         await restore_topics(partitions, _live_topics(report.topics))
 
-    async def finish(self, broker: Broker, link: TiererClient) -> None:
+    async def finish(self, broker: Broker, tierer: TiererClient) -> None:
         """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
         partitions = broker.partitions
-        file = await MetadataBackupClient(link).newest_groups()
+        file = await MetadataBackupClient(tierer).newest_groups()
         if file is None:
             log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
         else:
@@ -61,7 +61,7 @@ class DisasterRecovery:
 
 
 def begin_recovery(
-    registry: Registry, directories: Sequence[LogDirectory], url: str | None, *, asked_for: bool
+    registry: Registry, directories: Sequence[LogDirectory], url: str | None, *, requested: bool
 ) -> DisasterRecovery | None:
     """Start or resume a recovery, and record it in the registry. Return None if none is requested or unfinished.
 
@@ -69,7 +69,7 @@ def begin_recovery(
     recovery is requested although local data exists.
     """
     unfinished = registry.get(_MARKER) == _IN_PROGRESS
-    if not asked_for and not unfinished:
+    if not requested and not unfinished:
         return None
     if url is None:
         raise StartRefused("an unfinished recovery must complete before clients are served: start with --remote")

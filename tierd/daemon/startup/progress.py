@@ -36,7 +36,7 @@ class StartupProgress:
         self._describe = text
 
     def update(self, progress: LoadProgress) -> None:
-        """Record the progress of a data directory, from any thread. Raise OpeningStopped after `stop`."""
+        """Record the progress of a data directory, from any thread. Raise LoadCancelled after `stop`."""
         if self._stopped:
             raise LoadCancelled("startup was interrupted while opening logs")
         with self._lock:

@@ -18,7 +18,7 @@ from tierd.base.errors import TierdError
 from tierd.cli.commands.demo.daemon_process import DaemonProcess
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import PATH, json_option
-from tierd.cli.common.output import print_json, progress_bars, size, stderr_console
+from tierd.cli.common.output import print_document, progress_bars, size, stderr_console
 from tierd.config.topic_settings import MIB
 from tierd.config.units import show_bytes
 
@@ -61,10 +61,7 @@ def demo(mib: int, keep_dir: Path | None, as_json: bool) -> int:
     workload = _Workload(mib * MIB // traffic.RECORD_BYTES, traffic.PARTITIONS, traffic.RECORD_BYTES)
     with _work_directory(keep_dir) as directory, _daemon(directory, workload) as daemon, progress_bars() as bars:
         report = _Demo(daemon, workload, bars).report()
-    if as_json:
-        print_json(report)
-    else:
-        _print_report(report)
+    print_document(report, as_json, _print_report)
     return 0
 
 
@@ -121,14 +118,8 @@ class _Demo:
         self._bars.update(self._produced_bar, completed=self._total)
         produced_s = time.monotonic()
         self._print(f"produced {size(self._total)}, {self._workload.records} records")
-        send_request(
-            self._daemon.control,
-            "copy",
-            wait=True,
-            roll=True,
-            timeout_ms=None,
-            on_progress=lambda _: self._poll_if_due(),
-        )
+        control = self._daemon.control
+        send_request(control, "copy", wait=True, roll=True, timeout_ms=None, on_progress=lambda _: self._poll_if_due())
         rows = self._wait_until_evicted()
         tiered_s = time.monotonic()
         self._print("all records are in the bucket; only the newest segments remain on local disk")
@@ -183,9 +174,7 @@ class _Demo:
 
 
 def _print_report(report: dict[str, Any]) -> None:
-    table = Table(
-        title="Where the records were stored when they were read", title_justify="left", box=None, pad_edge=False
-    )
+    table = Table(title="Location of the records when they were read", title_justify="left", box=None, pad_edge=False)
     for name in ("partition", "offsets only in the bucket", "offsets in both", "local", "remote"):
         table.add_column(name, justify="left" if name == "partition" else "right")
     for row in report["partitions"]:

@@ -96,20 +96,20 @@ def _flush(producer: Producer, report_progress: Callable[[], None]) -> None:
 def consume(address: str, topic: str, records: int, local_starts: Mapping[int, int], on_bytes: OnBytes) -> ReadCounts:
     """Consume every record from offset 0 and compare it with what was sent. Raise TrafficFailed."""
     consumer = Consumer({"bootstrap.servers": address, "group.id": "tierd-demo", "enable.auto.commit": False})
-    tally = ReadCounts()
+    counts = ReadCounts()
     try:
         consumer.assign([TopicPartition(topic, number, 0) for number in range(PARTITIONS)])
-        while tally.records < records:
+        while counts.records < records:
             # consume() blocks until it has the requested number of messages.
-            messages = consumer.consume(min(_BATCH, records - tally.records), _IDLE_TIMEOUT_S)
+            messages = consumer.consume(min(_BATCH, records - counts.records), _IDLE_TIMEOUT_S)
             if not messages:
-                raise TrafficFailed(f"{records - tally.records} of {records} records were not received")
+                raise TrafficFailed(f"{records - counts.records} of {records} records were not received")
             for message in messages:
-                check_record(message, tally, local_starts)
-            on_bytes(tally.remote_bytes + tally.local_bytes)
+                check_record(message, counts, local_starts)
+            on_bytes(counts.remote_bytes + counts.local_bytes)
     finally:
         consumer.close()
-    return tally
+    return counts
 
 
 class _Message(Protocol):
@@ -126,21 +126,21 @@ class _Message(Protocol):
     def value(self) -> str | bytes | None: ...
 
 
-def check_record(message: _Message, tally: ReadCounts, local_starts: Mapping[int, int]) -> None:
+def check_record(message: _Message, counts: ReadCounts, local_starts: Mapping[int, int]) -> None:
     """Count the record. Raise TrafficFailed if it is not the next one that was sent to its partition."""
     error, value, partition, offset = message.error(), message.value(), message.partition(), message.offset()
     if error is not None:
         raise KafkaException(error)
     if partition is None or offset is None or value is None:
         raise TrafficFailed("received a record without a partition, offset or value")
-    expected = tally.next_offset.get(partition, 0)
+    expected = counts.next_offset.get(partition, 0)
     n = offset * PARTITIONS + partition
     if offset != expected or message.key() != str(n).encode() or value != value_of(n):
         raise TrafficFailed(f"partition {partition}, offset {offset}: expected the record sent at offset {expected}")
-    tally.next_offset[partition] = offset + 1
+    counts.next_offset[partition] = offset + 1
     if offset < local_starts[partition]:
-        tally.remote_records += 1
-        tally.remote_bytes += len(value)
+        counts.remote_records += 1
+        counts.remote_bytes += len(value)
     else:
-        tally.local_records += 1
-        tally.local_bytes += len(value)
+        counts.local_records += 1
+        counts.local_bytes += len(value)

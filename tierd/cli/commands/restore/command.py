@@ -17,6 +17,7 @@ from tierd.cli.commands.restore.kafka_bootstrap import FORMATTED, check_formatte
 from tierd.cli.commands.restore.topic_registry import register_topics
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.options import (
+    PATH,
     config_option,
     dry_run_option,
     json_option,
@@ -45,21 +46,20 @@ from tierd.tiering.verify.missing_offsets import COMPACTED
 
 _THREADS = 4
 _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
-_PATH = click.Path(path_type=Path)
 
 
 @click.command("restore", epilog="Example: tierd restore --remote s3://my-bucket/logs/ --to restored")
 @remote_option
-@click.option("--to", metavar="DIR", type=_PATH, required=True, help="Empty directory to restore into.")
+@click.option("--to", metavar="DIR", type=PATH, required=True, help="Empty directory to restore into.")
 @click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
 @click.option("--until", metavar="TIME", help="Restore only records before TIME (ISO 8601 or epoch milliseconds).")
-@click.option("--offsets", metavar="FILE", type=_PATH, help="End partitions at the offsets in this JSON file.")
+@click.option("--offsets", metavar="FILE", type=PATH, help="End partitions at the offsets in this JSON file.")
 @click.option("--keep-ids", is_flag=True, help="Keep the topic ids; refused if the bucket has later offsets.")
 @click.option("--kafka", is_flag=True, help="Restore into a freshly formatted Kafka log directory.")
 @click.option("--thaw", is_flag=True, help="Only request readable copies of objects in Glacier.")
 @click.option("--thaw-days", metavar="N", type=click.IntRange(1), default=7, help="Days to keep them. Default: 7.")
 @click.option("--thaw-tier", type=click.Choice(TIERS), default=TIERS[0], help="Glacier retrieval tier.")
-@click.option("--state", metavar="DIR", type=_PATH, help="State directory. Default: <to>.tierd.")
+@click.option("--state", metavar="DIR", type=PATH, help="State directory. Default: <to>.tierd.")
 @config_option
 @set_option
 @dry_run_option
@@ -102,8 +102,8 @@ def restore(
     url = require_bucket_url(settings)
     request = parse_request(url, topics, until, offsets, keep_ids=keep_ids, kafka=kafka)
     job = _open_journal(settings, settings.data_dirs[0], request)
-    with scan_bucket(settings, url) as bucket_survey:
-        plan = _apply_bounds(make_plan(bucket_survey, topics), bucket_survey.bucket, job)
+    with scan_bucket(settings, url) as inventory:
+        plan = _apply_bounds(make_plan(inventory, topics), inventory.bucket, job)
         check_ids(plan, job)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
@@ -111,11 +111,11 @@ def restore(
             effect = "its settings and its partitions without archived records are not restored"
             click.echo(f"topic {name}: WARNING: the bucket has no topic file; {effect}", err=True)
         job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
-        groups = _group_offsets(bucket_survey.bucket, plan, job)
+        groups = _group_offsets(inventory.bucket, plan, job)
         if dry_run:
             _print_plan(plan, groups, as_json=as_json)
             return Exit.DONE
-        restored = _restore(settings, bucket_survey.bucket, plan, groups, job)
+        restored = _restore(settings, inventory.bucket, plan, groups, job)
     if as_json:
         print_json(_document(plan, groups, [_restored_row(partition) for partition in restored], dry_run=False))
     else:
@@ -132,8 +132,8 @@ def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> Res
         return plan
     bounds = requested_bounds(plan, job)
     with progress_bar("restore") as show:
-        cutting = CutPointFinder(bucket, _THREADS, _progress_callback(show))
-        return plan.with_partitions(cutting.run(plan.partitions, bounds, settled=bool(job.ends)))
+        finder = CutPointFinder(bucket, _THREADS, _progress_callback(show))
+        return plan.with_partitions(finder.run(plan.partitions, bounds, settled=bool(job.ends)))
 
 
 def _group_offsets(bucket: Bucket, plan: RestorePlan, job: RestoreJournal) -> RestoredOffsets | None:
@@ -229,9 +229,7 @@ def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
 
 def _restored_row(restored: RestoredPartition) -> dict[str, Any]:
     offsets = {"log_start": restored.log_start, "log_end": restored.log_end}
-    warnings = [
-        {"start": warning.start, "stop": warning.stop, "reason": warning.reason} for warning in restored.warnings
-    ]
+    warnings = [{"start": gap.start, "stop": gap.stop, "reason": gap.reason} for gap in restored.warnings]
     missing = {"lost": [asdict(lost) for lost in restored.lost], "warnings": warnings}
     return _planned_row(restored.plan) | offsets | {"topic_id": str(restored.topic_id)} | missing
 

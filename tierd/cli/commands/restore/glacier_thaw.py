@@ -35,9 +35,7 @@ def thaw_bucket(
         )
         if group.asked or group.under_way:
             click.echo(f"  {tier} retrieval from {group.storage_class} takes {group.takes}; copies last {days} days")
-    click.echo(
-        "all objects are readable: restore now" if _is_ready(classes) else "repeat this command to check progress"
-    )
+    click.echo("all objects are readable" if _is_ready(classes) else "repeat this command to check progress")
     return 0
 
 

@@ -51,16 +51,9 @@ def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffse
 
 
 def _batches(rows: Sequence[tuple[bytes, bytes]], now_ms: int) -> list[bytes]:
-    return [
-        encode_batch(
-            [
-                Record(start + i, now_ms, key, value)
-                for i, (key, value) in enumerate(rows[start : start + _BATCH_RECORDS])
-            ],
-            leader_epoch=EPOCH,
-        )
-        for start in range(0, len(rows), _BATCH_RECORDS)
-    ]
+    records = [Record(offset, now_ms, key, value) for offset, (key, value) in enumerate(rows)]
+    starts = range(0, len(records), _BATCH_RECORDS)
+    return [encode_batch(records[start : start + _BATCH_RECORDS], leader_epoch=EPOCH) for start in starts]
 
 
 def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:

@@ -40,11 +40,10 @@ def write_bootstrap(disk: Disk, to: Path, plan: RestorePlan, journal: RestoreJou
 
     Raise CorruptFile, StartRefused, DiskFull or OSError.
     """
-    meta = parse_meta_properties((to / file_names.META_PROPERTIES).read_bytes(), str(to / file_names.META_PROPERTIES))
+    meta_path = to / file_names.META_PROPERTIES
+    meta = parse_meta_properties(meta_path.read_bytes(), str(meta_path))
     if meta.node_id is None or meta.directory_id is None:
-        raise StartRefused(
-            f"{to / file_names.META_PROPERTIES} lacks node.id or directory.id: format it with Kafka 3.7 or later"
-        )
+        raise StartRefused(f"{meta_path} lacks node.id or directory.id: format it with Kafka 3.7 or later")
     path = to / BOOTSTRAP
     topics = [_boot_topic(topic, journal, by_tierd=plan.by_tierd) for topic in plan.topics]
     if groups is not None:
@@ -66,9 +65,6 @@ def _boot_topic(plan: TopicPlan, journal: RestoreJournal, *, by_tierd: bool) -> 
 
 def kafka_config(topic: ArchivedTopic, *, by_tierd: bool) -> Mapping[str, str]:
     """Return the topic's settings without those for tiering. Retention defaults to unlimited, not to Kafka's week."""
-    known = {
-        name: value
-        for name, value in topic.config.items()
-        if name in BY_NAME and not name.startswith(_TIERING_PREFIXES)
-    }
+    supported = (name for name in topic.config if name in BY_NAME and not name.startswith(_TIERING_PREFIXES))
+    known = {name: topic.config[name] for name in supported}
     return _NO_RETENTION | known if by_tierd else _NO_RETENTION

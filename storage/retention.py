@@ -1,7 +1,5 @@
-"""Pure retention policy: which segments expire, and when. Retention and its dry run share these functions.
-
-In both tiers a segment's age counts from min(largest timestamp, append time), so a future timestamp cannot keep it.
-"""
+"""Pure retention policy, shared by retention and its dry run: which segments expire, and when. In both tiers a
+segment's age counts from min(largest timestamp, append time), so a future timestamp cannot keep it."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -82,10 +80,8 @@ def plan_total_retention(
 def may_have_expired_segments(
     view: PartitionView, oldest: SegmentView | None, remote_bytes: int, *, now_ms: int
 ) -> bool:
-    """Return False if the oldest segment shows that `plan_total_retention` deletes nothing now. This is cheap.
-
-    *oldest* is the first remote segment that ends above the log start offset. *remote_bytes* may be an overestimate.
-    """
+    """Cheaply return False if the oldest segment shows that `plan_total_retention` deletes nothing now. *oldest* is the
+    first remote segment that ends above the log start offset. *remote_bytes* may be an overestimate."""
     segments = [s for s in (oldest, *view.closed) if s is not None and s.next_base > view.log_start]
     if not segments or not view.settings.deletes:
         return False
@@ -174,9 +170,9 @@ def plan_local_retention(
         allowed = limits if copied else []
         if deletion is not None:
             allowed = [(deletion.at_ms, deletion.rule), *allowed]
-        due = min(allowed, key=_due_ms, default=None)
+        due = min(allowed, key=lambda limit: limit[0], default=None)
         if due is None or due[0] > until_ms:
-            limit = min([*limits, *allowed], key=_due_ms, default=None)
+            limit = min([*limits, *allowed], key=lambda limit: limit[0], default=None)
             return removals, RetainedSegment(segment, limit and limit[0], limit and limit[1], copied)
         at_ms = max(at_ms, due[0])
         removals.append(SegmentRemoval(segment, due[1], at_ms))
@@ -200,7 +196,3 @@ def _is_copied(view: PartitionView, segment: SegmentView, covered: Sequence[tupl
     """Return whether the bucket covers the segment's offsets from the log start offset on."""
     first = max(segment.base, view.log_start)
     return first >= segment.next_base or any(start <= first and segment.next_base <= stop for start, stop in covered)
-
-
-def _due_ms(limit: tuple[int, RetentionRule]) -> int:
-    return limit[0]

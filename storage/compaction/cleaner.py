@@ -181,10 +181,8 @@ class Cleaner:
 
 
 def _as_v2(header: BatchHeader, batch: memoryview, where: str) -> tuple[BatchHeader, memoryview]:
-    """Convert a v0 or v1 message to a v2 batch with the same records. Raises CorruptFile.
-
-    The cleaner works on the converted batch, but writes it only if it removes a record or sets a delete horizon.
-    """
+    """Convert a v0 or v1 message to a v2 batch with the same records. The cleaner writes the converted batch only if it
+    removes a record or sets a delete horizon. Raises CorruptFile."""
     records = list(iter_records(batch, header, where))
     if records[0].offset != header.base_offset:
         raise CorruptFile(where, 0, f"the compressed message at offset {header.last_offset} overlaps the previous one")

@@ -59,8 +59,7 @@ def skip_records(payload: bytes, begin: int, count: int) -> int:
 
 
 def _parse(payload: bytes, numbers: Iterable[int], found: list[RawRecord]) -> int:
-    """Varints of one and two bytes, which are nearly all, are decoded inline for speed. Raises IndexError,
-    ValueError."""
+    """Inline the decoding of one- and two-byte varints, which are nearly all. Raises IndexError, ValueError."""
     begin, size, add, ahead = 0, len(payload), found.append, 0
     for number in numbers:
         begin = begin if number == ahead else skip_records(payload, begin, number - ahead)

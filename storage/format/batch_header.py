@@ -119,10 +119,7 @@ class BatchHeader:
 
     @property
     def lacks_max_timestamp(self) -> bool:
-        """Whether `max_timestamp_ms` is missing or impossible, so that only the records have the real value.
-
-        Sarama up to 1.45.0 sends -1.
-        """
+        """Whether `max_timestamp_ms` is missing (Sarama up to 1.45.0 sends -1) or impossible."""
         max_ms = self.max_timestamp_ms
         if max_ms >= self.base_timestamp_ms and max_ms >= 0:
             return False
@@ -155,11 +152,8 @@ def parse_header(buf: Buffer, position: int = 0, where: str = "") -> BatchHeader
 
 
 def _parse_legacy_header(buf: Buffer, position: int, where: str) -> BatchHeader:
-    """Parse what is not a complete v2 header.
-
-    The key and value lengths are checked if they are within the first HEADER_BYTES. This tells a v0 message from a
-    torn v2 header that is followed by zeros.
-    """
+    """Parse bytes that are not a complete v2 header. Key and value lengths within the first HEADER_BYTES are checked,
+    to distinguish a v0 message from a torn v2 header that is followed by zeros."""
     available = min(memoryview(buf).nbytes - position, HEADER_BYTES)
     if available < MIN_BATCH_BYTES or memoryview(buf)[position + MAGIC_AT] == MAGIC:
         raise CorruptFile(where, position, f"truncated batch header: expected {HEADER_BYTES} bytes")

@@ -24,10 +24,8 @@ from tierd.storage.format.offset_index import MAX_RELATIVE
 
 
 class IncrementalBatchCheck:
-    """Feed it the bytes of the batch from its first byte until `missing_bytes` is 0, then call `finish`.
-
-    Only a v0 or v1 wrapper is buffered, because its first offset and record count are in its compressed value.
-    """
+    """Checks the CRC of one batch. Call `feed` until `missing_bytes` is 0, then `finish`. Only a v0 or v1 wrapper is
+    buffered, because its first offset and record count are in its compressed value."""
 
     def __init__(self, header: BatchHeader) -> None:
         self.header = header
@@ -71,9 +69,7 @@ class BatchStream:
 
     def feed(self, piece: memoryview, position: int, floor: int) -> tuple[int, BatchHeader | None]:
         """Consume *piece* up to the end of the current batch, which starts at byte *position* and offset >= *floor*.
-
-        Return the number of bytes consumed, and the exact header once the batch is complete. Raises CorruptFile.
-        """
+        Return the number of bytes consumed, and the exact header once the batch is complete. Raises CorruptFile."""
         taken = 0
         while self._check is None:
             missing_bytes = self._header_bytes() - len(self._head)

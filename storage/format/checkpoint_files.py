@@ -1,11 +1,4 @@
-"""Kafka's text checkpoints: offsets by partition, and leader epochs (FORMAT.md, "Checkpoints"). Both have a version
-line, a row count and the rows.
-
-Kafka's text checkpoints: offsets by partition, and leader epochs (FORMAT.md, "Checkpoints"). Both have a version
-line, a row count and the rows.
-
-The `leader-epoch-checkpoint` file, which maps each leader epoch to its start offset.
-"""
+"""Kafka's text checkpoints: offsets by partition, and leader epochs (FORMAT.md, "Checkpoints")."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -56,10 +49,8 @@ _UNKNOWN_OFFSET = "-1"
 
 
 def parse_checkpoint(raw: bytes, where: str = "") -> dict[TopicPartition, int]:
-    """Return the offset of each partition, in file order. Raises CorruptFile.
-
-    As in Kafka, the last row of a partition wins. A row with offset -1 is treated as absent.
-    """
+    """Return the offset of each partition, in file order. As in Kafka, the last row of a partition wins, and a row with
+    offset -1 is treated as absent. Raises CorruptFile."""
     offsets: dict[TopicPartition, int] = {}
     for at, (topic, partition, offset) in parse_rows(raw, 3, where):
         tp = TopicPartition(topic, parse_number(partition, at, where))

@@ -1,6 +1,4 @@
-"""Finds the end of a zstd frame.
-
-Kafka's compression codecs (FORMAT.md, "Compression").
+"""Kafka's compression codecs (FORMAT.md, "Compression").
 
 Data is decompressed in bounded chunks, so that a small malicious batch cannot exhaust memory. As in Kafka, every codec
 accepts concatenated frames. Truncated or corrupt input raises CorruptFile.
@@ -114,8 +112,8 @@ def decompress(
     if codec == Codec.NONE and memoryview(data).nbytes <= limit_bytes:
         return bytes(data)
     out = bytearray()
-    for piece in decompress_chunks(codec, data, where, position):
-        out += piece
+    for chunk in decompress_chunks(codec, data, where, position):
+        out += chunk
         if len(out) > limit_bytes:
             raise CorruptFile(where, position, f"more than {limit_bytes} bytes when decompressed")
     return bytes(out)
@@ -145,10 +143,8 @@ def compress(codec: int, data: Buffer, *, level: int | None = None) -> bytes:
 
 
 def fix_lz4_header_checksum(data: memoryview) -> Buffer:
-    """Return a copy of the LZ4 frame *data* with a correct header checksum; other bytes are returned as they are.
-
-    In message format v0, Kafka included the frame's magic number in this checksum (KAFKA-3160).
-    """
+    """Return a copy of the LZ4 frame *data* with a correct header checksum, or *data* if it is no frame. In message
+    format v0, Kafka wrongly included the frame's magic number in this checksum (KAFKA-3160)."""
     start = len(_LZ4_MAGIC)
     if data[:start] != _LZ4_MAGIC or data.nbytes <= start:
         return data
@@ -162,7 +158,7 @@ def fix_lz4_header_checksum(data: memoryview) -> Buffer:
 
 
 def _short_xxh32(data: memoryview) -> int:
-    """XXH32 with seed 0 of fewer than 16 bytes."""
+    """Compute XXH32 with seed 0 for an input shorter than 16 bytes."""
     p1, p2, p3, p4, p5 = _XXH32_PRIMES
     state, words_end = p5 + data.nbytes, data.nbytes & ~3
     for at in range(0, words_end, 4):
@@ -182,10 +178,10 @@ def _decode_gzip(data: memoryview) -> Iterator[Buffer]:
         member = zlib.decompressobj(_GZIP_WBITS)
         yield member.decompress(rest, CHUNK_BYTES)
         while not member.eof:
-            piece = member.decompress(member.unconsumed_tail, CHUNK_BYTES)
-            if not piece and not member.unconsumed_tail and not member.eof:
+            chunk = member.decompress(member.unconsumed_tail, CHUNK_BYTES)
+            if not chunk and not member.unconsumed_tail and not member.eof:
                 raise _DecodeError("the stream is truncated")
-            yield piece
+            yield chunk
         rest = member.unused_data
 
 

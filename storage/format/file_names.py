@@ -36,7 +36,7 @@ _MARKED_DIRECTORY = re.compile(r"(\S+)-(\d+)\.([0-9a-f]{32})-(delete|future|stra
 class Suffix(StrEnum):
     """The files of a segment. Each is named after the segment's base offset; a snapshot after the offset it is for."""
 
-    LOG = ".log"
+    LOG = ".log"  # first: `Segment.files` relies on this order
     INDEX = ".index"
     TIME_INDEX = ".timeindex"
     TXN_INDEX = ".txnindex"
@@ -118,7 +118,6 @@ def parse_segment_file(name: str) -> SegmentFile | None:
 
 
 def is_topic(name: str) -> bool:
-    """Return whether *name* is a valid Kafka topic name."""
     return _TOPIC.fullmatch(name) is not None and name not in (".", "..")
 
 

@@ -52,10 +52,8 @@ def resolve_wrapper(batch: Buffer, header: BatchHeader, floor: int = 0) -> Batch
 
 
 def iter_messages(batch: Buffer, header: BatchHeader, where: str, limit_bytes: int) -> Iterator[Message]:
-    """Yield the one message of an uncompressed *batch*, or the messages in a wrapper, with absolute offsets.
-
-    Raises CorruptFile if they do not decode or a compressed one is larger than *limit_bytes*.
-    """
+    """Yield the one message of an uncompressed *batch*, or the messages in a wrapper, with absolute offsets. Raise
+    CorruptFile if they do not decode or a compressed one is larger than *limit_bytes*."""
     if not header.is_wrapper:
         key, value = _key_and_value(memoryview(batch)[: header.size_bytes], header.magic, where)
         yield header.last_offset, header.max_timestamp_ms, _copy(key), _copy(value)
@@ -97,15 +95,13 @@ def _summarize(batch: Buffer, header: BatchHeader, where: str) -> tuple[int, int
 def _inner_messages(
     batch: Buffer, header: BatchHeader, where: str, limit_bytes: int | None
 ) -> Iterator[tuple[int, int, int, bytearray]]:
-    """Yield the stored offset, timestamp, magic and bytes of each message in a wrapper. Raises CorruptFile.
-
-    If *limit_bytes* is None the bytes are skipped, not buffered, and come out empty.
-    """
+    """Yield the stored offset, timestamp, magic and bytes of each message in a wrapper. If *limit_bytes* is None, the
+    bytes are skipped and yielded empty. Raises CorruptFile."""
     buffer, nothing = bytearray(), bytearray()
     skip_bytes = 0
-    for piece in _decompressed(batch, header, where):
-        buffer += piece[skip_bytes:]
-        skip_bytes = max(skip_bytes - piece.nbytes, 0)
+    for chunk in _decompressed(batch, header, where):
+        buffer += chunk[skip_bytes:]
+        skip_bytes = max(skip_bytes - chunk.nbytes, 0)
         at = 0
         while len(buffer) - at >= MIN_BATCH_BYTES:
             offset, length, magic, attributes, timestamp_ms = _PREFIX.unpack_from(buffer, at)
@@ -138,11 +134,11 @@ def _decompressed(batch: Buffer, header: BatchHeader, where: str) -> Iterator[me
     data = fix_lz4_header_checksum(value) if (header.magic, header.codec) == (0, Codec.LZ4) else value
     total_bytes = 0
     for plain in decompress_chunks(header.codec, data, where):
-        piece = memoryview(plain)
-        total_bytes += piece.nbytes
+        chunk = memoryview(plain)
+        total_bytes += chunk.nbytes
         if total_bytes > LIMIT_BYTES:
             raise CorruptFile(where, 0, f"more than {LIMIT_BYTES} bytes when decompressed")
-        yield piece
+        yield chunk
 
 
 def _key_and_value(message: memoryview, magic: int, where: str) -> tuple[memoryview | None, memoryview | None]:

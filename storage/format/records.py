@@ -1,8 +1,5 @@
-"""Encodes and decodes the records inside a batch (FORMAT.md, "Record").
-
-Decoding is lazy, and a compressed batch is decompressed in bounded chunks, so a batch of any size needs little more
-memory than its largest record.
-"""
+"""Encodes and decodes the records inside a batch (FORMAT.md, "Record"). Decoding and decompression are lazy, so a batch
+of any size needs little more memory than its largest record."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -68,8 +65,8 @@ def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit
     buffer = bytearray()
     at, left = 0, header.count
     need = 1
-    for piece in decompress_chunks(header.codec, payload, where):
-        buffer += piece
+    for chunk in decompress_chunks(header.codec, payload, where):
+        buffer += chunk
         while left and len(buffer) - at >= need:
             try:
                 length, start = varint.decode(buffer, at, varint.INT_BYTES)

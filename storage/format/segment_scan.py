@@ -137,10 +137,8 @@ def scan_segment(source: Read | int, size_bytes: int, base: int, where: str = ""
 
 
 def read_header(source: Read | int, position: int, where: str = "") -> BatchHeader:
-    """Read the exact header of the batch at *position*, without checking its CRC. Raises CorruptFile.
-
-    This costs one small read, except for a v0 or v1 wrapper, which is read and decompressed.
-    """
+    """Read the exact header of the batch at *position*, without checking its CRC. This costs one small read, except for
+    a v0 or v1 wrapper, which is read and decompressed. Raises CorruptFile."""
     read = pread(source) if isinstance(source, int) else source
     try:
         header = parse_header(read(position, HEADER_BYTES))

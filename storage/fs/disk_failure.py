@@ -1,11 +1,10 @@
-"""Disk failure detection: the first I/O error takes a data directory offline until the next restart.
-
-MonitoredDisk reports write errors. Readers call `DirectoryHealth.note` themselves, from any thread.
-"""
+"""Disk failure detection: the first I/O error takes a data directory offline until the next restart. MonitoredDisk
+reports write errors; readers call `DirectoryHealth.note` themselves, from any thread."""
 
 import errno
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from typing_extensions import Buffer
@@ -70,24 +69,23 @@ class MonitoredDisk:
         self._disk = disk
         self._health = health
 
-    def _report(self, error: OSError, path: Path) -> None:
-        if path.is_relative_to(self._health.path):
-            self._health.note(error)
+    @contextmanager
+    def _reporting(self, *paths: Path) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if any(path.is_relative_to(self._health.path) for path in paths):
+                self._health.note(error)
+            raise
 
     def open(self, path: Path, *, create: bool = False) -> DiskFile:
-        try:
+        with self._reporting(path):
             file = self._disk.open(path, create=create)
-        except OSError as error:
-            self._report(error, path)
-            raise
         return MonitoredFile(file, self._health) if path.is_relative_to(self._health.path) else file
 
     def write_new(self, path: Path, data: Buffer) -> None:
-        try:
+        with self._reporting(path):
             self._disk.write_new(path, data)
-        except OSError as error:
-            self._report(error, path)
-            raise
 
     def fsync_file(self, path: Path) -> None:
         self._fsync(path, self._disk.fsync_file)
@@ -97,10 +95,8 @@ class MonitoredDisk:
 
     def _fsync(self, path: Path, fsync: Callable[[Path], None]) -> None:
         try:
-            fsync(path)
-        except OSError as error:
-            self._report(error, path)
-            raise
+            with self._reporting(path):
+                fsync(path)
         except DiskFull as error:
             # The kernel could not write data that it had accepted, so the file's contents are unknown.
             if path.is_relative_to(self._health.path):
@@ -108,49 +104,32 @@ class MonitoredDisk:
             raise
 
     def replace(self, source: Path, target: Path) -> None:
-        try:
+        with self._reporting(source, target):
             self._disk.replace(source, target)
-        except OSError as error:
-            self._report(error, source)
-            self._report(error, target)
-            raise
 
     def link_new(self, source: Path, target: Path) -> None:
-        try:
+        with self._reporting(target):
             self._disk.link_new(source, target)
-        except OSError as error:
-            self._report(error, target)
-            raise
 
     def unlink(self, path: Path) -> None:
-        self._call(path, self._disk.unlink)
+        with self._reporting(path):
+            self._disk.unlink(path)
 
     def mkdir(self, path: Path) -> None:
-        self._call(path, self._disk.mkdir)
+        with self._reporting(path):
+            self._disk.mkdir(path)
 
     def rmdir(self, path: Path) -> None:
-        self._call(path, self._disk.rmdir)
-
-    def _call(self, path: Path, work: Callable[[Path], None]) -> None:
-        try:
-            work(path)
-        except OSError as error:
-            self._report(error, path)
-            raise
+        with self._reporting(path):
+            self._disk.rmdir(path)
 
     def set_mtime(self, path: Path, mtime_ms: int) -> None:
-        try:
+        with self._reporting(path):
             self._disk.set_mtime(path, mtime_ms)
-        except OSError as error:
-            self._report(error, path)
-            raise
 
     def free_bytes(self, path: Path) -> int:
-        try:
+        with self._reporting(path):
             return self._disk.free_bytes(path)
-        except OSError as error:
-            self._report(error, path)
-            raise
 
 
 class MonitoredFile:

@@ -1,7 +1,5 @@
-"""An LRU cache of open segment files. Event loop thread only.
-
-A descriptor is never closed between `acquire` and `release`, so it stays valid if the file is renamed or unlinked.
-"""
+"""An LRU cache of open segment files. A descriptor is never closed between `acquire` and `release`, so it stays valid
+if the file is renamed or unlinked. Event loop thread only."""
 
 import os
 from collections import OrderedDict

@@ -21,10 +21,7 @@ from tierd.storage.format.metadata_files import (
 
 
 def read_identity(directory: Path) -> MetaProperties | None:
-    """Return `meta.properties` combined with the ids that tierd assigned; None if the file does not exist.
-
-    Raises CorruptFile, OSError.
-    """
+    """Return the ids in `meta.properties` and those that tierd assigned, or None. Raises CorruptFile, OSError."""
     meta = _read_meta(directory / META_PROPERTIES)
     assigned = None if meta is None else _read_meta(directory / TIERD_PROPERTIES)
     if meta is None or assigned is None:

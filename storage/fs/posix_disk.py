@@ -1,7 +1,4 @@
-"""The POSIX implementation of `tierd.base.disk.Disk`, which performs every durable write, rename and unlink.
-
-Durable creation of directories.
-"""
+"""The POSIX implementation of `tierd.base.disk.Disk`, which performs every durable write, rename and unlink."""
 
 import errno
 import os
@@ -20,7 +17,6 @@ _FILE_MODE = 0o644
 
 @contextmanager
 def _translate_disk_full(path: Path) -> Iterator[None]:
-    """Translate ENOSPC and EDQUOT to DiskFull."""
     try:
         yield
     except OSError as error:

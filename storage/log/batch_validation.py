@@ -125,7 +125,6 @@ def _check_client_batch(records: memoryview, header: BatchHeader, settings: Topi
 
 
 def _set_max_timestamp(records: memoryview, header: BatchHeader, timestamp_ms: int) -> None:
-    """Correct a wrong or missing max timestamp, and update the CRC."""
     _I64.pack_into(records, MAX_TIMESTAMP_AT, timestamp_ms)
     _U32.pack_into(records, CRC_AT, crc32c(records[CRC_START : header.size_bytes]))
     header.max_timestamp_ms = timestamp_ms

@@ -45,10 +45,8 @@ class SegmentTimes(NamedTuple):
 
 
 def plan_checks(segments: Iterable[SegmentTimes], timestamp_ms: int) -> dict[int, TimestampCheck]:
-    """Select, by base offset, the *segments* to check in a search for the first record at or after *timestamp_ms*.
-
-    The search is exact if timestamps ascend with offsets, or if all affected segments are small and near the result.
-    """
+    """Select, by base offset, the *segments* to check in a search for the first record at or after *timestamp_ms*. The
+    search is exact if timestamps ascend with offsets, or if all affected segments are small and near the result."""
     candidates: list[SegmentTimes] = []
     for segment in segments:
         if segment.size_bytes:

@@ -518,14 +518,7 @@ class Log:
         active = self._segments.active
         if not active.size_bytes or self.read_only is not None or not self._begun:
             return False
-        largest = active.largest_timestamp()
-        segment = SegmentView(
-            base=active.base,
-            next_base=self.log_end,
-            size_bytes=active.size_bytes,
-            largest_timestamp_ms=None if largest is None else largest[0],
-            append_ms=active.append_ms,
-        )
+        segment = _segment_view(active, self.log_end)
         return active_has_expired(self.view(), segment, copied_to, tiered=tiered, now_ms=now_ms) and self.roll()
 
     def expire_producers(self, now_ms: int, after_ms: int) -> int:
@@ -673,20 +666,23 @@ class Log:
 
 def closed_views(segments: SegmentList) -> tuple[SegmentView, ...]:
     """Return views of the closed segments, oldest first. Raises OSError."""
-    return tuple(_segment_view(segment, next_base) for segment, next_base in segments.ranges())
+    views = []
+    for segment, next_base in segments.ranges():
+        if segment.view is None:
+            segment.view = _segment_view(segment, next_base)
+        views.append(segment.view)
+    return tuple(views)
 
 
 def _segment_view(segment: Segment, next_base: int) -> SegmentView:
-    if segment.view is None:
-        largest = segment.largest_timestamp()
-        segment.view = SegmentView(
-            base=segment.base,
-            next_base=next_base,
-            size_bytes=segment.size_bytes,
-            largest_timestamp_ms=None if largest is None else largest[0],
-            append_ms=segment.append_ms,
-        )
-    return segment.view
+    largest = segment.largest_timestamp()
+    return SegmentView(
+        base=segment.base,
+        next_base=next_base,
+        size_bytes=segment.size_bytes,
+        largest_timestamp_ms=None if largest is None else largest[0],
+        append_ms=segment.append_ms,
+    )
 
 
 def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> PartitionView:

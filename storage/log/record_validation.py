@@ -1,8 +1,5 @@
-"""Record-level validation of a produced batch.
-
-It is separate from `batch_validation` because it can be slow: the caller may run it in another thread or process and
-retry the append with the result. The functions are pure.
-"""
+"""Record-level validation of a produced batch. It can be slow, so the caller may run these pure functions in another
+thread or process and retry the append with the result."""
 
 from dataclasses import dataclass, replace
 from typing import Final, Protocol

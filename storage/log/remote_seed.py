@@ -1,6 +1,5 @@
 """Resets or completes a local log's state from the bucket, before its first append (ENGINE.md, "Recovery")."""
 
-from pathlib import Path
 from typing import Protocol
 
 from tierd.base.ids import TopicPartition
@@ -84,7 +83,8 @@ def quarantine_segments(
     for segment in reversed(list(segments)) if newest_first else segments:
         context.indexes.forget(segment)
         segment.handle.drop()
-        blank = not segment.size_bytes and _is_blank(context, segment.handle.path)
+        log_path = segment.handle.path
+        blank = not segment.size_bytes and log_path.exists() and not context.set_aside.holds(log_path)
         for path in segment.files():
             if not path.exists():
                 continue
@@ -93,10 +93,6 @@ def quarantine_segments(
             else:
                 context.set_aside.move(name, path)
             snapshots.forget(segment.base)
-
-
-def _is_blank(context: LogContext, path: Path) -> bool:
-    return path.exists() and not context.set_aside.holds(path)
 
 
 def reset_to_empty_segment(

@@ -2,8 +2,6 @@
 
 Contents are captured on the event loop and may be written in a thread, which takes two fsyncs. A file is written only
 if it has changed, and older contents never overwrite newer ones.
-
-The log start offset checkpoint of a data directory.
 """
 
 import logging

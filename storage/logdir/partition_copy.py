@@ -168,11 +168,11 @@ class PartitionCopy:
             self._health.note(error)
             raise
 
-    def _write(self, file: DiskFile, piece: bytes, position: int) -> None:
+    def _write(self, file: DiskFile, chunk: bytes, position: int) -> None:
         free = self._disk.free_bytes(self.target)
-        if free - len(piece) < self._reserve_bytes:
+        if free - len(chunk) < self._reserve_bytes:
             raise DiskFull(f"cannot copy to {self.target}: only {free} bytes are free (see tierd.disk.reserve.bytes)")
-        file.pwrite(piece, position)
+        file.pwrite(chunk, position)
 
 
 def _is_partition_file(name: str) -> bool:

@@ -241,10 +241,8 @@ class SegmentExtent:
 
 
 def measure_segment(files: SegmentFiles, *, stop: int | None = None, deep: bool = False) -> SegmentExtent:
-    """Find the last valid batch, or the last one that ends at or before offset *stop*. Raises OSError.
-
-    Only the batches from the last index entry on are read and checked, unless *deep* is set or that entry is unusable.
-    """
+    """Find the last valid batch, or the last one that ends at or before offset *stop*. Only the batches from the last
+    index entry on are checked, unless *deep* is set or that entry is unusable. Raises OSError."""
     # A broker writes the log before the indexes, so reading them first never finds entries beyond the end of the log.
     entry = offset_index.OffsetIndex(_index_tail(files.path(Suffix.INDEX), offset_index.ENTRY_BYTES), files.base).last
     time = time_index.TimeIndex(_index_tail(files.path(Suffix.TIME_INDEX), time_index.ENTRY_BYTES), files.base).last

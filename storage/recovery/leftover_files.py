@@ -1,7 +1,4 @@
-"""Cleans up the temporary, `.cleaned`, `.swap` and `.deleted` files of an interrupted run (ENGINE.md, "Recovery").
-
-Cleans up the temporary, `.cleaned`, `.swap` and `.deleted` files of an interrupted run (ENGINE.md, "Recovery").
-"""
+"""Cleans up the temporary, `.cleaned`, `.swap` and `.deleted` files of an interrupted run (ENGINE.md, "Recovery")."""
 
 import logging
 import os
@@ -83,7 +80,6 @@ def clean_up_leftovers(directory: Path, disk: Disk) -> PartitionFiles:
 
 
 def remove_orphaned_indexes(directory: Path, disk: Disk, files: PartitionFiles) -> None:
-    """Delete the index files that have no `.log`."""
     for base in set().union(*(files.of[suffix] for suffix in _INDEXES)) - files.logs:
         for suffix in _INDEXES:
             if base in files.of[suffix]:

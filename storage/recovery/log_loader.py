@@ -1,9 +1,7 @@
-"""Loads partition directories at startup, and recovers them after an unclean shutdown.
+"""Loads partition directories in parallel at startup, and recovers them after an unclean shutdown.
 
 After a clean shutdown, only the end of the active segment and the newest snapshot are read. Otherwise the segments from
 the recovery point on are scanned. Older segments are validated on first use (`lazy_validation`).
-
-Loads the logs of a data directory in parallel.
 """
 
 import logging
@@ -269,8 +267,7 @@ class _Loader:
         )  # fmt: skip
 
     def _open_active(self, segment: Segment, files: PartitionFiles) -> int | None:
-        """Reopen the active segment after a clean shutdown. Return the log end offset, or None if it is
-        inconsistent."""
+        """Reopen the active segment after a clean shutdown. Return its end offset, or None if it is inconsistent."""
         if self._txn_inventory.misses(segment):
             return None
         try:
@@ -324,8 +321,7 @@ class _Loader:
     def _producers_at(
         self, start: int, segments: SegmentList, snapshots: ProducerSnapshots, lineage: LeaderEpochCache
     ) -> tuple[SegmentRecovery, bool]:
-        """Load the producer state below *start* from the newest valid snapshot and the batches after it. Also return
-        whether there was a snapshot."""
+        """Load the producer state below *start* by snapshot and replay. Also return whether there was a snapshot."""
         snapshot = snapshots.newest(start, self._now_ms, self._name, self._context.set_aside)
         offset, producers = (segments.first.base, ProducerStateManager()) if snapshot is None else snapshot
         recovery = SegmentRecovery(
@@ -452,8 +448,7 @@ class PartitionToLoad:
 
 
 def load_logs(context: LogContext, found: Sequence[PartitionToLoad], meter: LoadProgressMeter) -> list[LoadedLog]:
-    """Load the partitions in parallel; CRC checks and disk reads release the GIL. The first error cancels the other
-    loads and is raised."""
+    """Load in parallel, since CRC checks and reads release the GIL. The first error cancels the rest and is raised."""
     for partition in found:
         meter.expect(*estimate_recovery(partition.directory, partition.given))
     meter.begin()

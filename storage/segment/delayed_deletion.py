@@ -1,8 +1,5 @@
-"""Deletes segment files in two steps: rename to `.deleted` at once, and unlink after a delay.
-
-Readers keep their descriptors, and one that has just resolved a name can still find the data. `empty` may run in a
-thread.
-"""
+"""Deletes segment files in two steps: rename to `.deleted` at once, and unlink after a delay. Readers keep their
+descriptors, and one that has just resolved a name can still find the data. `empty` may run in a thread."""
 
 from collections import deque
 from collections.abc import Iterable

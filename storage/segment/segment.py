@@ -93,10 +93,7 @@ class Segment:
 
     def files(self) -> list[Path]:
         """Return all its possible paths. The `.log` is first: startup removes the others if it is missing."""
-        return [
-            self.path(suffix)
-            for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNAPSHOT)
-        ]
+        return [self.path(suffix) for suffix in Suffix]
 
     @property
     def where(self) -> str:
@@ -221,8 +218,7 @@ class Segment:
     def close(self) -> None:
         """Turn the active segment into a closed one."""
         assert self.builder is not None
-        pair = (self.builder.max_timestamp_ms, self.builder.max_offset)
-        self.largest = pair if pair[0] > NO_TIMESTAMP else None
+        self.largest = self.largest_timestamp()
         self.loaded = SegmentIndexes(self.builder.offsets, self.builder.times)
         self.builder = None
         self.aborted = None

@@ -2,8 +2,6 @@
 
 Arrays let `bisect` search in C. The entries of the active segment are buffered here and written in bulk.
 `format.offset_index` and `format.time_index` decode the same files entry by entry, for inspection.
-
-Decides which batches get index entries (FORMAT.md, "Offset index" and "Time index").
 """
 
 import sys

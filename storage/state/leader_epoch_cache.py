@@ -25,8 +25,7 @@ class LeaderEpochCache:
 
     @classmethod
     def load(cls, directory: Path, disk: Disk) -> "LeaderEpochCache | None":
-        """Read the checkpoint. Return None if it is missing or corrupt; the caller then rebuilds it from the
-        batches."""
+        """Read the checkpoint, or return None if it is missing or corrupt and must be rebuilt from the batches."""
         path = directory / LEADER_EPOCH_CHECKPOINT
         try:
             return cls(directory, disk, list(parse_epochs(path.read_bytes(), str(path))))

@@ -119,11 +119,8 @@ class GapTracker:
         return _within(merge_gaps((*self._current.found, *self._current.lost)), log_start, log_end)
 
     def pass_by(self, offset: int, stop: int) -> tuple[int, int]:
-        """Narrow [offset, stop) to its first range without a gap.
-
-        A fetch response must not span a gap. The gap may contain an abort marker, and without it the consumer would
-        treat the producer's later records as aborted too.
-        """
+        """Narrow [offset, stop) to its first range without a gap. A response must not span a gap: if that contains an
+        abort marker, the consumer would treat the producer's later records as aborted too."""
         for begin, end in sorted((*self._current.found, *self._current.lost)):
             if begin <= offset < end:
                 offset = end

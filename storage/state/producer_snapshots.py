@@ -35,12 +35,10 @@ class ProducerSnapshots:
     ) -> tuple[int, ProducerStateManager] | None:
         """Return the offset and state of the newest valid snapshot at or below *limit*. Quarantine corrupt ones."""
         for offset in sorted((o for o in self._offsets if o <= limit), reverse=True):
-            path = self.path(offset)
-            try:
-                return offset, ProducerStateManager.from_entries(parse_snapshot(path.read_bytes(), str(path)), seen_ms)
-            except CorruptFile:
-                set_aside.move(name, path)
-                self._offsets.discard(offset)
+            if (producers := self.at(offset, seen_ms)) is not None:
+                return offset, producers
+            set_aside.move(name, self.path(offset))
+            self._offsets.discard(offset)
         return None
 
     def at(self, offset: int, seen_ms: int) -> ProducerStateManager | None:

@@ -2,8 +2,6 @@
 
 There is no I/O here. `check` validates a batch before it is written, and `update` records it afterwards. Recovery calls
 only `update`, because the batches in the log were validated when they were appended.
-
-Applies the batches of a log to its producer state.
 """
 
 from collections import deque

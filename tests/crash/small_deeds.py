@@ -1,4 +1,4 @@
-"""Copy, delete, rotate and restore, each so small that it can be ended at every one of its steps."""
+"""Upload, delete, key rotation and restore operations that are small enough to be interrupted at every step."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -21,12 +21,12 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.model.options import TopicState
 
-Deed = Callable[[Bench, PartitionView], Awaitable[None]]
+Operation = Callable[[Bench, PartitionView], Awaitable[None]]
 
 PARTITION = "codec-none-0"
 _SETTINGS = replace(SETTINGS, retention_ms=None, tierd_delete_delay_ms=0)
 _IN_PARTS = {"part_bytes": 4096}
-"""Less than a segment has, and than S3 takes."""
+"""Smaller than a segment, and than the minimum part size of S3."""
 ring_of = cache(load_key_ring)
 
 
@@ -35,7 +35,7 @@ async def copy(bench: Bench, view: PartitionView) -> None:
 
 
 async def delete_oldest(bench: Bench, view: PartitionView) -> None:
-    """All but the newest closed segment, by retention."""
+    """Let retention delete all closed segments but the newest."""
     kept_bytes = view.closed[-1].size_bytes + view.active_bytes
     bench.local.set(view.id, settings=replace(view.settings, retention_bytes=kept_bytes))
     await bench.tierer.retention.tick()
@@ -58,21 +58,21 @@ async def rotate(bench: Bench, view: PartitionView) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One start of a tierer, whose partition and state lie in *root*, and one deed."""
+    """Starts a tierer whose partition and state are in *root*, and runs one operation."""
 
     root: Path
     remote: RemoteSettings
-    deed: Deed
+    operation: Operation
     keys: tuple[Path, ...]
-    """The last one is active."""
+    """The encryption keys; the last one is active."""
 
     def __call__(self, disk: Disk, count: Callable[[], None]) -> None:
-        """As Work."""
+        """Run in the child process that is killed."""
         assert self.remote.url is not None
         asyncio.run(self._run(open_store(self.remote.url, self.remote, disk=disk, clock=SystemClock()), count))
 
-    def whole(self, bucket: Bucket) -> None:
-        """In this process."""
+    def complete(self, bucket: Bucket) -> None:
+        """Run to completion in this process."""
         asyncio.run(self._run(bucket, lambda: None))
 
     async def _run(self, bucket: Bucket, count: Callable[[], None]) -> None:
@@ -85,18 +85,18 @@ class Run:
         try:
             await bench.open(who())
             count()
-            await self.deed(bench, view)
+            await self.operation(bench, view)
             await bench.tierer.publisher.tick()
-            clock.advance(DAY_MS)  # what a broken copy has left waits for requests that may still land
+            clock.advance(DAY_MS)  # the leftovers of a failed upload are kept until in-flight requests must have ended
             await bench.tierer.retention.deleter.tick()
         finally:
             await bench.close()
 
 
 def restore(words: Sequence[str], disk: Disk, count: Callable[[], None]) -> None:
-    """The verb, as Work."""
-    from tierd.cli.commands.restore import command as verb  # the other deeds need not wait for it
+    """Run `tierd restore` in the child process that is killed."""
+    from tierd.cli.commands.restore import command  # the other operations do not need this slow import
 
-    vars(verb)["PosixDisk"] = lambda: disk
+    vars(command)["PosixDisk"] = lambda: disk
     count()
     assert run(words) == 0

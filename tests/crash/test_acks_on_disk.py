@@ -1,4 +1,4 @@
-"""tierd.acks.durability=disk under power cuts: nothing that was acknowledged or seen is lost, wherever it happens."""
+"""With tierd.acks.durability=disk, a power cut at any step loses nothing that was acknowledged or visible."""
 
 import asyncio
 import shutil
@@ -24,8 +24,8 @@ PARTITIONS, CLIENTS, REQUESTS = 3, 5, 6
 
 
 @dataclass
-class Told:
-    """What the world has been told."""
+class Observed:
+    """What the clients have observed."""
 
     acked: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """Batch by partition and base offset."""
@@ -36,20 +36,20 @@ class Told:
 
 
 class Producers:
-    """CLIENTS clients that send to all partitions, each waiting for its answer before the next request."""
+    """CLIENTS producers that write to all partitions, each with one request in flight."""
 
-    def __init__(self, directory: LogDirectory, told: Told) -> None:
-        self._told = told
+    def __init__(self, directory: LogDirectory, observed: Observed) -> None:
+        self._observed = observed
         self._parts = []
         for number in range(PARTITIONS):
             log = directory.create(TopicPartition("t", number), TOPIC_ID, DISK)
             log.begin(0, 0)
             self._parts.append(Partition(log, PartitionId(TOPIC_ID, number), internal=False))
-        self._commits = GroupCommitter(told.counters, committed=self._look, broken=lambda _: None)
+        self._commits = GroupCommitter(observed.counters, committed=self._record_high_watermark, broken=lambda _: None)
 
-    def _look(self, partition: Partition) -> None:
+    def _record_high_watermark(self, partition: Partition) -> None:
         number = partition.name.partition
-        self._told.seen[number] = max(self._told.seen.get(number, 0), partition.log.high_watermark)
+        self._observed.seen[number] = max(self._observed.seen.get(number, 0), partition.log.high_watermark)
 
     async def run(self) -> None:
         clients = [asyncio.ensure_future(self._client(number)) for number in range(CLIENTS)]
@@ -65,18 +65,18 @@ class Producers:
             partition = self._parts[(client + request) % PARTITIONS]
             raw = batch(2, size=50, at_ms=T0 + client * 1000 + request)
             done = partition.log.append(raw, now_ms=T0)
-            self._told.appends += 1
+            self._observed.appends += 1
             await self._commits.wait(partition)
-            self._told.acked[partition.name.partition, done.first_offset] = bytes(raw)
+            self._observed.acked[partition.name.partition, done.first_offset] = bytes(raw)
 
 
-async def live(place: Place, told: Told, disk: ModelDisk) -> None:
-    """Until all is sent or the power goes."""
+async def run_workload(place: Place, observed: Observed, disk: ModelDisk) -> None:
+    """Produce until everything is sent or the power is cut."""
     off = asyncio.Event()
     loop = asyncio.get_running_loop()
     disk.on_cut = lambda: loop.call_soon_threadsafe(off.set)
     directory = place.open()
-    running = asyncio.ensure_future(Producers(directory, told).run())
+    running = asyncio.ensure_future(Producers(directory, observed).run())
     gone = asyncio.ensure_future(off.wait())
     await asyncio.wait({running, gone}, return_when=asyncio.FIRST_COMPLETED)
     gone.cancel()
@@ -87,46 +87,46 @@ async def live(place: Place, told: Told, disk: ModelDisk) -> None:
         directory.close(clean=True)
 
 
-def check(place: Place, told: Told) -> None:
+def check(place: Place, observed: Observed) -> None:
     directory = place.open()
-    for (number, base), raw in told.acked.items():
+    for (number, base), raw in observed.acked.items():
         log = directory.logs[TopicPartition("t", number)]
         assert [bytes(found) for _, found in log.batches(base, base + 2)] == [raw]
-    for number, seen in told.seen.items():
+    for number, seen in observed.seen.items():
         assert directory.logs[TopicPartition("t", number)].log_end >= seen
     directory.close(clean=False)
 
 
-def test_many_share_an_fsync(tmp_path: Path) -> None:
-    disk, told = ModelDisk(tmp_path), Told()
+def test_concurrent_producers_share_an_fsync(tmp_path: Path) -> None:
+    disk, observed = ModelDisk(tmp_path), Observed()
     place = Place(tmp_path, DISK, disk=disk)
-    asyncio.run(live(place, told, disk))
-    assert len(told.acked) == told.appends == CLIENTS * REQUESTS
-    assert told.counters.commits < told.appends
-    print(f"{told.appends / told.counters.commits:.1f} appends per flush")
+    asyncio.run(run_workload(place, observed, disk))
+    assert len(observed.acked) == observed.appends == CLIENTS * REQUESTS
+    assert observed.counters.commits < observed.appends
+    print(f"{observed.appends / observed.counters.commits:.1f} appends per flush")
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_nothing_acknowledged_or_seen_is_lost(part: int, tmp_path: Path) -> None:
+def test_acknowledged_or_visible_records_survive_a_power_cut(part: int, tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()
     disk = ModelDisk(whole)
-    asyncio.run(live(Place(whole, DISK, disk=disk), Told(), disk))
+    asyncio.run(run_workload(Place(whole, DISK, disk=disk), Observed(), disk))
     assert disk.steps > 100
     acked = 0
     for dies_at in range(1 + 2 * part, disk.steps, 8):
         for chance in (None, Random(dies_at)):
             root = tmp_path / "life"
             root.mkdir()
-            dying, told = ModelDisk(root, dies_at), Told()
+            dying, observed = ModelDisk(root, dies_at), Observed()
             with suppress(PowerCut):
-                asyncio.run(live(Place(root, DISK, disk=dying), told, dying))
+                asyncio.run(run_workload(Place(root, DISK, disk=dying), observed, dying))
             dying.lose_unsynced(chance)
             try:
-                check(Place(root, DISK, disk=ModelDisk(root)), told)
+                check(Place(root, DISK, disk=ModelDisk(root)), observed)
             except Exception as error:
                 error.add_note(f"step {dies_at}: {dying.trace[-8:]}")
                 raise
-            acked += len(told.acked)
+            acked += len(observed.acked)
             shutil.rmtree(root)
     assert acked > 500

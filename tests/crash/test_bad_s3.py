@@ -1,5 +1,5 @@
-"""S3 does everything wrong while producers and consumers run: nothing acknowledged is lost or doubled, no wrong answer
-is sent, nothing is left behind, and `verify --deep` is green."""
+"""Under injected S3 faults, no acknowledged record is lost or duplicated, every response is correct, no object is
+orphaned, and `verify --deep` passes."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -28,7 +28,7 @@ def test_a_thousand_faults_lose_nothing(tmp_path: Path, weed_server: Weed, figur
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("seed", range(10))
 def test_ten_thousand_faults_lose_nothing(tmp_path: Path, seed: int) -> None:
-    """Every other time all segments are so large that they go in parts."""
+    """With even seeds, segments are large enough for multipart uploads."""
     large = {} if seed % 2 else {"internal.segment.bytes": "5500KiB", "topics.bad-0.internal.segment.bytes": "32KiB"}
     with weed.running() as server:
         plan = Plan(seed=100 + seed, share=0.3 + seed / 30, most=1_000)

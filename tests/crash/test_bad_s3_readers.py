@@ -1,5 +1,5 @@
-"""Who has nothing but the bucket, and a bad S3 before it: archive, restore and `serve --recover` give what the owner
-gave, of encrypted segments with transactions."""
+"""Under injected S3 faults, archive mode, restore and `serve --recover` return the same encrypted, transactional
+records as the original daemon."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,7 +30,7 @@ Seen = list[list[tuple[int, int, bytes]]]
 
 
 def seen_at(daemon: Daemon) -> Seen:
-    """At both isolation levels."""
+    """Return the records at both isolation levels."""
     return [transactions.read(daemon.address, TOPIC, committed=committed) for committed in (True, False)]
 
 
@@ -39,22 +39,22 @@ def logs(data: Path) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
-    """By an owner that has stopped."""
+class Source:
+    """The bucket, data directory and records that a stopped daemon has left."""
 
-    there: Remotely
+    remote: Remotely
     data: Path
     seen: Seen
 
 
 @pytest.fixture(scope="module")
-def left(tmp_path_factory: pytest.TempPathFactory, weed_bucket: Remotely) -> Left:
+def source(tmp_path_factory: pytest.TempPathFactory, weed_bucket: Remotely) -> Source:
     """Each segment has a committed transaction and an aborted one."""
     place = tmp_path_factory.mktemp("owner")
     assert run(["keys", "add", str(place / "key.pem")]) == 0
     sealed = {"remote.encryption.key.files": str(place / "key.pem"), "remote.encryption.key.active": "key"}
-    there = replace(weed_bucket.below("bad-readers"), settings=weed_bucket.settings | sealed | QUICK)
-    with running(place / "data", there.url, *there.sets, *transactions.SMALL, env=there.env) as owner:
+    remote = replace(weed_bucket.below("bad-readers"), settings=weed_bucket.settings | sealed | QUICK)
+    with running(place / "data", remote.url, *remote.sets, *transactions.SMALL, env=remote.env) as owner:
         tiers.create(owner, TOPIC, local_retention_ms="-1")
         writer = transactions.producer(owner.address, "payer")
         for number in range(2 * SEGMENTS):
@@ -65,29 +65,29 @@ def left(tmp_path_factory: pytest.TempPathFactory, weed_bucket: Remotely) -> Lef
         seen = seen_at(owner)
         assert owner.stop() == 0
     assert [len(rows) for rows in seen] == [5 * SEGMENTS, 10 * SEGMENTS]
-    assert [b"secret" in there.bucket.store.get(key) for key in there.named("*.log")] == [False] * SEGMENTS
-    return Left(there, owner.data, seen)
+    assert [b"secret" in remote.bucket.store.get(key) for key in remote.named("*.log")] == [False] * SEGMENTS
+    return Source(remote, owner.data, seen)
 
 
 def until_end(daemon: Daemon, end: int) -> None:
-    """A marker follows the answer to its transaction's end."""
+    """Wait for the marker, which is written after the EndTxn response."""
     tiers.until("the marker", lambda: daemon.partition(TOPIC)["log_end"] == end)
 
 
 @pytest.fixture
-def badly(left: Left, weed_server: Weed, monkeypatch: pytest.MonkeyPatch) -> Iterator[Remotely]:
-    for name, value in left.there.env.items():
+def faulty_bucket(source: Source, weed_server: Weed, monkeypatch: pytest.MonkeyPatch) -> Iterator[Remotely]:
+    for name, value in source.remote.env.items():
         monkeypatch.setenv(name, value)
     plan = Plan(seed=1, share=SHARE, most=40)
     with bad_s3(weed_server.endpoint, plan) as bad:
-        yield left.there.through(bad.endpoint)
+        yield source.remote.through(bad.endpoint)
     print(plan.words())
     assert plan.done.total() > 0
 
 
 @contextmanager
 def supervised(daemon: Daemon) -> Iterator[None]:
-    """Started again as long as it ends with the bucket at fault; the plan's faults come to an end."""
+    """Restart the daemon while it exits because of the bucket. The number of injected faults is finite."""
 
     def starts() -> bool:
         try:
@@ -105,30 +105,38 @@ def supervised(daemon: Daemon) -> Iterator[None]:
         daemon.kill()
 
 
-def test_an_archive(tmp_path: Path, left: Left, badly: Remotely) -> None:
-    archive = ArchiveDaemon(tmp_path / "archive", badly.url, tmp_path / "state", badly.sets)
-    with badly.only_read(), supervised(archive):
-        assert seen_at(archive) == left.seen
+def test_archive_mode_serves_the_same_records(tmp_path: Path, source: Source, faulty_bucket: Remotely) -> None:
+    archive = ArchiveDaemon(tmp_path / "archive", faulty_bucket.url, tmp_path / "state", faulty_bucket.sets)
+    with faulty_bucket.only_read(), supervised(archive):
+        assert seen_at(archive) == source.seen
 
 
-def test_a_restore(tmp_path: Path, capsys: pytest.CaptureFixture[str], left: Left, badly: Remotely) -> None:
-    """It may give up and say that the bucket is at fault; then the same command goes on."""
-    words = ["restore", "--remote", badly.url, *badly.sets, "--to", str(tmp_path / "data")]
-    with badly.only_read():
+def test_restore_recreates_the_same_log(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], source: Source, faulty_bucket: Remotely
+) -> None:
+    """A restore that fails because of the bucket resumes when the command is repeated."""
+    words = ["restore", "--remote", faulty_bucket.url, *faulty_bucket.sets, "--to", str(tmp_path / "data")]
+    with faulty_bucket.only_read():
         while (ended := tierd(capsys, *words)).code == Exit.BUCKET_SILENT:
             pass
     assert ended.code == 0, ended
-    assert logs(tmp_path / "data") == logs(left.data)
+    assert logs(tmp_path / "data") == logs(source.data)
     with running(tmp_path / "data") as restored:
-        assert seen_at(restored) == left.seen
+        assert seen_at(restored) == source.seen
 
 
-def test_a_new_host(tmp_path: Path, left: Left, badly: Remotely) -> None:
-    """What it writes is not copied: the bucket keeps the records that the other tests expect."""
-    host = Daemon(tmp_path / "data", badly.url, extra=(*badly.sets, *transactions.SMALL, "--recover", "--take-over"))
+def test_recovered_host_serves_the_same_records_and_accepts_writes(
+    tmp_path: Path, source: Source, faulty_bucket: Remotely
+) -> None:
+    """Its new records are not uploaded, so the bucket stays as the other tests expect it."""
+    host = Daemon(
+        tmp_path / "data",
+        faulty_bucket.url,
+        extra=(*faulty_bucket.sets, *transactions.SMALL, "--recover", "--take-over"),
+    )
     with supervised(host):
-        assert seen_at(host) == left.seen
+        assert seen_at(host) == source.seen
         end = 12 * SEGMENTS
         transactions.write(transactions.producer(host.address, "payer"), TOPIC, [b"more"], commit=True)
         until_end(host, end + 2)
-        assert seen_at(host) == [[*rows, (0, end, b"more")] for rows in left.seen]
+        assert seen_at(host) == [[*rows, (0, end, b"more")] for rows in source.seen]

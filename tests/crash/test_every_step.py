@@ -1,7 +1,7 @@
-"""`kill -9` and a power cut before each durable step of copy, delete, rotate and restore, always from the same start.
+"""`kill -9` and a power cut before each durable step of upload, delete, key rotation and restore.
 
-What is there right then is whole, and the next run ends where one that nobody disturbed does. A directory as the bucket
-loses its power, too; what SQLite has committed stays.
+The state after each crash is consistent, and the next run reaches the same result as an uninterrupted one. A directory
+that serves as the bucket loses power too; committed SQLite transactions survive.
 """
 
 import itertools
@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from crash import small_deeds
-from crash.small_deeds import PARTITION, Deed, Run
+from crash.small_deeds import PARTITION, Operation, Run
 from kit import aiven_decoder, bucket
 from kit.archived import aiven_bucket
 from kit.bucket import Remotely
@@ -43,9 +43,9 @@ _private_key = cache(aiven_decoder.private_key)
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Segments are named by their bases."""
+    """`active`, `before` and `after` are segment base offsets."""
 
-    deed: Deed
+    operation: Operation
     active: int
     before: tuple[int, ...]
     after: tuple[int, ...]
@@ -64,43 +64,43 @@ def recorded() -> Path:
     return golden("kafka") / "clean" / PARTITION
 
 
-def prepare(case: Case, run: Run, there: Remotely) -> None:
+def prepare(case: Case, run: Run, target: Remotely) -> None:
     def later(_: str, found: list[str]) -> list[str]:
         return [name for name in found if name[:20].isdigit() and int(name[:20]) > case.active]
 
     shutil.copytree(recorded(), run.root / PARTITION, ignore=later)
-    if there.folder is not None:
-        there.folder.mkdir(parents=True)
+    if target.folder is not None:
+        target.folder.mkdir(parents=True)
     if case.before:
-        replace(run, deed=small_deeds.copy, keys=run.keys[:1]).whole(there.bucket)
+        replace(run, operation=small_deeds.copy, keys=run.keys[:1]).complete(target.bucket)
 
 
-def committed(there: Remotely, keys: tuple[Path, ...]) -> tuple[int, ...]:
-    """What has a manifest; each must decode to Kafka's bytes under one of *keys*."""
+def committed(target: Remotely, keys: tuple[Path, ...]) -> tuple[int, ...]:
+    """Return the bases of the segments with a manifest. Each must decode to Kafka's bytes with one of *keys*."""
     bases = []
-    for manifest in there.named("*.rsm-manifest"):
+    for manifest in target.named("*.rsm-manifest"):
         stem = manifest.removesuffix(".rsm-manifest")
-        raw, log, indexes = map(there.bucket.store.get, (manifest, f"{stem}.log", f"{stem}.indexes"))
+        raw, log, indexes = map(target.bucket.store.get, (manifest, f"{stem}.log", f"{stem}.indexes"))
         bases.append(int(Path(stem).name[:20]))
         found = aiven_decoder.decode(raw, log, indexes, {key.stem: _private_key(key) for key in keys})
         assert found.log == (recorded() / file_names.log_file(bases[-1])).read_bytes()
     return tuple(bases)
 
 
-def is_done(case: Case, run: Run, there: Remotely) -> None:
-    """Objects, catalog and head say the same, and nothing else is left."""
-    store, keys = there.bucket.store, there.bucket.keys
-    assert committed(there, run.keys[-1:]) == case.after
+def assert_complete(case: Case, run: Run, target: Remotely) -> None:
+    """Assert that objects, catalog and head agree, and that nothing is orphaned."""
+    store, keys = target.bucket.store, target.bucket.keys
+    assert committed(target, run.keys[-1:]) == case.after
     assert len(bucket.rows(run.root / "state")) == len(case.after)
-    assert bucket.unowned(there, run.root / "state") == []
+    assert bucket.unowned(target, run.root / "state") == []
     assert list(store.list_uploads(keys.prefix)) == []
     heads = [read_head(store, keys, one.topic, one.topic_id, one.partition) for one in list_heads(store, keys)]
-    told = [[entry.key_id for entry in one.head.entries] for one in heads if one is not None]
-    assert told == ([[case.keys[-1] if case.keys else None] * len(case.after)] if case.after else [])
+    key_ids = [[entry.key_id for entry in one.head.entries] for one in heads if one is not None]
+    assert key_ids == ([[case.keys[-1] if case.keys else None] * len(case.after)] if case.after else [])
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.deed.__name__)
-def test_of_the_tierer(
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.operation.__name__)
+def test_tierer_operation_survives_a_crash_at_every_step(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     figure: Callable[[str], None],
@@ -114,26 +114,26 @@ def test_of_the_tierer(
     seen = set()
     for step in itertools.count(1):
         print("step", step)
-        there = remotely.below(str(step))
-        run = Run(tmp_path / str(step), there.remote, case.deed, keys)
-        prepare(case, run, there)
-        if not dies(run, step, run.root, power_of=there.folder if end == "cut" else None):
+        target = remotely.below(str(step))
+        run = Run(tmp_path / str(step), target.remote, case.operation, keys)
+        prepare(case, run, target)
+        if not dies(run, step, run.root, power_of=target.folder if end == "cut" else None):
             break
-        seen.add(committed(there, keys))
-        assert bucket.unowned(there, run.root / "state") == []
-        run.whole(there.bucket)
-        is_done(case, run, there)
-    is_done(case, run, there)
+        seen.add(committed(target, keys))
+        assert bucket.unowned(target, run.root / "state") == []
+        run.complete(target.bucket)
+        assert_complete(case, run, target)
+    assert_complete(case, run, target)
     assert seen == {case.before, case.after}
-    figure(f"{case.deed.__name__}, {remotely.url.partition(':')[0]}: a {end} at each of {step - 1} steps")
+    figure(f"{case.operation.__name__}, {remotely.url.partition(':')[0]}: a {end} at each of {step - 1} steps")
 
 
-def but_ids(folder: Path) -> dict[str, bytes]:
-    """Each restore draws its own."""
+def files_without_ids(folder: Path) -> dict[str, bytes]:
+    """Return the files except `partition.metadata`, because each restore generates new topic ids."""
     return {name: raw for name, raw in files(folder).items() if not name.endswith(file_names.PARTITION_METADATA)}
 
 
-def test_of_a_restore(
+def test_restore_survives_a_crash_at_every_step(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], figure: Callable[[str], None], remotely: Remotely, end: str
 ) -> None:
     remotely.mirror(aiven_bucket(tmp_path / "bucket", "txn"))
@@ -142,16 +142,16 @@ def test_of_a_restore(
     to, state = host / "data", host / "data.tierd"
     words = ["restore", "--remote", remotely.url, *remotely.sets, "--to", str(to), "--offsets", str(ends)]
     assert tierd(capsys, *words).code == 0
-    whole, partition = but_ids(to), but_ids(to / "txn-0")
+    complete, partition = files_without_ids(to), files_without_ids(to / "txn-0")
     for step in itertools.count(1):
         shutil.rmtree(host)
         host.mkdir()
         died = dies(partial(small_deeds.restore, words), step, tmp_path, power_of=host if end == "cut" else None)
-        assert not (to / "txn-0").exists() or but_ids(to / "txn-0") == partition, step
+        assert not (to / "txn-0").exists() or files_without_ids(to / "txn-0") == partition, step
         if died and ((state / RESTORE).exists() or not (state / REGISTRY).exists()):
             again = tierd(capsys, *words)
             assert again.code == 0, (step, again)
-        assert but_ids(to) == whole, step
+        assert files_without_ids(to) == complete, step
         assert [path.name for path in state.iterdir()] == [REGISTRY], step
         topic_id = parse_partition_metadata((to / "txn-0" / file_names.PARTITION_METADATA).read_bytes())
         with closing(Registry.open(state / REGISTRY)) as registry:

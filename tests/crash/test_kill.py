@@ -1,4 +1,4 @@
-"""`kill -9` in the middle of everything: nothing acknowledged is lost or doubled, the bucket holds nothing unowned."""
+"""`kill -9` under load: no acknowledged record is lost or duplicated, and no object is orphaned."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from kit.deeds import DEEDS, LONG
 @pytest.mark.timeout(600)
 def test_thirty_kills_lose_nothing(tmp_path: Path) -> None:
     rounds = kill_rounds(tmp_path, rounds=30, seed=1, say=print)
-    assert set(DEEDS) <= set(rounds.landed), "a deed was never hit"
+    assert set(DEEDS) <= set(rounds.landed), "an operation was never interrupted"
     assert len(rounds.ledgers[LONG].acknowledged) > 5_000
     assert rounds.ledgers[LONG].committed > 1_000
 
@@ -23,7 +23,7 @@ def test_thirty_kills_lose_nothing(tmp_path: Path) -> None:
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("seed", range(20))
 def test_a_thousand_kills_lose_nothing(tmp_path: Path, seed: int) -> None:
-    """Every other time segments are so large that they go to the bucket in parts."""
+    """With odd seeds, segments are large enough for multipart uploads."""
     large = {"segment.bytes": "6MiB", "remote.part.bytes": "5MiB"} if seed % 2 else {}
     kill_rounds(tmp_path, rounds=50, seed=100 + seed, say=print, settings=large)
 

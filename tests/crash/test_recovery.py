@@ -1,4 +1,4 @@
-"""A host is lost, and the one that recovers its archive from the bucket is cut off at one step after the other."""
+"""A host is lost, and its replacement loses power at successive steps of recovering from the bucket."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,24 +20,24 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
-    """Of a new machine beside the bucket of one that is gone."""
+    """A new machine with the bucket of a lost one."""
     (tmp_path / "lost").mkdir()
-    dice = Random(request.node.name)
-    before = World(Machine(tmp_path / "lost", SMALL), dice)
-    before.live(lambda life, client: all_is_told(before, life, client))
+    rng = Random(request.node.name)
+    before = World(Machine(tmp_path / "lost", SMALL), rng)
+    before.run_boot(lambda life, client: populate_bucket(before, life, client))
     machine = Machine(tmp_path, SMALL, before.machine.clock)
     machine.bucket = before.machine.bucket
-    made = World(machine, dice, before.histories, before.ids, epoch=before.epoch, producer_id=before.producer_id)
+    made = World(machine, rng, before.histories, before.ids, epoch=before.epoch, producer_id=before.producer_id)
     for history in made.histories.values():
         history.floor = 0
     made.recover = True
     yield made
-    print(*made.told, sep="\n")
+    print(*made.crashes, sep="\n")
 
 
-def all_is_told(world: World, life: Life, client: Wire) -> None:
-    """This and that; then the bucket hears of every topic and of a group at the end of the log."""
-    world.work(life, client, deeds=6)
+def populate_bucket(world: World, life: Life, client: Wire) -> None:
+    """Run a workload, then wait until the bucket has every topic and a group offset at the log end."""
+    world.work(life, client, operations=6)
     world.copy(life, roll=True)
     world.produce(life, client, KEPT, 3)  # not copied
     end = world.histories[KEPT].end
@@ -53,20 +53,20 @@ def all_is_told(world: World, life: Life, client: Wire) -> None:
     assert done.topics[0].partitions[0].error_code == 0
     there = bucket.in_folder(world.machine.bucket).bucket
 
-    def told() -> bool:
+    def is_published() -> bool:
         raw = read_groups_backup(there)
         files = {key.topic for key in list_topic_keys(there.store, there.keys)}
         return raw is not None and bool(parse_groups(raw, "it").groups) and files >= world.histories.keys()
 
-    tiers.until("the bucket knows all", told)
+    tiers.until("the bucket has all topics and groups", is_published)
 
 
 def nothing(life: Life, client: Wire) -> None:
-    """The start alone."""
+    """Do nothing after startup."""
 
 
-def is_through(world: World) -> bool:
-    """Whether the recovery is over, and the option refused."""
+def is_recovery_finished(world: World) -> bool:
+    """Return whether the recovery has finished, after which `--recover` is refused."""
     path = world.machine.state / REGISTRY
     if not path.exists():
         return False
@@ -77,8 +77,8 @@ def is_through(world: World) -> bool:
         registry.close()
 
 
-def gone_on(world: World) -> None:
-    """What came back, and that it is one that others can go on from: also without being told again."""
+def assert_recovered(world: World) -> None:
+    """Assert that the data and group offsets are recovered, and that the daemon then runs without `--recover`."""
     world.recover = False
 
     def group(life: Life, client: Wire) -> None:
@@ -87,25 +87,25 @@ def gone_on(world: World) -> None:
         assert found.committed_offset == world.bucket_end(KEPT) == world.histories[KEPT].end
         world.produce(life, client, KEPT, 3)
 
-    world.live(group)
-    world.reckon(owned=False)  # nobody knows what the lost host left half copied, before a sweep
+    world.run_boot(group)
+    world.verify_final_state(owned=False)  # the lost host's partial uploads are unknown until a sweep
 
 
-def test_it_goes_on_after_every_cut(world: World) -> None:
-    """Behind the claim, at the files of a new data directory, the logs of topics, what groups are kept in."""
-    world.live(nothing, tierer_dies="after:1")
+def test_recovery_resumes_after_power_cuts(world: World) -> None:
+    """The cuts come after the claim, and while the data directory, the topic logs and the group log are created."""
+    world.run_boot(nothing, tierer_dies="after:1")
     for step, loses in ((3, Loses.ALL), (30, Loses.NOTHING), (150, Loses.ALL)):
-        world.live(nothing, dies_after=step, loses=loses)
-    gone_on(world)
+        world.run_boot(nothing, dies_after=step, loses=loses)
+    assert_recovered(world)
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("seed", range(10))
-def test_at_every_step(world: World, seed: int) -> None:
+def test_recovery_resumes_after_power_cuts_at_random_steps(world: World, seed: int) -> None:
     for _ in range(40):
-        step = world.dice.randint(1, 500) if world.dice.random() < 0.8 else None
-        tierer = None if step else f"{world.dice.choice(('before', 'after'))}:{world.dice.randint(1, 8)}"
-        world.live(nothing, dies_after=step, tierer_dies=tierer, loses=world.dice.choice(list(Loses)))
-        world.recover = not is_through(world)
-    gone_on(world)
+        step = world.rng.randint(1, 500) if world.rng.random() < 0.8 else None
+        tierer = None if step else f"{world.rng.choice(('before', 'after'))}:{world.rng.randint(1, 8)}"
+        world.run_boot(nothing, dies_after=step, tierer_dies=tierer, loses=world.rng.choice(list(Loses)))
+        world.recover = not is_recovery_finished(world)
+    assert_recovered(world)

@@ -1,4 +1,4 @@
-"""A tierd that lives through many power cuts, a client that works with it, and what must be true at every boot."""
+"""A daemon that goes through repeated power cuts, a client workload, and the invariants checked at every boot."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,23 +19,23 @@ SMALL = {"internal.segment.bytes": "4000", "index.interval.bytes": "500", "file.
 KEPT, SHORT = "kept", "short"
 SHORT_SETTINGS = {"retention.bytes": "30000", "local.retention.bytes": "1"}
 STEPS = 200
-"""About as many disk steps as a boot and some work take."""
+"""The approximate number of disk steps in a boot and a short workload."""
 CHANGES = 25
-"""Of the bucket, likewise."""
+"""The approximate number of bucket writes in the same period."""
 
 
 class Loses(Enum):
-    """What a cut takes of what was written and not fsynced."""
+    """How much of the data that was written but not fsynced is lost."""
 
     ALL = auto()
     SOME = auto()
-    """A random part, as file systems do: closed segments may come back short, with others behind them."""
+    """A random part, as on real file systems: a closed segment may be truncated although later ones exist."""
     NOTHING = auto()
-    """`kill -9`: the page cache lives."""
+    """`kill -9`: the page cache survives."""
 
 
 class Refused(AssertionError):
-    """An answer that is no success. Only a machine whose power goes may give it."""
+    """An error response, which is allowed only while the power is being cut."""
 
 
 def succeeded(error_code: int) -> None:
@@ -44,68 +44,70 @@ def succeeded(error_code: int) -> None:
 
 
 class Wire(Client):
-    """A client whose calls end when the power goes: there is nobody left to answer."""
+    """A client that disconnects when the power is cut, since no response can follow."""
 
     def __init__(self, address: tuple[str, int], life: Life) -> None:
         super().__init__(address)
         self._sock.settimeout(2 * HANG_S)
         life.on_cut.append(lambda: hang_up(self._sock))
-        if life.off:  # meanwhile
+        if life.off:  # the power was cut while connecting
             hang_up(self._sock)
 
 
 @dataclass
 class World:
     machine: Machine
-    dice: Random
+    rng: Random
     histories: dict[str, History] = field(default_factory=dict)
     ids: dict[str, str] = field(default_factory=dict)
-    maybe: str | None = None
-    """A topic whose creation was asked for, and nobody answered."""
+    pending_topic: str | None = None
+    """A topic whose creation was requested but not acknowledged."""
     epoch: int = -1
     producer_id: int = -1
     warm: ModelDisk | None = None
-    """After a `kill -9`: the disk still has things to lose."""
+    """After a `kill -9`, the disk model with its unsynced writes."""
     holes: bool = False
-    """A cut may have left some above the floors, and no boot has been looked at since."""
+    """Whether the last cut may have left gaps above the durable offsets that no boot has checked yet."""
     recover: bool = False
-    """The machine is new: it starts with the bucket alone."""
-    told: list[str] = field(default_factory=list)
-    """Where the power went, in words."""
+    """Whether this is a new machine that starts from the bucket alone."""
+    crashes: list[str] = field(default_factory=list)
+    """A description of each power cut, for failure output."""
 
-    # -- one boot after the other --
+    # -- boots --
 
-    def live(
+    def run_boot(
         self,
-        deeds: Callable[[Life, Wire], None],
+        workload: Callable[[Life, Wire], None],
         *,
         dies_after: int | None = None,
         tierer_dies: str | None = None,
         loses: Loses = Loses.ALL,
     ) -> None:
-        """Boot, check, do *deeds*; the power goes at the given step or else at their end."""
+        """Boot, check the invariants and run *workload*. Cut the power at the given step, or else afterwards."""
         life = Life(self.machine, dies_after=dies_after, tierer_dies=tierer_dies, disk=self.warm, recover=self.recover)
         try:
             with booted(life) as client:
                 self.check(life, client)
-                deeds(life, client)
+                workload(life, client)
                 life.cut()
         except (PowerCut, ConnectionError, Refused):
             if not life.off:
                 raise
         finally:
             life.end()
-            self.told.append(f"{loses.name} {tierer_dies or ''} step {life.disk.steps}, after {life.disk.trace[-6:]}")
+            self.crashes.append(
+                f"{loses.name} {tierer_dies or ''} step {life.disk.steps}, after {life.disk.trace[-6:]}"
+            )
         if not self.holes:
             self._raise_floors(life)
         self.warm = life.disk if loses is Loses.NOTHING else None
         if self.warm is None:
-            life.disk.lose_unsynced(self.dice if loses is Loses.SOME else None)
-            self.machine.spoil_cache(self.dice)
+            life.disk.lose_unsynced(self.rng if loses is Loses.SOME else None)
+            self.machine.spoil_cache(self.rng)
             self.holes = self.holes or loses is Loses.SOME
 
     def check(self, life: Life, client: Wire) -> None:
-        """All that is promised of a boot."""
+        """Check the invariants of a boot."""
         assert life.epoch > self.epoch
         self.epoch = life.epoch
         self._find_topics(client)
@@ -114,32 +116,32 @@ class World:
             self._check_topic(client, topic)
             history.check_bucket(found)
             if self.warm is None:
-                history.floor = history.end  # a boot must not endanger what lay safely on the disk
+                history.floor = history.end  # a boot must not endanger data that was already durable
         self.holes = False
         given = client.call(22, 4, transactional_id=None, transaction_timeout_ms=0)
         succeeded(given.error_code)
         producer_id = given.producer_id
-        assert producer_id > self.producer_id, "a producer id was given out again"
+        assert producer_id > self.producer_id, "a producer id was reused"
         self.producer_id = producer_id
 
     def _raise_floors(self, life: Life) -> None:
-        """What was flushed, or lies in the bucket, must be there from now on."""
+        """Require flushed and uploaded records to exist from now on."""
         flushed = {topic: log.recovery_point for (topic, _), log in life.logs().items()}
         for topic, history in self.histories.items():
             history.floor = max(history.floor, flushed.get(topic, 0), self.bucket_end(topic))
 
     def _find_topics(self, client: Wire) -> None:
-        """Topics whose creation was acknowledged are there, under their ids."""
+        """Check that the acknowledged topics exist with their ids."""
         there = {topic.name: str(Uuid(topic.topic_id.bytes)) for topic in client.call(3, 12, topics=None).topics}
-        if self.maybe is not None and self.maybe in there:
-            self.histories[self.maybe] = History()
-        self.maybe = None
+        if self.pending_topic is not None and self.pending_topic in there:
+            self.histories[self.pending_topic] = History()
+        self.pending_topic = None
         for topic in self.histories:
             assert topic in there, f"{topic} is gone"
             assert self.ids.setdefault(topic, there[topic]) == there[topic]
 
     def _check_topic(self, client: Wire, topic: str) -> None:
-        """Read all of it; the producer's last batch is known as a duplicate."""
+        """Read the whole topic, and check that the producer's last batch is recognized as a duplicate."""
         history = self.histories[topic]
         found, start, end = read_all(client, topic)
         history.survived(found, start, end, holes=self.holes)
@@ -152,20 +154,20 @@ class World:
         found = archived(self.machine.bucket, topic, self.ids.get(topic, ""), 0)
         return found[-1].next_base if found else 0
 
-    # -- deeds --
+    # -- workloads --
 
     def create(self, client: Wire, topic: str, config: dict[str, str] | None = None) -> None:
-        self.maybe = topic
+        self.pending_topic = topic
         made = client.create(topic, 1, **(config or {}))
         succeeded(made.error_code)
-        self.histories[topic], self.maybe = History(), None
+        self.histories[topic], self.pending_topic = History(), None
         self.ids[topic] = str(Uuid(made.topic_id.bytes))
 
     def produce(self, life: Life, client: Wire, topic: str, count: int) -> None:
         history = self.histories[topic]
         for _ in range(count):
             now_ms = self.machine.clock.now_ms()
-            raw = history.make(self.dice.randint(1, 5), self.dice.randint(20, 800), now_ms, life.epoch)
+            raw = history.make(self.rng.randint(1, 5), self.rng.randint(20, 800), now_ms, life.epoch)
             answer = client.produce(topic, raw)
             succeeded(answer.error_code)
             history.acknowledged(answer.base_offset)
@@ -174,26 +176,26 @@ class World:
     def copy(self, life: Life, *, roll: bool) -> None:
         life.verb("copy", roll=roll, wait=True)
 
-    def work(self, life: Life, client: Wire, *, deeds: int = 40) -> None:
-        """This and that, until the power goes or so many deeds are done."""
+    def work(self, life: Life, client: Wire, *, operations: int = 40) -> None:
+        """Run random operations until the power is cut or their number is reached."""
         for topic, config in ((KEPT, {}), (SHORT, SHORT_SETTINGS)):
             if topic not in self.histories:
                 self.create(client, topic, config)
         choice: list[Callable[[], object]] = [
-            lambda: self.produce(life, client, KEPT, self.dice.randint(1, 12)),
-            lambda: self.produce(life, client, SHORT, self.dice.randint(1, 12)),
-            lambda: self.copy(life, roll=self.dice.random() < 0.5),
+            lambda: self.produce(life, client, KEPT, self.rng.randint(1, 12)),
+            lambda: self.produce(life, client, SHORT, self.rng.randint(1, 12)),
+            lambda: self.copy(life, roll=self.rng.random() < 0.5),
             lambda: life.verb("copy", roll=True),
             lambda: life.verb("evict"),
             lambda: self.machine.clock.advance(10_000),
             lambda: self.create(client, f"new-{len(self.histories)}"),
         ]
-        for _ in range(deeds):
-            self.dice.choices(choice, (4, 3, 2, 1, 2, 2, 0.3))[0]()
+        for _ in range(operations):
+            self.rng.choices(choice, (4, 3, 2, 1, 2, 2, 0.3))[0]()
 
     def save_and_copy(self, life: Life, client: Wire) -> None:
-        """A copy of the catalog is made, then the bucket gets more."""
-        self.work(life, client, deeds=3)
+        """Back up the catalog, then upload more segments."""
+        self.work(life, client, operations=3)
         self.machine.save_catalog(self.older)
         self.copy_more(life, client)
 
@@ -201,25 +203,25 @@ class World:
         for topic in (KEPT, SHORT):
             self.produce(life, client, topic, 8)
         self.copy(life, roll=True)
-        self.work(life, client, deeds=3)
+        self.work(life, client, operations=3)
 
     @property
     def older(self) -> Path:
         return self.machine.place / "older"
 
     def fall_behind(self) -> None:
-        """The data directory is an older one; of what came since only the bucket's part must come back."""
+        """Restore an older data directory. Of the newer records, only the uploaded ones must survive."""
         self.machine.restore_data(self.older)
         for history in self.histories.values():
             history.floor = 0
 
-    def reckon(self, *, owned: bool = True) -> None:
-        """The last boot: all goes to the bucket, and all comes back from there. *owned*: no object is left over."""
+    def verify_final_state(self, *, owned: bool = True) -> None:
+        """Boot a last time, upload and evict everything, and read it back. With *owned*, no object may be orphaned."""
         life = Life(self.machine, disk=self.warm)
         try:
             with booted(life) as client:
                 self.check(life, client)
-                self.work(life, client, deeds=4)
+                self.work(life, client, operations=4)
                 for topic in self.histories:
                     self.produce(life, client, topic, 3)
                 self.copy(life, roll=True)
@@ -242,12 +244,12 @@ def booted(life: Life) -> Iterator[Wire]:
 
 
 def read_all(client: Wire, topic: str) -> tuple[list[Batch], int, int]:
-    """With log start and end; anew when retention has moved log start meanwhile."""
+    """Return all batches and the log start and end offsets. Retry if retention moves the start meanwhile."""
 
     def offset(which: int) -> int:
-        told = client.list_offsets(topic, which)
-        succeeded(told.error_code)
-        return int(told.offset)
+        response = client.list_offsets(topic, which)
+        succeeded(response.error_code)
+        return int(response.offset)
 
     start, end = offset(-2), offset(-1)
     try:
@@ -259,7 +261,7 @@ def read_all(client: Wire, topic: str) -> tuple[list[Batch], int, int]:
 
 
 def read(client: Wire, topic: str, start: int, end: int) -> list[Batch]:
-    """Everything in [start, end), from whichever tier has it."""
+    """Return the batches in [start, end) from either tier."""
     found: list[Batch] = []
     while start < end:
         answer = client.fetch(topic, start, max_wait=HANG_S * 1000)

@@ -1,4 +1,4 @@
-"""What SQLite's errors are taken for: damage is set aside, a full disk and a lock leave everything where it is."""
+"""SQLite error handling: a corrupt file is renamed, but a full disk or a lock leaves the file in place."""
 
 import sqlite3
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ def write(db: sqlite3.Connection, path: Path, value: int, size_bytes: int = 0) -
         db.execute("INSERT INTO t VALUES (?, zeroblob(?))", (value, size_bytes))
 
 
-def test_a_full_disk_is_that_and_gives_its_ballast(disk: Path) -> None:
+def test_full_disk_raises_disk_full_and_releases_the_ballast(disk: Path) -> None:
     path = disk / NAME
     db = open_database(path, STEPS, "test")
     write(db, path, 1)
@@ -63,7 +63,7 @@ def test_a_full_disk_is_that_and_gives_its_ballast(disk: Path) -> None:
     again.close()
 
 
-def test_a_look_releases_it_before_the_disk_is_full(disk: Path) -> None:
+def test_ballast_is_released_before_the_disk_is_full(disk: Path) -> None:
     ballast.update_ballast(disk)
     with (disk / "filler").open("wb") as file:
         file.write(bytes(7 * MIB + 256 * 1024))
@@ -72,7 +72,7 @@ def test_a_look_releases_it_before_the_disk_is_full(disk: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [Registry, Catalog])
-def test_nothing_is_set_aside_or_given_up_on_a_full_disk(disk: Path, kind: type[Registry | Catalog]) -> None:
+def test_full_disk_is_not_treated_as_corruption(disk: Path, kind: type[Registry | Catalog]) -> None:
     path = disk / NAME
     opened = kind.open(path)
     opened.put("a", "b")
@@ -90,7 +90,7 @@ def test_nothing_is_set_aside_or_given_up_on_a_full_disk(disk: Path, kind: type[
     opened.close()
 
 
-def test_a_lock_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locked_database_is_not_treated_as_corrupt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "BUSY_TIMEOUT_S", 0.01)
     path = tmp_path / NAME
     catalog = Catalog.open(path)
@@ -111,7 +111,7 @@ def test_a_lock_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     catalog.close()
 
 
-def test_what_cannot_be_opened_is_no_damage(tmp_path: Path) -> None:
+def test_unopenable_database_is_not_treated_as_corrupt(tmp_path: Path) -> None:
     path = tmp_path / NAME
     path.mkdir()
     with pytest.raises(StartRefused, match="this user"):
@@ -120,25 +120,25 @@ def test_what_cannot_be_opened_is_no_damage(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"not a database" * 100, None], ids=["no database", "a torn page"])
-def test_damage_goes_aside_with_all_that_belongs_to_it(tmp_path: Path, raw: bytes | None) -> None:
+def test_corrupt_database_is_renamed_with_its_wal_files(tmp_path: Path, raw: bytes | None) -> None:
     path = tmp_path / NAME
     Catalog.open(path).close()
     whole = path.read_bytes()
     broken = raw or whole[:100] + b"\xff" * (len(whole) - 100)
     path.write_bytes(broken)
-    for beside in ("-wal", "-shm"):
-        path.with_name(NAME + beside).write_bytes(b"")
+    for suffix in ("-wal", "-shm"):
+        path.with_name(NAME + suffix).write_bytes(b"")
     with pytest.raises(DatabaseDamaged, match="cannot be read"):
         Catalog.open(path)
-    for beside in ("-wal", "-shm"):
-        path.with_name(NAME + beside).write_bytes(b"kept")
+    for suffix in ("-wal", "-shm"):
+        path.with_name(NAME + suffix).write_bytes(b"kept")
     kept = quarantine_database(path)
     assert kept.read_bytes() == broken
-    assert {kept.with_name(kept.name + beside).read_bytes() for beside in ("-wal", "-shm")} == {b"kept"}
+    assert {kept.with_name(kept.name + suffix).read_bytes() for suffix in ("-wal", "-shm")} == {b"kept"}
     assert {one.name for one in tmp_path.iterdir()} == {kept.name, f"{kept.name}-wal", f"{kept.name}-shm"}
 
 
-def test_a_damaged_catalog_is_made_again(tmp_path: Path) -> None:
+def test_corrupt_catalog_is_recreated(tmp_path: Path) -> None:
     path = tmp_path / NAME
     path.write_bytes(b"not a database" * 100)
     catalog = open_catalog(path)

@@ -1,4 +1,4 @@
-"""Cases of `storage.inspection` that the generated directory states do not include."""
+"""Cases of `directory_inspection` that the generated directory states do not include."""
 
 import os
 

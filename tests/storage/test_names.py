@@ -1,4 +1,4 @@
-"""Names are made and parsed in one place, and each comes back as it went in."""
+"""File and directory names round-trip, and foreign names are rejected."""
 
 from uuid import UUID
 
@@ -16,19 +16,19 @@ PARTITIONS = st.builds(TopicPartition, TOPICS, st.integers(0, 2**31 - 1))
 
 
 @given(st.integers(0, file_names.MAX_OFFSET), st.sampled_from(Suffix), st.sampled_from(Mark))
-def test_segment_files(offset: int, suffix: Suffix, mark: Mark) -> None:
+def test_segment_file_names_round_trip(offset: int, suffix: Suffix, mark: Mark) -> None:
     assert file_names.parse_segment_file(file_names.segment_file(offset, suffix, mark)) == SegmentFile(
         offset, suffix, mark
     )
 
 
 @given(PARTITIONS)
-def test_partition_directories(tp: TopicPartition) -> None:
+def test_partition_directory_names_round_trip(tp: TopicPartition) -> None:
     assert file_names.parse_partition_directory(file_names.partition_directory(tp)) == tp
 
 
 @given(PARTITIONS, st.uuids(), st.sampled_from(DirectoryMark))
-def test_marked_directories(tp: TopicPartition, id: UUID, mark: DirectoryMark) -> None:
+def test_marked_directory_names_round_trip(tp: TopicPartition, id: UUID, mark: DirectoryMark) -> None:
     name = file_names.marked_directory(tp, id, mark)
     found = file_names.parse_marked_directory(name)
     assert len(name) <= 255
@@ -40,7 +40,7 @@ def test_marked_directories(tp: TopicPartition, id: UUID, mark: DirectoryMark) -
 
 
 @given(st.text(max_size=40))
-def test_anything_else_is_none_of_ours(name: str) -> None:
+def test_only_canonical_names_are_parsed(name: str) -> None:
     found = file_names.parse_segment_file(name)
     assert found is None or file_names.segment_file(found.offset, found.suffix, found.mark) == name
     tp = file_names.parse_partition_directory(name)
@@ -61,16 +61,16 @@ def test_anything_else_is_none_of_ours(name: str) -> None:
         "00000000000000000000.log\n",
     ],
 )
-def test_not_segment_files(name: str) -> None:
+def test_invalid_segment_file_names_are_rejected(name: str) -> None:
     assert file_names.parse_segment_file(name) is None
 
 
 @pytest.mark.parametrize("name", ["t", "t-", "-0", "t-x", "t-01", "t-\u0663", "t/u-0", "..-0", ".-0", "a b-0"])
-def test_not_partition_directories(name: str) -> None:
+def test_invalid_partition_directory_names_are_rejected(name: str) -> None:
     assert file_names.parse_partition_directory(name) is None
 
 
-def test_names_that_kafka_makes() -> None:
+def test_names_match_those_of_kafka() -> None:
     tp = TopicPartition("a-b.c", 3)
     id = UUID("0123456789abcdef0123456789abcdef")
     assert file_names.log_file(50) == "00000000000000000050.log"
@@ -87,7 +87,7 @@ def test_names_that_kafka_makes() -> None:
     )
 
 
-def test_every_name_in_the_recordings_is_known() -> None:
+def test_every_name_in_the_recordings_is_recognized() -> None:
     plain = {file_names.LEADER_EPOCH_CHECKPOINT, file_names.PARTITION_METADATA}
     for recording in ("clean", "live", "final", "killed", "recovered", "damaged", "repaired"):
         for path in (golden("kafka") / recording).iterdir():

@@ -1,4 +1,4 @@
-"""A scan sees every batch once, holds little of the file, and says how far it is good."""
+"""A segment scan yields every valid batch once in bounded memory, and reports where the valid data ends."""
 
 import os
 import re
@@ -20,7 +20,7 @@ def _scan(raw: bytes, base: int = 0, start: int = 0) -> SegmentScan:
 
 
 @pytest.mark.parametrize("window", [61, 62, 100, 1000, 1024 * 1024])
-def test_every_batch_whatever_the_window(window: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scan_yields_every_batch_with_any_buffer_size(window: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scanning, "WINDOW_BYTES", window)
     for path in golden_files(".log", "clean"):
         raw = path.read_bytes()
@@ -33,7 +33,7 @@ def test_every_batch_whatever_the_window(window: int, monkeypatch: pytest.Monkey
             assert scan.batch(header) == raw[position : position + header.size_bytes]
 
 
-def test_it_never_asks_for_more_than_a_window() -> None:
+def test_scan_never_reads_more_than_its_buffer() -> None:
     raw = encode_batch([Record(0, 0, None, os.urandom(3 * scanning.WINDOW_BYTES))]) + encode_batch([Record(1, 0)])
     asked = []
 
@@ -46,7 +46,7 @@ def test_it_never_asks_for_more_than_a_window() -> None:
     assert sum(asked) < 1.5 * len(raw)
 
 
-def test_descriptors_are_read_in_place(tmp_path: Path) -> None:
+def test_scan_does_not_move_the_file_position(tmp_path: Path) -> None:
     raw = encode_batch([Record(4, 0)]) + encode_batch([Record(9, 0)])
     path = tmp_path / "a.log"
     path.write_bytes(raw)
@@ -57,7 +57,7 @@ def test_descriptors_are_read_in_place(tmp_path: Path) -> None:
         assert file.tell() == 0
 
 
-def test_it_can_begin_at_any_batch() -> None:
+def test_scan_can_start_at_any_batch() -> None:
     raw = encode_batch([Record(4, 0)]) + encode_batch([Record(9, 0)])
     scan = _scan(raw, 4, start=len(raw) // 2)
     assert [header.base_offset for _, header in scan] == [9]
@@ -73,7 +73,7 @@ def test_it_can_begin_at_any_batch() -> None:
         ("rd-garbage-tail-0", 1, "unknown batch magic 55: expected 0 to 2"),
     ],
 )
-def test_damaged_tails_end_where_kafka_cuts_them(name: str, good: int, reason: str) -> None:
+def test_scan_ends_where_kafka_truncates_a_corrupt_tail(name: str, good: int, reason: str) -> None:
     path = max((golden("kafka") / "damaged" / name).glob("*.log"))
     scan = _scan(path.read_bytes(), int(path.stem))
     assert len(list(scan)) == good
@@ -103,20 +103,20 @@ def _renumbered(*bases: int) -> Iterator[bytes]:
         ((-5,), 0, "offsets -5 to -4"),
     ],
 )
-def test_offsets_must_go_on(bases: tuple[int, ...], good: int, reason: str) -> None:
+def test_scan_stops_at_offsets_that_do_not_ascend(bases: tuple[int, ...], good: int, reason: str) -> None:
     scan = _scan(b"".join(_renumbered(*bases)), 10)
     assert len(list(scan)) == good
     assert scan.problem is not None
     assert reason in scan.problem.reason
 
 
-def test_holes_are_no_damage() -> None:
+def test_offset_holes_are_not_corruption() -> None:
     scan = _scan(b"".join(_renumbered(10, 500, 10 + 2**31 - 2)), 10)
     assert len(list(scan)) == 3
     assert scan.problem is None
 
 
-def test_a_file_that_shrinks_under_the_scan() -> None:
+def test_scan_stops_if_the_file_shrinks() -> None:
     raw = encode_batch([Record(0, 0)])
     scan = scan_segment(lambda position, length: raw[position : position + length], 10_000, 0)
     assert len(list(scan)) == 1

@@ -1,4 +1,4 @@
-"""What Kafka's cleaner left of three recorded topics is what ours leaves of the same input, made again here."""
+"""Compacting the regenerated input of three recorded topics gives the same records as Kafka's cleaner."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,11 +17,11 @@ from tierd.storage.log.log import Log
 
 ID = Uuid(bytes(range(16)))
 LATER = T0 + 1000 * 86_400_000
-"""The broker's clock when it was recorded, about."""
+"""The broker's approximate clock during the recording."""
 
 
 def _value(i: int) -> bytes:
-    """As the program that made the recordings does."""
+    """Return the value that the recording program wrote."""
     rest = "".join(f"{i * 31 + j}," for j in range(i % 23))
     return f'{{"id":{i},"name":"sensor-{i % 17}","v":[{rest}0]}}'.encode()
 
@@ -55,7 +55,7 @@ def _transactions() -> Iterator[bytes]:
 
 
 def _written(place: Place, topic: str, source: Iterator[bytes], rolls: list[int]) -> Log:
-    """The input in a log whose segments begin where the recorded ones do, or at *rolls*."""
+    """Write the input to a log whose segments start at the offsets in *rolls*."""
     directory = place.open()
     log = directory.create(TopicPartition(topic, 0), ID, golden_settings(topic))
     log.begin(0, 0)
@@ -74,7 +74,9 @@ CASES: list[tuple[str, Callable[[], Iterator[bytes]]]] = [
 
 
 @pytest.mark.parametrize(("topic", "source"), CASES, ids=[topic for topic, _ in CASES])
-def test_the_same_records_survive(topic: str, source: Callable[[], Iterator[bytes]], tmp_path: Path) -> None:
+def test_compaction_retains_the_same_records_as_kafka(
+    topic: str, source: Callable[[], Iterator[bytes]], tmp_path: Path
+) -> None:
     recorded = golden("kafka") / "clean" / f"{topic}-0"
     bases = [int(path.stem) for path in sorted(recorded.glob("*.log"))]
     log = _written(Place(tmp_path), topic, source(), bases)

@@ -1,4 +1,4 @@
-"""When a partition is cleaned, and which part of it."""
+"""When a partition is compacted, and which range."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -40,17 +40,17 @@ def planned(found: PartitionView, copied_to: int | None = None) -> CleanPlan | N
     return plan_clean(found, copied_to, lambda segment: segment.largest_timestamp_ms, T0)
 
 
-def test_all_closed_segments_at_first() -> None:
+def test_first_run_covers_all_closed_segments() -> None:
     assert planned(view([100, 100])) == CleanPlan(start=0, first_dirty=0, stop=20, dirty_bytes=200, clean_bytes=0)
 
 
-def test_only_compacted_topics() -> None:
+def test_only_topics_with_the_compact_policy_are_planned() -> None:
     assert planned(view([100], TopicSettings())) is None
     both = replace(COMPACTED, cleanup_policy=frozenset({"compact", "delete"}))
     assert planned(view([100], both)) is not None
 
 
-def test_not_below_the_ratio() -> None:
+def test_dirty_ratio_must_exceed_the_minimum() -> None:
     lazy = replace(COMPACTED, min_cleanable_dirty_ratio=0.5)
     assert planned(view([100, 100], lazy, cleaned_to=10)) is None
     found = planned(view([100, 101], lazy, cleaned_to=10))
@@ -58,21 +58,21 @@ def test_not_below_the_ratio() -> None:
     assert (found.start, found.first_dirty, found.stop) == (0, 10, 20)
 
 
-def test_nothing_at_or_above_the_last_stable_offset_or_the_recovery_point() -> None:
+def test_range_ends_at_last_stable_offset_and_recovery_point() -> None:
     for found in (planned(view([100, 100], last_stable=19)), planned(view([100, 100], recovery_point=19))):
         assert found is not None
         assert found.stop == 10
     assert planned(view([100, 100], last_stable=9)) is None
 
 
-def test_nothing_younger_than_the_least_lag() -> None:
+def test_min_compaction_lag_excludes_recent_segments() -> None:
     found = planned(view([100, 100, 100], replace(COMPACTED, min_compaction_lag_ms=2 * HOUR_MS)))
     assert found is not None
     assert found.stop == 20
     assert planned(view([100], replace(COMPACTED, min_compaction_lag_ms=2 * HOUR_MS))) is None
 
 
-def test_a_time_from_the_future_keeps_nothing_from_being_cleaned() -> None:
+def test_future_timestamp_does_not_block_compaction() -> None:
     found = view([100])
     found = replace(found, closed=(replace(found.closed[0], largest_timestamp_ms=T0 + 10 * HOUR_MS),))
     assert planned(found) is not None
@@ -86,13 +86,13 @@ def test_a_time_from_the_future_keeps_nothing_from_being_cleaned() -> None:
         assert (planned(replace(dirty, closed=future)) is not None) is is_planned
 
 
-def test_the_longest_lag_cleans_whatever_the_ratio() -> None:
+def test_max_compaction_lag_overrides_the_dirty_ratio() -> None:
     lazy = replace(COMPACTED, min_cleanable_dirty_ratio=1.0)
     assert planned(view([100, 1], replace(lazy, max_compaction_lag_ms=2 * HOUR_MS), cleaned_to=10)) is None
     assert planned(view([100, 1], replace(lazy, max_compaction_lag_ms=HOUR_MS - 1), cleaned_to=10)) is not None
 
 
-def test_with_a_bucket_only_whole_segments_above_its_copied_end() -> None:
+def test_uploaded_segments_are_not_compacted() -> None:
     assert planned(view([100, 100, 100]), copied_to=20) == CleanPlan(
         start=20, first_dirty=20, stop=30, dirty_bytes=100, clean_bytes=0
     )
@@ -100,5 +100,5 @@ def test_with_a_bucket_only_whole_segments_above_its_copied_end() -> None:
     assert planned(view([100, 100, 100], cleaned_to=30), copied_to=10) is None
 
 
-def test_empty_segments_are_no_reason() -> None:
+def test_empty_dirty_segments_do_not_trigger_compaction() -> None:
     assert planned(view([100, 0], cleaned_to=10)) is None

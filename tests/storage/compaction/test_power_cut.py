@@ -1,4 +1,4 @@
-"""The power goes at every step of two cleanings; afterwards a reader knows of each key what he knew before."""
+"""A power cut at any step of two compaction runs does not change the latest value of any key."""
 
 import shutil
 from dataclasses import replace
@@ -25,7 +25,7 @@ SETTINGS = replace(COMPACTED, internal_segment_bytes=2000, delete_retention_ms=1
 
 
 def prepare(place: Place, seed: int) -> History:
-    """A log that was cleaned once, so that tombstones and markers have horizons, and written to since; all durable."""
+    """Durably write a log that was compacted once, so that it has delete horizons, and then appended to."""
     history = History(Random(seed), keys=12)
     directory = place.open()
     log = place.new_log(directory)
@@ -39,7 +39,7 @@ def prepare(place: Place, seed: int) -> History:
     return history
 
 
-def live(place: Place, history: History) -> None:
+def run_compactions(place: Place, history: History) -> None:
     directory = place.open()
     log = directory.logs[TP]
     log.begin(5, 0)
@@ -54,7 +54,7 @@ def live(place: Place, history: History) -> None:
 
 
 def known(log: Log) -> dict[bytes, bytes]:
-    """What a read_committed reader of the whole log ends with."""
+    """Return the key-value state that a read_committed consumer of the whole log ends with."""
     aborted = {(one.producer_id, one.first_offset) for one in log.aborted(0, log.log_end)}
     active: set[int] = set()
     latest: dict[bytes, bytes | None] = {}
@@ -72,7 +72,7 @@ def known(log: Log) -> dict[bytes, bytes]:
 
 
 def check_indexes(directory: Path, stop: int) -> None:
-    """Below *stop*, whatever an index says is so in its log, and a `.txnindex` has markers of its segment alone."""
+    """Check that the indexes below *stop* match their logs, and that a `.txnindex` lists only its own markers."""
     for path in sorted(path for path in directory.glob("*.log") if int(path.stem) < stop):
         base, raw = int(path.stem), path.read_bytes()
         found = {position: header for position, header in iter_batches(raw)}
@@ -111,20 +111,20 @@ def check(place: Place, history: History) -> None:
 
 
 def parts(in_ci: int) -> list[Any]:
-    """All twelve together take every step; most of them only in the long suite."""
+    """The twelve parts together cover every step. Most of them run only in the full suite."""
     return [*range(1, in_ci + 1), *(pytest.param(part, marks=pytest.mark.full) for part in range(in_ci + 1, 13))]
 
 
 @pytest.mark.parametrize("part", parts(3))
 def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
-    """Each part is another history."""
+    """Each part uses a different history."""
     before = tmp_path / "before"
     before.mkdir()
     history = prepare(Place(before, SETTINGS), part)
     whole = tmp_path / "whole"
     shutil.copytree(before, whole)
     counting = ModelDisk(whole)
-    live(Place(whole, SETTINGS, disk=counting), history)
+    run_compactions(Place(whole, SETTINGS, disk=counting), history)
     check(Place(whole, SETTINGS), history)
     assert counting.steps > 60
     for dies_at in range(part, counting.steps + 1, 12):
@@ -133,7 +133,7 @@ def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
             shutil.copytree(before, root)
             disk = ModelDisk(root, dies_at)
             with pytest.raises(PowerCut):
-                live(Place(root, SETTINGS, disk=disk), history)
+                run_compactions(Place(root, SETTINGS, disk=disk), history)
             if how != "killed":
                 disk.lose_unsynced(Random(dies_at) if how == "some" else None)
             try:
@@ -149,19 +149,19 @@ def opened(root: Path, disk: ModelDisk) -> None:
 
 
 @pytest.mark.parametrize("part", parts(1))
-def test_power_cut_again_in_the_start_that_finishes_a_swap(part: int, tmp_path: Path) -> None:
+def test_second_power_cut_while_startup_finishes_a_swap(part: int, tmp_path: Path) -> None:
     before, whole, root, again = (tmp_path / name for name in ("before", "whole", "life", "again"))
     before.mkdir()
     history = prepare(Place(before, SETTINGS), part)
     shutil.copytree(before, whole)
     counting = ModelDisk(whole)
-    live(Place(whole, SETTINGS, disk=counting), history)
+    run_compactions(Place(whole, SETTINGS, disk=counting), history)
     renames = [step for step, what in enumerate(counting.trace, 1) if what.startswith("replace") and ".log" in what]
     assert len(renames) > 6
     for number, dies_at in enumerate(renames):
         shutil.copytree(before, root)
         with pytest.raises(PowerCut):
-            live(Place(root, SETTINGS, disk=ModelDisk(root, dies_at)), history)
+            run_compactions(Place(root, SETTINGS, disk=ModelDisk(root, dies_at)), history)
         shutil.copytree(root, again)
         counting = ModelDisk(again)
         opened(again, counting)

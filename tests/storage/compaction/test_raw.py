@@ -1,4 +1,4 @@
-"""The quick look at records sees what the thorough one sees."""
+"""The raw record parser agrees with the full one."""
 
 from random import Random
 
@@ -28,15 +28,15 @@ def rows(draw: st.DrawFn) -> list[Record]:
 
 
 @given(rows(), st.sampled_from(list(Codec)), st.integers(-(2**40), 2**40))
-def test_records_are_found_and_copied(made: list[Record], codec: Codec, shift_ms: int) -> None:
-    batch = encode_batch(made, base_offset=0, codec=codec)
+def test_raw_records_are_parsed_and_copied(records: list[Record], codec: Codec, shift_ms: int) -> None:
+    batch = encode_batch(records, base_offset=0, codec=codec)
     header = parse_header(batch)
     payload = decompress_payload(memoryview(batch), header, "")
     found = parse_raw_records(payload, header.count, "")
     assert [(one[0], header.base_timestamp_ms + one[1], one[2], one[3]) for one in found] == [
-        (record.offset, record.timestamp_ms, record.key, record.value is not None) for record in made
+        (record.offset, record.timestamp_ms, record.key, record.value is not None) for record in records
     ]
-    kept, wanted = RetainedRecords.of(found[::2]), made[::2]
+    kept, wanted = RetainedRecords.of(found[::2]), records[::2]
     assert kept.copy(payload) == encode_records(wanted, 0, header.base_timestamp_ms)
     shifted = kept.copy(payload, shift_ms=shift_ms)
     assert shifted == encode_records(wanted, 0, header.base_timestamp_ms - shift_ms)
@@ -44,11 +44,11 @@ def test_records_are_found_and_copied(made: list[Record], codec: Codec, shift_ms
     assert kept.copy(payload, delta_ms=7) == encode_records(at_once, 0, 0)
 
 
-def test_damaged_records_are_corrupt_or_read_alike() -> None:
-    dice = Random(1)
-    made = [Record(i, dice.randrange(10**12), dice.randbytes(i), dice.randbytes(9 * i)) for i in range(12)]
-    payload = encode_records(made, 0, 0)
-    header = parse_header(encode_batch(made, base_offset=0))
+def test_mutated_records_raise_corrupt_file_or_parse_identically() -> None:
+    rng = Random(1)
+    records = [Record(i, rng.randrange(10**12), rng.randbytes(i), rng.randbytes(9 * i)) for i in range(12)]
+    payload = encode_records(records, 0, 0)
+    header = parse_header(encode_batch(records, base_offset=0))
     for broken in mutations(payload, 3000):
         try:
             found = parse_raw_records(broken, header.count, "here")
@@ -58,11 +58,11 @@ def test_damaged_records_are_corrupt_or_read_alike() -> None:
         try:
             thorough = list(iter_records(bytes(HEADER_BYTES) + broken, header))
         except CorruptFile:
-            continue  # in headers and the ends of values, where the quick look does not go
+            continue  # the raw parser does not read record headers or the ends of values
         assert [one[2] for one in found] == [record.key for record in thorough]
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x02", b"\x80" * 20, b"\x0e\x00" + b"\xff" * 12])
-def test_cut_records_are_corrupt(payload: bytes) -> None:
+def test_truncated_records_raise_corrupt_file(payload: bytes) -> None:
     with pytest.raises(CorruptFile):
         parse_raw_records(payload, 1, "here")

@@ -1,4 +1,4 @@
-"""What stays and what goes, rule by rule."""
+"""Which records and batches compaction retains."""
 
 import shutil
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ Row = tuple[str | None, str | None]
 
 
 class Writer:
-    """A compacted log, its clock, and short ways to write to it."""
+    """A compacted log with a clock and shortcuts for writing to it."""
 
     def __init__(self, root: Path, **settings: object) -> None:
         self.place = Place(root, replace(COMPACTED, **settings))  # type: ignore[arg-type]
@@ -41,7 +41,7 @@ class Writer:
     def put(
         self, *rows: Row, codec: Codec = Codec.NONE, producer: tuple[int, int, int] = (-1, -1, -1), txn: bool = False
     ) -> int:
-        """One batch, a millisecond between its records; the offset after it."""
+        """Append one batch with records a millisecond apart, and return the offset after it."""
         made = [
             Record(i, self.now_ms + i, None if key is None else key.encode(), None if value is None else value.encode())
             for i, (key, value) in enumerate(rows)
@@ -65,14 +65,14 @@ class Writer:
         self.log.append(memoryview(bytearray(raw)), now_ms=self.now_ms, internal=True)
 
     def clean(self, after_ms: int = 0, **how: object) -> bool:
-        """Close the segment, write something behind it, and clean, *after_ms* later."""
+        """Roll, append to the new segment, and compact *after_ms* later."""
         self.log.roll()
         self.put(("other", "x"))
         self.now_ms += after_ms
         return clean(self.log, self.now_ms, **how) is not None  # type: ignore[arg-type]
 
     def left(self) -> list[tuple[int, str | None, str | None]]:
-        """What is left of closed segments: offset, key, value."""
+        """Return the offset, key and value of the records in closed segments."""
         stop = self.log.view().active_base
         rows = [record for record in records(self.log.directory) if record.offset < stop]
         return [
@@ -88,7 +88,7 @@ def writer(tmp_path: Path) -> Iterator[Writer]:
     made.directory.close(clean=True)
 
 
-def test_the_latest_of_each_key_stays_at_its_offset(writer: Writer) -> None:
+def test_latest_record_of_each_key_keeps_its_offset(writer: Writer) -> None:
     writer.put(("a", "1"), ("b", "1"), ("a", "2"))
     writer.put(("b", "2"), ("c", "1"))
     assert writer.clean()
@@ -96,7 +96,7 @@ def test_the_latest_of_each_key_stays_at_its_offset(writer: Writer) -> None:
     assert writer.log.read(0, 1 << 20, committed=False).length
 
 
-def test_nothing_is_cleaned_twice_without_need(writer: Writer) -> None:
+def test_clean_log_is_not_compacted_again(writer: Writer) -> None:
     writer.put(("a", "1"), ("a", "2"))
     assert writer.clean()
     assert writer.log.compaction.cleaned_to == 2
@@ -111,7 +111,7 @@ def test_records_of_the_active_segment_supersede_nothing(writer: Writer) -> None
     assert writer.left() == [(0, "a", "1")]
 
 
-def test_a_tombstone_goes_after_its_horizon_and_not_before(writer: Writer) -> None:
+def test_tombstone_is_removed_only_after_its_delete_horizon(writer: Writer) -> None:
     writer.put(("a", "1"), ("a", None), ("b", "1"))
     assert writer.clean()
     assert writer.left() == [(1, "a", None), (2, "b", "1")]
@@ -124,7 +124,7 @@ def test_a_tombstone_goes_after_its_horizon_and_not_before(writer: Writer) -> No
     assert [row for row in writer.left() if row[1] == "a"] == []
 
 
-def test_times_of_records_survive_a_horizon(writer: Writer) -> None:
+def test_delete_horizon_preserves_record_timestamps(writer: Writer) -> None:
     writer.put(("a", None), ("b", "1"), ("c", "1"))
     before = records(writer.log.directory)
     assert writer.clean()
@@ -132,7 +132,7 @@ def test_times_of_records_survive_a_horizon(writer: Writer) -> None:
 
 
 @pytest.mark.parametrize("codec", list(Codec))
-def test_a_batch_written_anew_keeps_its_codec(codec: Codec, writer: Writer) -> None:
+def test_rewritten_batch_keeps_its_codec(codec: Codec, writer: Writer) -> None:
     writer.put(("a", "1" * 500), ("b", "1" * 500), codec=codec)
     writer.put(("a", "2"), codec=codec)
     assert writer.clean()
@@ -140,7 +140,7 @@ def test_a_batch_written_anew_keeps_its_codec(codec: Codec, writer: Writer) -> N
     assert writer.left() == [(1, "b", "1" * 500), (2, "a", "2")]
 
 
-def test_log_append_time_stays_the_time_of_every_record(tmp_path: Path) -> None:
+def test_rewritten_batch_keeps_its_log_append_time(tmp_path: Path) -> None:
     writer = Writer(tmp_path, message_timestamp_type="LogAppendTime")
     writer.put(("a", "1"), ("b", None), ("c", "1"))
     stamped_ms = writer.now_ms
@@ -153,7 +153,7 @@ def test_log_append_time_stays_the_time_of_every_record(tmp_path: Path) -> None:
     writer.directory.close(clean=True)
 
 
-def test_a_record_without_key_goes(writer: Writer) -> None:
+def test_record_without_key_is_removed(writer: Writer) -> None:
     writer.log.settings = replace(writer.log.settings, cleanup_policy=frozenset({"delete"}))
     writer.put((None, "1"), ("a", "1"))
     writer.log.settings = replace(writer.log.settings, cleanup_policy=frozenset({"compact"}))
@@ -161,7 +161,7 @@ def test_a_record_without_key_goes(writer: Writer) -> None:
     assert writer.left() == [(1, "a", "1")]
 
 
-def test_the_last_batch_of_a_producer_stays_without_records(writer: Writer) -> None:
+def test_last_batch_of_a_producer_is_kept_empty(writer: Writer) -> None:
     writer.put(("a", "1"), ("b", "1"), producer=(7, 0, 0))
     writer.put(("a", "2"), ("b", "2"))
     assert writer.clean()
@@ -173,7 +173,7 @@ def test_the_last_batch_of_a_producer_stays_without_records(writer: Writer) -> N
     assert next(batches(writer.log.directory))[0].base_offset == 2
 
 
-def test_the_batch_before_the_end_of_a_cleaning_stays_without_records(writer: Writer) -> None:
+def test_last_batch_of_the_range_is_kept_empty(writer: Writer) -> None:
     writer.put(("a", "1"))
     writer.log.settings = replace(writer.log.settings, cleanup_policy=frozenset({"delete"}))
     writer.put((None, "1"), (None, "2"))
@@ -184,7 +184,7 @@ def test_the_batch_before_the_end_of_a_cleaning_stays_without_records(writer: Wr
     assert [(one.base_offset, one.last_offset, one.count) for one in headers[:2]] == [(0, 0, 1), (1, 2, 0)]
 
 
-def test_aborted_data_goes_and_its_marker_later(writer: Writer) -> None:
+def test_aborted_records_are_removed_before_their_marker(writer: Writer) -> None:
     writer.put(("a", "1"))
     writer.put(("a", "2"), ("b", "2"), producer=(8, 0, 0), txn=True)
     writer.end(8, 1, ControlType.ABORT)
@@ -194,7 +194,7 @@ def test_aborted_data_goes_and_its_marker_later(writer: Writer) -> None:
     assert writer.left() == [(0, "a", "1"), (4, "c", "1")]
     assert markers(writer.log.directory) == [3, 5]
     assert [one.first_offset for one in writer.log.aborted(0, 100)] == [1]
-    assert writer.clean()  # nothing of the transaction is met any more: the marker gets a horizon, its entry goes
+    assert writer.clean()  # no batch of the transaction is left: the marker gets a horizon and loses its entry
     assert markers(writer.log.directory) == [3, 5]
     assert writer.log.aborted(0, 100) == ()
     assert writer.clean(after_ms=2 * DAY_MS)
@@ -202,7 +202,7 @@ def test_aborted_data_goes_and_its_marker_later(writer: Writer) -> None:
 
 
 def lose_the_index_of_an_abort(writer: Writer, *, listed: bool) -> None:
-    """A clean stop, and the `.txnindex` is gone; *listed*: it is missed."""
+    """Shut down cleanly and delete the `.txnindex`. With *listed*, the inventory reveals the loss."""
     writer.put(("a", "1"))
     writer.put(("a", "2"), producer=(8, 0, 0), txn=True)
     writer.end(8, 1, ControlType.ABORT)
@@ -218,22 +218,22 @@ def lose_the_index_of_an_abort(writer: Writer, *, listed: bool) -> None:
     writer.log.begin(1, 0)
 
 
-def test_an_abort_that_no_index_names_stops_the_cleaning(writer: Writer) -> None:
-    """Else what it aborts would take the place of what was committed before."""
+def test_unindexed_abort_stops_compaction(writer: Writer) -> None:
+    """Otherwise the aborted records would supersede committed ones."""
     lose_the_index_of_an_abort(writer, listed=False)
     with pytest.raises(CorruptFile, match="abort marker has no entry"):
         writer.clean()
     assert writer.left()[:2] == [(0, "a", "1"), (1, "a", "2")]
 
 
-def test_an_index_that_is_missed_is_made_again_first(writer: Writer) -> None:
+def test_missing_txn_index_is_rebuilt_before_compaction(writer: Writer) -> None:
     lose_the_index_of_an_abort(writer, listed=True)
     assert writer.clean()
     assert writer.left()[0] == (0, "a", "1")
 
 
 def test_an_aborted_transaction_ends_at_its_marker(writer: Writer) -> None:
-    """Also for the look for keys, which begins above it."""
+    """This also holds for the first pass, which starts after the marker."""
     writer.put(("a", "0"), producer=(8, 0, 0), txn=True)
     writer.end(8, 1, ControlType.ABORT)
     assert writer.clean()
@@ -244,7 +244,7 @@ def test_an_aborted_transaction_ends_at_its_marker(writer: Writer) -> None:
     assert [row[2] for row in writer.left() if row[1] == "b"] == ["2"]
 
 
-def test_an_open_transaction_holds_everything_behind_it(writer: Writer) -> None:
+def test_open_transaction_blocks_compaction_of_later_offsets(writer: Writer) -> None:
     writer.put(("a", "1"), ("a", "2"))
     writer.log.roll()
     writer.put(("b", "1"), producer=(8, 0, 0), txn=True)
@@ -256,7 +256,7 @@ def test_an_open_transaction_holds_everything_behind_it(writer: Writer) -> None:
     assert writer.left()[:2] == [(2, "b", "1"), (3, "a", "3")]
 
 
-def test_with_older_data_in_the_bucket_no_tombstone_and_no_marker_goes(writer: Writer) -> None:
+def test_tombstones_and_markers_are_kept_if_the_bucket_has_older_data(writer: Writer) -> None:
     copied_to = writer.put(("a", "1"), ("b", "1"))
     writer.log.roll()
     writer.put(("a", None), ("b", None), ("b", "2"))
@@ -269,7 +269,7 @@ def test_with_older_data_in_the_bucket_no_tombstone_and_no_marker_goes(writer: W
     assert [one.first_offset for one in writer.log.aborted(0, 100)] == [5]
 
 
-def test_a_full_map_cleans_as_far_as_it_reaches(writer: Writer) -> None:
+def test_full_offset_map_compacts_a_prefix(writer: Writer) -> None:
     for number in range(6):
         writer.put((f"k{number}", "1"), ("same", str(number)))
         writer.log.roll()
@@ -281,7 +281,7 @@ def test_a_full_map_cleans_as_far_as_it_reaches(writer: Writer) -> None:
     assert [row[1:] for row in writer.left() if row[1] == "same"] == [("same", "5")]
 
 
-def test_a_broken_segment_is_not_cleaned(writer: Writer) -> None:
+def test_corrupt_segment_is_not_compacted(writer: Writer) -> None:
     writer.put(("a", "1"), ("a", "2"))
     path = next(writer.log.directory.glob("*.log"))
     raw = bytearray(path.read_bytes())
@@ -292,7 +292,7 @@ def test_a_broken_segment_is_not_cleaned(writer: Writer) -> None:
     assert not list(writer.log.directory.glob("*.cleaned"))
 
 
-def test_it_stops_when_nobody_wants_it_and_when_the_disk_is_full(writer: Writer) -> None:
+def test_cancellation_and_full_disk_leave_no_cleaned_files(writer: Writer) -> None:
     writer.put(("a", "1"), ("a", "2"))
     writer.log.roll()
     planned = plan(writer.log, writer.now_ms)
@@ -307,7 +307,7 @@ def test_it_stops_when_nobody_wants_it_and_when_the_disk_is_full(writer: Writer)
 
 
 class _FullAt(PosixDisk):
-    """No room for one file."""
+    """Raises DiskFull for one file."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -319,7 +319,7 @@ class _FullAt(PosixDisk):
 
 
 @pytest.mark.parametrize("suffix", ["log", "timeindex"])
-def test_what_was_cleaned_before_a_full_disk_is_good(suffix: str, writer: Writer) -> None:
+def test_groups_finished_before_a_full_disk_are_reported(suffix: str, writer: Writer) -> None:
     for number in range(4):
         writer.put(("a" * 2000, "1"), (f"b{number}", "1" * 2000))
         writer.log.roll()
@@ -327,15 +327,15 @@ def test_what_was_cleaned_before_a_full_disk_is_good(suffix: str, writer: Writer
     assert planned is not None
     job = writer.log.compaction.job(planned, now_ms=T0, keep_deletes=False, memory_bytes=1 << 20, reserve_bytes=0)
     bases = [source.base for source in job.sources]
-    told: list[int] = []
+    reported: list[int] = []
     disk = _FullAt(f"{bases[2]:020d}.{suffix}.cleaned")
     with pytest.raises(DiskFull, match="no room"):
-        Cleaner(job, disk, lambda group: told.append(group.base), lambda: False).run()
-    assert told == bases[:2]
+        Cleaner(job, disk, lambda group: reported.append(group.base), lambda: False).run()
+    assert reported == bases[:2]
     assert not list(writer.log.directory.glob(f"{bases[2]:020d}.*.cleaned"))
 
 
-def test_neighbours_are_merged_by_their_sizes_before(tmp_path: Path) -> None:
+def test_adjacent_segments_are_merged_by_their_original_sizes(tmp_path: Path) -> None:
     place = Place(tmp_path, replace(COMPACTED, internal_segment_bytes=3000))
     directory = place.open()
     log = place.new_log(directory)
@@ -358,7 +358,7 @@ def test_neighbours_are_merged_by_their_sizes_before(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("codec", [Codec.NONE, Codec.LZ4])
-def test_large_batches_of_equal_records_keep_what_a_plain_table_says(writer: Writer, codec: Codec) -> None:
+def test_large_uniform_batches_match_a_reference_model(writer: Writer, codec: Codec) -> None:
     dice, latest, offset = Random(5), dict[str, tuple[int, str | None]](), 0
     for _ in range(3):
         for _ in range(6):

@@ -1,4 +1,4 @@
-"""Cleaned segments come in while the log is read and written."""
+"""Compacted segments are swapped in while the log is read and written."""
 
 import os
 from dataclasses import replace
@@ -36,7 +36,7 @@ def cleaned_files(log: Log, now_ms: int) -> tuple[CleanReport, list[CleanedGroup
     )
 
 
-def test_slices_that_are_out_keep_the_old_bytes(tmp_path: Path) -> None:
+def test_outstanding_slices_keep_the_old_bytes(tmp_path: Path) -> None:
     directory, log, history = written(Place(tmp_path, SETTINGS))
     before = log_bytes(log)
     out = log.read(0, 1 << 20, committed=False)
@@ -50,7 +50,7 @@ def test_slices_that_are_out_keep_the_old_bytes(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_every_offset_is_answered_between_any_two_swaps(tmp_path: Path) -> None:
+def test_every_offset_is_readable_between_swaps(tmp_path: Path) -> None:
     directory, log, history = written(Place(tmp_path, SETTINGS))
     _, groups = cleaned_files(log, history.clock_ms)
     assert len(groups) > 2
@@ -67,7 +67,7 @@ def test_every_offset_is_answered_between_any_two_swaps(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_a_group_whose_segments_went_meanwhile_is_dropped(tmp_path: Path) -> None:
+def test_group_is_discarded_if_its_segments_were_deleted(tmp_path: Path) -> None:
     directory, log, history = written(Place(tmp_path, SETTINGS))
     _, groups = cleaned_files(log, history.clock_ms)
     gone = next(group for group in groups if len(group.bases) > 1)
@@ -94,7 +94,7 @@ def test_a_swap_that_cannot_begin_changes_nothing(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_a_swap_that_stops_half_way_ends_the_appends_and_a_start_finishes_it(tmp_path: Path) -> None:
+def test_interrupted_swap_rejects_appends_until_startup_finishes_it(tmp_path: Path) -> None:
     directory, log, history = written(Place(tmp_path, SETTINGS))
     _, groups = cleaned_files(log, history.clock_ms)
     blocked = log.directory / f"{groups[0].base:020d}.log.deleted"
@@ -115,7 +115,7 @@ def test_a_swap_that_stops_half_way_ends_the_appends_and_a_start_finishes_it(tmp
     directory.close(clean=True)
 
 
-def test_the_checkpoint_remembers_what_is_clean(tmp_path: Path) -> None:
+def test_cleaner_checkpoint_survives_a_restart(tmp_path: Path) -> None:
     place = Place(tmp_path, SETTINGS)
     directory, log, history = written(place)
     assert not (place.data / "cleaner-offset-checkpoint").exists()
@@ -130,7 +130,7 @@ def test_the_checkpoint_remembers_what_is_clean(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_a_checkpoint_beyond_the_log_is_cut(tmp_path: Path) -> None:
+def test_cleaner_checkpoint_is_capped_at_the_log_end(tmp_path: Path) -> None:
     place = Place(tmp_path, SETTINGS)
     directory, log, _ = written(place)
     end = log.log_end

@@ -1,4 +1,4 @@
-"""One log in one directory, for most tests of the engine."""
+"""One log in one data directory, for most storage tests."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""Kafka's 3,812 answers about its own files, asked of our logs over the same files (all of them local).
+"""Replays 3,812 recorded Fetch and ListOffsets requests against Kafka's files and compares the responses.
 
-What may differ is what tests of the whole daemon allow, too: reads end at batch boundaries and may go on into later
-segments; aborted lists may reach further or less far beyond the bytes; a record is found by time where Kafka gives up
-because compaction emptied the first segment.
+The allowed differences are those of the daemon tests: a read ends at a batch boundary and may continue into later
+segments, the aborted list may differ beyond the returned bytes, and a time lookup succeeds where Kafka gives up because
+compaction emptied the first segment.
 """
 
 import hashlib
@@ -38,7 +38,7 @@ def final(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LogDirectory]:
 
 
 def list_offset(log: Log, row: Row) -> tuple[int, int]:
-    """(offset, timestamp) as the broker would answer."""
+    """Return the offset and timestamp of the broker's ListOffsets response."""
     wanted, committed = row["timestamp"], row["isolation"] == 1
     if wanted == -1:
         return (log.last_stable if committed else log.high_watermark), -1
@@ -50,7 +50,7 @@ def list_offset(log: Log, row: Row) -> tuple[int, int]:
 
 def list_offset_differs(log: Log, row: Row) -> str | None:
     if row["timestamp"] == -5:
-        return None  # the bucket's business
+        return None  # only the bucket can answer this
     got, want = list_offset(log, row), (row["offset"], row["ts"])
     if got != want and not (row["timestamp"] >= 0 and want == (-1, -1) and got[1] >= row["timestamp"]):
         return f"{got}, Kafka says {want}"
@@ -93,7 +93,7 @@ def aborted_differ(row: Row, got: list[tuple[int, int]], known: set[tuple[int, i
     return f"aborted: missing {missing}, strange {strange}" if missing or strange else None
 
 
-def test_our_answers_are_kafkas(final: LogDirectory) -> None:
+def test_responses_match_those_of_kafka(final: LogDirectory) -> None:
     known: dict[str, set[tuple[int, int]]] = defaultdict(set)
     wrong: list[str] = []
     asked = 0
@@ -114,7 +114,7 @@ def test_our_answers_are_kafkas(final: LogDirectory) -> None:
     assert wrong == []
 
 
-def test_aborted_transactions_of_a_range(final: LogDirectory) -> None:
+def test_aborted_transactions_are_listed_by_range(final: LogDirectory) -> None:
     log = final.logs[TopicPartition("txn", 0)]
     everything = log.aborted(0, log.log_end)
     files = (golden("kafka") / "final" / "txn-0").glob("*.txnindex")
@@ -124,7 +124,7 @@ def test_aborted_transactions_of_a_range(final: LogDirectory) -> None:
     assert log.aborted(log.log_end, log.log_end) == ()
 
 
-def test_reading_on_and_on_gives_the_files(final: LogDirectory) -> None:
+def test_sequential_reads_return_the_file_contents(final: LogDirectory) -> None:
     for tp, log in final.logs.items():
         if tp.topic == "delrec":
             continue  # its first segment begins below log start

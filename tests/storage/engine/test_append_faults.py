@@ -1,4 +1,4 @@
-"""One step of the disk fails while a transaction is aborted: the abort is in the log whole, or not at all."""
+"""A disk operation fails while a transaction is aborted: the abort is recorded completely or not at all."""
 
 import errno
 import itertools
@@ -15,7 +15,7 @@ from tierd.storage.view import AbortedTxn
 
 
 class OnceFailing(FailingDisk):
-    """The step that comes after *left* others fails, no other does."""
+    """Fails exactly one operation, after *left* successful ones."""
 
     def __init__(self, code: int) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ def abort(log: Log, epoch: int) -> bool:
 
 
 def begun(place: Place, *, full: bool) -> Log:
-    """A log after a restart that holds an aborted transaction and an open one; *full*: at the end of its segment."""
+    """Return a restarted log with an aborted and an open transaction. With *full*, its segment is about to roll."""
     directory = place.open()
     log = place.new_log(directory)
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)
@@ -61,7 +61,7 @@ def begun(place: Place, *, full: bool) -> Log:
 
 
 def test_an_abort_reads_nothing_after_its_marker_is_written(tmp_path: Path) -> None:
-    """What a start has to know of the segment it has read; a read that fails later would lose the entry for good."""
+    """The `.txnindex` is loaded at startup, because a later failed read would lose the new entry."""
     place = Place(tmp_path)
     log = begun(place, full=False)
     (index,) = log.directory.glob("*.txnindex")
@@ -75,7 +75,7 @@ def test_an_abort_reads_nothing_after_its_marker_is_written(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("code", "full"), [(errno.EIO, False), (errno.EIO, True), (errno.ENOSPC, True)])
-def test_whichever_step_fails_the_abort_comes_once(tmp_path: Path, code: int, full: bool) -> None:
+def test_abort_is_recorded_once_whichever_step_fails(tmp_path: Path, code: int, full: bool) -> None:
     failed = 0
     for step in itertools.count():
         disk = OnceFailing(code)
@@ -94,7 +94,7 @@ def test_whichever_step_fails_the_abort_comes_once(tmp_path: Path, code: int, fu
                 break  # there was no such step
         disk.left = None
         if log.failed is None:
-            abort(log, 2)  # as the coordinator does: it knows not what came of it
+            abort(log, 2)  # the coordinator retries, because it does not know the outcome
         else:
             assert log.log_end == end
             log = _again(place, clean=False)

@@ -1,4 +1,4 @@
-"""Data directories: locks, identity, checkpoints, partitions that come and go."""
+"""Data directories: locking, identity, checkpoints, and creating and deleting partitions."""
 
 import subprocess
 import sys
@@ -14,7 +14,7 @@ from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.segment.load_progress import LoadProgress
 
 
-def test_one_process_at_a_time(tmp_path: Path) -> None:
+def test_lock_excludes_other_processes(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     code = (
@@ -36,7 +36,7 @@ def test_a_missing_directory_cannot_be_locked(tmp_path: Path) -> None:
         DirectoryLock(tmp_path / "missing")
 
 
-def test_identity_is_made_once_and_kept(tmp_path: Path) -> None:
+def test_identity_is_generated_once(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     ids = directory.directory_id, directory.cluster_id
@@ -55,7 +55,9 @@ def test_identity_is_made_once_and_kept(tmp_path: Path) -> None:
     ("node_id", "cluster_id", "text"),
     [(2, None, "belongs to node 1"), (1, "another", "cluster 6fmgaZE7TAOGXaa1yCC_Cg")],
 )
-def test_somebody_elses_directory_is_refused(node_id: int, cluster_id: str | None, text: str, tmp_path: Path) -> None:
+def test_directory_of_another_node_or_cluster_is_refused(
+    node_id: int, cluster_id: str | None, text: str, tmp_path: Path
+) -> None:
     place = Place(tmp_path)
     copy_recording("clean", place.data, "tiny")
     with pytest.raises(StartRefused, match=text):
@@ -63,7 +65,7 @@ def test_somebody_elses_directory_is_refused(node_id: int, cluster_id: str | Non
     place.open().close(clean=True)
 
 
-def test_a_broken_identity_is_refused(tmp_path: Path) -> None:
+def test_corrupt_meta_properties_is_refused(tmp_path: Path) -> None:
     place = Place(tmp_path)
     place.data.mkdir()
     (place.data / "meta.properties").write_text("version=7\n")
@@ -71,7 +73,7 @@ def test_a_broken_identity_is_refused(tmp_path: Path) -> None:
         place.open()
 
 
-def test_checkpoints_say_what_kafkas_say(tmp_path: Path) -> None:
+def test_checkpoints_have_the_format_of_kafka(tmp_path: Path) -> None:
     place = Place(tmp_path)
     place.settings = replace(SMALL, remote_storage_enable=True)
     directory = place.open()
@@ -107,7 +109,7 @@ def test_an_older_checkpoint_never_overwrites_a_newer_one(tmp_path: Path) -> Non
     directory.close(clean=False)
 
 
-def test_a_broken_checkpoint_is_gone_without(tmp_path: Path) -> None:
+def test_corrupt_checkpoint_is_ignored(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     place.new_log(directory).append(batch(), now_ms=T0)
@@ -116,7 +118,7 @@ def test_a_broken_checkpoint_is_gone_without(tmp_path: Path) -> None:
     assert place.open().logs[TP].log_end == 1
 
 
-def test_partitions_come_and_go(tmp_path: Path) -> None:
+def test_partition_can_be_deleted_and_recreated(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -131,14 +133,14 @@ def test_partitions_come_and_go(tmp_path: Path) -> None:
     again = place.new_log(directory)
     assert again.log_end == 0
     directory.close(clean=True)
-    directory = place.open()  # a deletion that was under way goes on
+    directory = place.open()  # the pending deletion is resumed
     assert directory.purge() > 4
     assert not gone[0].exists()
     directory.close(clean=True)
 
 
-def test_a_new_partition_has_nothing_of_an_older_one_of_its_name(tmp_path: Path) -> None:
-    """Not even when the machine stops before the checkpoints are written the next time."""
+def test_recreated_partition_ignores_old_checkpoint_entries(tmp_path: Path) -> None:
+    """This holds even after a crash before the next checkpoint."""
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -156,7 +158,7 @@ def test_a_new_partition_has_nothing_of_an_older_one_of_its_name(tmp_path: Path)
     assert (log.log_start, log.log_end, log.recovery_point) == (0, 8, 0)
 
 
-def test_a_half_made_partition_is_made_again(tmp_path: Path) -> None:
+def test_partially_created_partition_is_created_again(tmp_path: Path) -> None:
     place = Place(tmp_path)
     (place.data / f"{TP}").mkdir(parents=True)
     directory = place.open()
@@ -168,7 +170,7 @@ def test_a_half_made_partition_is_made_again(tmp_path: Path) -> None:
     assert place.open().logs[TP].log_end == 1
 
 
-def test_the_registry_may_know_a_lost_topic_id(tmp_path: Path) -> None:
+def test_missing_partition_metadata_is_restored_from_the_registry(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -184,7 +186,7 @@ def test_the_registry_may_know_a_lost_topic_id(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_strange_folders_are_left_alone(tmp_path: Path) -> None:
+def test_unrecognized_directories_are_left_untouched(tmp_path: Path) -> None:
     place = Place(tmp_path)
     for name in ("no partition", "__cluster_metadata-0", "x-0.00000000000000000000000000000000-stray"):
         (place.data / name).mkdir(parents=True)
@@ -198,18 +200,18 @@ def test_strange_folders_are_left_alone(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_progress_is_told(tmp_path: Path) -> None:
+def test_load_progress_is_reported(tmp_path: Path) -> None:
     place = Place(tmp_path)
     copy_recording("final", place.data)
-    told: list[LoadProgress] = []
-    directory = place.open(on_progress=told.append)
-    assert {(one.directory, one.logs) for one in told} == {(place.data, 18)}
-    assert [one.logs_left for one in told] == sorted((one.logs_left for one in told), reverse=True)
-    assert told[-1] == LoadProgress(place.data, 18, 0, 0, 0)
+    reports: list[LoadProgress] = []
+    directory = place.open(on_progress=reports.append)
+    assert {(one.directory, one.logs) for one in reports} == {(place.data, 18)}
+    assert [one.logs_left for one in reports] == sorted((one.logs_left for one in reports), reverse=True)
+    assert reports[-1] == LoadProgress(place.data, 18, 0, 0, 0)
     directory.close(clean=False)
 
 
-def test_a_clean_stop_leaves_nothing_to_recover(tmp_path: Path) -> None:
+def test_clean_shutdown_needs_no_recovery(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)

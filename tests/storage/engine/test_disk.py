@@ -1,4 +1,4 @@
-"""The real disk, the descriptors, and the places where bytes go."""
+"""PosixDisk, the descriptor cache, the quarantine and the disk reserve."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ from tierd.storage.state.quarantine import Quarantine
 DISK = PosixDisk()
 
 
-def test_files(tmp_path: Path) -> None:
+def test_basic_file_operations(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b" / "file"
     DISK.mkdir(path.parent)
     DISK.mkdir(path.parent)
@@ -46,7 +46,7 @@ def test_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
-def test_no_room_is_disk_full(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_enospc_and_edquot_raise_disk_full(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = DISK.open(tmp_path / "file", create=True)
 
     def pwrite(*_: object) -> int:
@@ -69,7 +69,7 @@ def test_a_short_write_is_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert (tmp_path / "file").read_bytes() == b"\x000123456789"
 
 
-def test_other_errors_pass(tmp_path: Path) -> None:
+def test_other_os_errors_are_not_translated(tmp_path: Path) -> None:
     file = DISK.open(tmp_path / "file", create=True)
     file.close()
     with pytest.raises(OSError, match="Bad file descriptor"):
@@ -94,7 +94,7 @@ def test_the_least_recently_used_descriptor_is_closed(tmp_path: Path) -> None:
     assert len(cache) == 0
 
 
-def test_a_descriptor_in_use_stays(tmp_path: Path) -> None:
+def test_acquired_descriptor_is_not_closed(tmp_path: Path) -> None:
     cache = FdCache(limit=1)
     a, b = (cache.handle(path) for path in paths(tmp_path, 2))
     fd = a.acquire()
@@ -123,7 +123,7 @@ def test_reader_and_writer_share_a_descriptor(tmp_path: Path) -> None:
     assert not handle.is_open
 
 
-def test_bytes_are_set_aside_under_names_of_their_own(tmp_path: Path) -> None:
+def test_quarantined_files_get_unique_names(tmp_path: Path) -> None:
     aside = Quarantine(tmp_path / "aside", DISK)
     path = tmp_path / "0.log"
     path.write_bytes(b"good" + bytes(3_000_000) + b"bad")
@@ -133,14 +133,14 @@ def test_bytes_are_set_aside_under_names_of_their_own(tmp_path: Path) -> None:
     assert second is not None
     assert first.read_bytes() == path.read_bytes()[4:]
     assert second.name == f"{first.name}.1"
-    assert aside.cut(TP, path, 4, 2_000_000) is None  # zeros are nothing
+    assert aside.cut(TP, path, 4, 2_000_000) is None  # zeros are not kept
     moved = aside.move(TP, path)
     assert not path.exists()
     assert moved.read_bytes().endswith(b"bad")
     assert aside.count == 3
 
 
-def test_setting_aside_across_file_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quarantine_works_across_file_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "0.log"
     path.write_bytes(b"data")
 
@@ -153,7 +153,7 @@ def test_setting_aside_across_file_systems(tmp_path: Path, monkeypatch: pytest.M
     assert not path.exists()
 
 
-def test_the_reserve_looks_once_a_second(tmp_path: Path) -> None:
+def test_reserve_polls_free_space_once_a_second(tmp_path: Path) -> None:
     class Shrinking(PosixDisk):
         free = 1000
 

@@ -1,4 +1,4 @@
-"""Directories that leave: many with one fsync, and what a disk that fails makes of it."""
+"""Deleting several partition directories with one fsync, also on a failing disk."""
 
 import errno
 from pathlib import Path
@@ -19,50 +19,48 @@ def disk() -> FailingDisk:
 
 
 @pytest.fixture
-def doomed(tmp_path: Path, disk: FailingDisk) -> PartitionDeleter:
+def deleter(tmp_path: Path, disk: FailingDisk) -> PartitionDeleter:
     for part in PARTS:
         (tmp_path / str(part)).mkdir()
         (tmp_path / str(part) / "file").touch()
     return PartitionDeleter(tmp_path, disk, FakeClock())
 
 
-def leaving(delay_ms: int = 0) -> list[PendingDeletion]:
+def deletions(delay_ms: int = 0) -> list[PendingDeletion]:
     return [PendingDeletion(part, str(part), delay_ms) for part in PARTS]
 
 
-def test_many_leave_and_are_purged_in_their_time(tmp_path: Path, doomed: PartitionDeleter) -> None:
-    assert doomed.doom_all(leaving(delay_ms=10)) == {}
+def test_directories_are_purged_after_their_delay(tmp_path: Path, deleter: PartitionDeleter) -> None:
+    assert deleter.doom_all(deletions(delay_ms=10)) == {}
     assert len(list(tmp_path.glob("t-?.*-delete"))) == len(list(tmp_path.iterdir())) == 3
-    assert doomed.purge() == 0
-    doomed._clock.advance(10)  # type: ignore[attr-defined]
-    assert doomed.purge() == 3
+    assert deleter.purge() == 0
+    deleter._clock.advance(10)  # type: ignore[attr-defined]
+    assert deleter.purge() == 3
     assert list(tmp_path.iterdir()) == []
 
 
-def test_folders_in_one_go_with_it(tmp_path: Path, doomed: PartitionDeleter) -> None:
+def test_purge_removes_subdirectories_but_does_not_follow_links(tmp_path: Path, deleter: PartitionDeleter) -> None:
     (tmp_path / "t-0" / "backup" / "older").mkdir(parents=True)
     (tmp_path / "t-0" / "backup" / "file").touch()
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept" / "file").touch()
     (tmp_path / "t-1" / "link").symlink_to(tmp_path / "kept")
-    assert doomed.doom_all(leaving()) == {}
-    assert doomed.purge() == 5
+    assert deleter.doom_all(deletions()) == {}
+    assert deleter.purge() == 5
     assert [path.name for path in tmp_path.iterdir()] == ["kept"]
     assert (tmp_path / "kept" / "file").exists()
 
 
-def test_one_that_cannot_be_renamed_does_not_keep_the_others(
-    tmp_path: Path, disk: FailingDisk, doomed: PartitionDeleter
-) -> None:
+def test_failed_rename_does_not_block_the_others(tmp_path: Path, disk: FailingDisk, deleter: PartitionDeleter) -> None:
     disk.fail(errno.EIO, "replace", below=tmp_path / "t-1")
-    failed = doomed.doom_all(leaving())
+    failed = deleter.doom_all(deletions())
     assert list(failed) == [PARTS[1]]
     assert (tmp_path / "t-1").is_dir()
     assert len(list(tmp_path.glob("*-delete"))) == 2
 
 
-def test_without_the_fsync_none_is_known_to_be_gone(
-    tmp_path: Path, disk: FailingDisk, doomed: PartitionDeleter
+def test_failed_fsync_reports_all_partitions_as_failed(
+    tmp_path: Path, disk: FailingDisk, deleter: PartitionDeleter
 ) -> None:
     disk.fail(errno.EIO, "fsync_dir", below=tmp_path)
-    assert sorted(doomed.doom_all(leaving())) == PARTS
+    assert sorted(deleter.doom_all(deletions())) == PARTS

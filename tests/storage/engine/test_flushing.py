@@ -1,4 +1,4 @@
-"""What is on the disk: recovery points, failed flushes, a full disk."""
+"""Flushing: recovery points, failed flushes and a full disk."""
 
 import errno
 from dataclasses import replace
@@ -36,14 +36,14 @@ def test_flushing_moves_the_recovery_point(opened: Opened) -> None:
     assert job.upto == log.log_end
 
 
-def test_flush_ms(opened: Opened) -> None:
+def test_flush_is_due_after_flush_ms(opened: Opened) -> None:
     opened.log.settings = replace(SMALL, flush_ms=1000)
     fill(opened.log, 1)
     assert not opened.log.flush_due(999)
     assert opened.log.flush_due(1000)
 
 
-def test_a_failed_flush_ends_appends(opened: Opened) -> None:
+def test_failed_flush_rejects_further_appends(opened: Opened) -> None:
     fill(opened.log, 60)
     job = opened.log.unflushed()
     assert job is not None
@@ -61,7 +61,7 @@ def test_a_failed_flush_ends_appends(opened: Opened) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE])
-def test_a_flush_without_descriptors_is_only_put_off(tmp_path: Path, code: int) -> None:
+def test_flush_is_deferred_at_the_open_file_limit(tmp_path: Path, code: int) -> None:
     disk = FailingDisk()
     place = Place(tmp_path, disk=disk)
     log = place.new_log(place.open())
@@ -83,7 +83,7 @@ def test_a_flush_without_descriptors_is_only_put_off(tmp_path: Path, code: int) 
     assert log.recovery_point == log.log_end
 
 
-def test_a_flush_of_a_partition_that_goes_meanwhile(opened: Opened) -> None:
+def test_flush_of_a_deleted_partition_succeeds(opened: Opened) -> None:
     fill(opened.log, 60)
     job = opened.log.unflushed()
     assert job is not None
@@ -92,7 +92,7 @@ def test_a_flush_of_a_partition_that_goes_meanwhile(opened: Opened) -> None:
     assert not job.failed
 
 
-def test_a_full_disk_tears_nothing_and_service_resumes(tmp_path: Path) -> None:
+def test_full_disk_leaves_no_partial_batch_and_appends_resume(tmp_path: Path) -> None:
     disk = ModelDisk(tmp_path)
     place = Place(tmp_path, disk=disk)
     log = place.new_log(place.open())
@@ -110,7 +110,7 @@ def test_a_full_disk_tears_nothing_and_service_resumes(tmp_path: Path) -> None:
     assert log_bytes(log)[: len(before)] == before
 
 
-def test_the_reserve_is_kept(opened: Opened, tmp_path: Path) -> None:
+def test_append_does_not_use_the_disk_reserve(opened: Opened, tmp_path: Path) -> None:
     place = Place(tmp_path / "other", reserve_bytes=1 << 60)
     log = place.new_log(place.open())
     with pytest.raises(DiskFull, match="reserve"):

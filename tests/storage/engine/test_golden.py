@@ -1,4 +1,4 @@
-"""The engine held against recordings: what it writes, and what it makes of what Kafka wrote."""
+"""The log engine writes the same files as the recorded Kafka, and leaves Kafka's files unchanged."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ WRITTEN = [
 
 
 def compare(ours: Path, kafkas: Path) -> None:
-    """Every file of a partition has the same bytes; snapshots the same entries (their order is a hash table's)."""
+    """Check that all files are identical. Snapshots are compared by entry, because their order is arbitrary."""
     paths = sorted(path for path in kafkas.iterdir() if path.suffix != ".deleted")
     assert sorted(path.name for path in ours.iterdir()) == [path.name for path in paths]
     for path in paths:

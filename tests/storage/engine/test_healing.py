@@ -1,4 +1,4 @@
-"""What the bucket gives back: lost offsets, forgotten producers and epochs."""
+"""Using the bucket to resolve local gaps and to restore lost producer state and leader epochs."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -22,7 +22,7 @@ def fill(log: Log, batches: int, producer: int = 5, first: int = 0) -> None:
 
 
 def torn_in_the_middle(root: Path) -> tuple[Place, LogDirectory, tuple[int, int]]:
-    """A log whose second segment has lost all from its third batch on, opened again; the offsets lost."""
+    """Reopen a log whose second segment is corrupt from its third batch on. Also return the lost offsets."""
     place = Place(root, TIERED)
     directory = place.open()
     log = place.new_log(directory)
@@ -38,7 +38,7 @@ def torn_in_the_middle(root: Path) -> tuple[Place, LogDirectory, tuple[int, int]
     return place, place.open(), (second.base + 6, second.next_base)
 
 
-def test_lost_offsets_are_left_to_a_bucket_that_has_them(tmp_path: Path) -> None:
+def test_gap_covered_by_the_bucket_moves_the_local_start(tmp_path: Path) -> None:
     place, directory, gap = torn_in_the_middle(tmp_path)
     log = directory.logs[TP]
     assert log.gaps == (gap,)
@@ -54,7 +54,7 @@ def test_lost_offsets_are_left_to_a_bucket_that_has_them(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("start", "short_by"), [(0, 1), (3, 0)], ids=["ends too soon", "begins too late"])
-def test_a_bucket_that_lacks_them_changes_nothing(start: int, short_by: int, tmp_path: Path) -> None:
+def test_gap_not_covered_by_the_bucket_remains(start: int, short_by: int, tmp_path: Path) -> None:
     _, directory, gap = torn_in_the_middle(tmp_path)
     log = directory.logs[TP]
     before = log_bytes(log)
@@ -64,8 +64,8 @@ def test_a_bucket_that_lacks_them_changes_nothing(start: int, short_by: int, tmp
     assert log_bytes(log) == before
 
 
-def test_what_is_judged_lost_stays_lost(tmp_path: Path) -> None:
-    """Later the bucket has a copy of what was left of the segment: it covers the offsets and does not have them."""
+def test_gap_recorded_as_lost_stays_lost(tmp_path: Path) -> None:
+    """The truncated segment is uploaded later. Its range covers the gap, but it lacks the records."""
     place, directory, gap = torn_in_the_middle(tmp_path)
     directory.logs[TP].judge_gaps(0, 0)
     directory.close(clean=True)
@@ -76,17 +76,15 @@ def test_what_is_judged_lost_stays_lost(tmp_path: Path) -> None:
     assert log.gaps == ()
 
 
-def test_a_crash_before_the_judgement_puts_it_off(tmp_path: Path) -> None:
+def test_unresolved_gap_survives_a_crash(tmp_path: Path) -> None:
     place, directory, gap = torn_in_the_middle(tmp_path)
     directory.close(clean=False)
     assert place.open().logs[TP].judge_gaps(0, gap[1]) == (gap,)
 
 
 def evicted(root: Path) -> tuple[Place, LogSeed, int]:
-    """Producer 5 wrote only what is in the bucket by now, in epochs 0 and 3; producer 6 wrote what is left.
-
-    The disk has neither snapshot nor epoch file.
-    """
+    """Return a log without snapshots and epoch checkpoint. Producer 5 wrote only the evicted segments, in epochs 0 and
+    3, and producer 6 wrote the rest."""
     place = Place(root, TIERED)
     directory = place.open()
     log = place.new_log(directory)
@@ -113,7 +111,7 @@ def evicted(root: Path) -> tuple[Place, LogSeed, int]:
     return place, seed, at
 
 
-def test_forgotten_producers_and_epochs_come_back(tmp_path: Path) -> None:
+def test_seed_restores_producer_state_and_leader_epochs(tmp_path: Path) -> None:
     place, seed, at = evicted(tmp_path)
     directory = place.open()
     log = directory.logs[TP]
@@ -138,12 +136,12 @@ def test_forgotten_producers_and_epochs_come_back(tmp_path: Path) -> None:
     assert again.append(batch(3, size=100, producer=(5, 0, 117)), now_ms=T0).duplicate
 
 
-def test_a_seed_within_the_local_log_is_replayed_from_its_place(tmp_path: Path) -> None:
-    """The bucket's end lies in the middle of what is on the disk: what the seed knows already is not taken in twice."""
+def test_seed_inside_the_local_log_replays_only_later_batches(tmp_path: Path) -> None:
+    """The remote end offset is inside the local log, and batches that the seed covers are not applied twice."""
     place, _, at = evicted(tmp_path)
     log = place.open().logs[TP]
     second = log.closed()[1].base
-    told = ProducerEntry(
+    entry = ProducerEntry(
         producer_id=6,
         epoch=0,
         last_sequence=second - at - 1,
@@ -153,14 +151,14 @@ def test_a_seed_within_the_local_log_is_replayed_from_its_place(tmp_path: Path) 
         coordinator_epoch=None,
         txn_first_offset=None,
     )
-    log.recall(LogSeed(encode_snapshot([told]), b"0\n2\n0 0\n3 60\n"), second)
+    log.recall(LogSeed(encode_snapshot([entry]), b"0\n2\n0 0\n3 60\n"), second)
     log.begin(4, 0)
     assert log.append(batch(3, size=100, producer=(6, 0, 93)), now_ms=T0).duplicate
     snapshots = sorted(path.name for path in log.directory.glob("*.snapshot"))
     assert snapshots[0] == segment_file(second, Suffix.SNAPSHOT)
 
 
-def test_a_log_that_has_its_memory_is_not_forgetful(tmp_path: Path) -> None:
+def test_eviction_keeps_the_producer_state(tmp_path: Path) -> None:
     place = Place(tmp_path, TIERED)
     directory = place.open()
     log = place.new_log(directory)

@@ -1,4 +1,4 @@
-"""The first error of a disk takes its directory offline; what says nothing about the disk does not."""
+"""The first disk error takes a data directory offline; unrelated errors do not."""
 
 import errno
 from pathlib import Path
@@ -14,26 +14,26 @@ from tierd.storage.log.log import Log
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EROFS, errno.ENODEV, errno.EACCES, errno.EUCLEAN])
-def test_errors_of_the_disk_count(tmp_path: Path, code: int) -> None:
+def test_first_disk_error_is_recorded_and_reported_once(tmp_path: Path, code: int) -> None:
     health = DirectoryHealth(tmp_path)
-    told: list[str | None] = []
-    health.on_failure = lambda: told.append(health.reason)
+    reasons: list[str | None] = []
+    health.on_failure = lambda: reasons.append(health.reason)
     assert health.note(OSError(code, "no", "x"))
     assert health.note(OSError(errno.EIO, "second"))
-    assert len(told) == 1
+    assert len(reasons) == 1
     assert health.reason is not None
     assert "second" not in health.reason
 
 
 @pytest.mark.parametrize("code", [errno.ENOENT, errno.EMFILE, errno.EXDEV, errno.EEXIST])
-def test_errors_of_something_else_do_not(tmp_path: Path, code: int) -> None:
+def test_unrelated_errors_are_ignored(tmp_path: Path, code: int) -> None:
     health = DirectoryHealth(tmp_path)
     assert not health.note(OSError(code, "no", "x"))
     assert not health.note(ValueError())
     assert health.reason is None
 
 
-def test_a_directory_that_is_gone_counts(tmp_path: Path) -> None:
+def test_missing_data_directory_is_a_failure(tmp_path: Path) -> None:
     assert DirectoryHealth(tmp_path / "gone").note(FileNotFoundError(errno.ENOENT, "no"))
 
 
@@ -59,14 +59,14 @@ def test_each_failing_step_takes_the_directory_offline(tmp_path: Path, step: str
     assert directory.health.reason is not None
     assert "Input/output error" in directory.health.reason
     disk.heal()
-    directory.close(clean=True)  # no clean mark on a disk that cannot be trusted
+    directory.close(clean=True)  # a failed disk must not get the clean shutdown marker
     assert not (directory.path / ".kafka_cleanshutdown").exists()
     again = place.open()
     assert again.logs[TP].log_end in (3, 6)
     again.close(clean=True)
 
 
-def test_a_full_disk_does_not_take_it_offline(tmp_path: Path) -> None:
+def test_full_disk_on_write_keeps_the_directory_online(tmp_path: Path) -> None:
     disk = FailingDisk()
     place = Place(tmp_path, disk=disk)
     directory = place.open()
@@ -80,8 +80,8 @@ def test_a_full_disk_does_not_take_it_offline(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_a_full_disk_found_by_fsync_does(tmp_path: Path) -> None:
-    """What was in the page cache is gone then, whatever the number of the error."""
+def test_full_disk_on_fsync_takes_the_directory_offline(tmp_path: Path) -> None:
+    """A failed fsync loses the dirty pages, whatever the error code."""
     disk = FailingDisk()
     place = Place(tmp_path, disk=disk)
     directory = place.open()
@@ -96,7 +96,7 @@ def test_a_full_disk_found_by_fsync_does(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_errors_of_the_state_directory_are_not_the_data_directorys(tmp_path: Path) -> None:
+def test_state_directory_error_keeps_the_data_directory_online(tmp_path: Path) -> None:
     disk = FailingDisk()
     place = Place(tmp_path, disk=disk)
     directory = place.open()

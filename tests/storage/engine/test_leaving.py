@@ -1,4 +1,4 @@
-"""What leaves a log: eviction, log start; never what an open transaction holds."""
+"""Removing segments by eviction and by advancing the log start offset."""
 
 from dataclasses import replace
 
@@ -35,7 +35,7 @@ def test_an_open_transaction_is_never_evicted(opened: Opened) -> None:
     assert opened.log.evict(opened.log.log_end) == 0
 
 
-def test_log_start_survives_and_takes_segments_along(opened: Opened) -> None:
+def test_log_start_deletes_segments_and_survives_a_restart(opened: Opened) -> None:
     fill(opened.log, 60)
     second = opened.log.closed()[1]
     assert opened.log.move_log_start(second.base + 3) == second.base + 3

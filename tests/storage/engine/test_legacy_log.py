@@ -16,7 +16,7 @@ from tierd.storage.format.records import iter_records
 
 
 @pytest.mark.parametrize("removed", [(), (CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT), ("*/*index", "*/*.snapshot")])
-def test_directory_of_kafka_2_8_gives_kafkas_answers(tmp_path, removed):
+def test_kafka_2_8_directory_matches_recorded_responses(tmp_path, removed):
     answers = json.loads((golden("legacy") / "answers.json").read_text())
     place = Place(tmp_path)
     shutil.copytree(golden("legacy") / "data", place.data)
@@ -48,7 +48,7 @@ def test_directory_of_kafka_2_8_gives_kafkas_answers(tmp_path, removed):
 
 @pytest.mark.parametrize(("magic", "codec"), [(0, NONE), (0, GZIP), (1, NONE), (1, GZIP)])
 @pytest.mark.parametrize("padding_bytes", [0, 500])
-def test_torn_tail_is_cut(tmp_path, magic, codec, padding_bytes):
+def test_torn_tail_is_truncated(tmp_path, magic, codec, padding_bytes):
     good = message_set(magic, codec, numbered(range(5), magic))
     torn = message_set(magic, codec, numbered([5], magic))[:-12]
     place = Place(tmp_path)

@@ -1,4 +1,4 @@
-"""Appending, rolling, reading, and what is found by time: one log in one directory."""
+"""Appends, rolls, reads and time lookups on one log."""
 
 import os
 from dataclasses import replace
@@ -11,7 +11,7 @@ from tierd.storage.format.batch import parse_header
 from tierd.storage.log.log import Log
 
 
-def test_what_goes_in_comes_out(log: Log) -> None:
+def test_appended_batches_are_read_back(log: Log) -> None:
     sent = []
     for i in range(60):
         raw = batch(1 + i % 3, size=i * 7, codec=i % 5)
@@ -42,7 +42,7 @@ def test_a_read_crosses_segments_and_stops_at_whole_batches(log: Log) -> None:
     found.release()
 
 
-def test_reads_outside_are_refused(log: Log) -> None:
+def test_reads_outside_the_log_raise_offset_out_of_range(log: Log) -> None:
     fill(log, 40)
     log.move_log_start(9)
     for offset in (-1, 0, 8, 81):
@@ -51,7 +51,7 @@ def test_reads_outside_are_refused(log: Log) -> None:
     assert parse_header(slice_bytes(log, 9, 1)).base_offset == 8
 
 
-def test_a_reader_keeps_its_bytes_when_the_segment_leaves(opened: Opened) -> None:
+def test_outstanding_slice_survives_deletion_of_its_segment(opened: Opened) -> None:
     fill(opened.log, 60)
     want = slice_bytes(opened.log, 0, 1)
     found = opened.log.read(0, 1, committed=False)
@@ -72,18 +72,18 @@ def test_a_reader_keeps_its_bytes_when_the_segment_leaves(opened: Opened) -> Non
         ({"segment_ms": 2500, "segment_jitter_ms": 1500}, True),
     ],
 )
-def test_a_roll_by_time_counts_from_the_first_record(change: dict[str, int | None], rolls: bool, log: Log) -> None:
+def test_segment_ms_counts_from_the_first_batch(change: dict[str, int | None], rolls: bool, log: Log) -> None:
     log.settings = replace(SMALL, **change)  # type: ignore[arg-type]
     log.append(batch(at_ms=T0), now_ms=T0)
     log.append(batch(at_ms=T0 + 2000), now_ms=T0 + 2000)
     assert bool(log.closed()) == rolls
 
 
-def test_a_full_index_rolls(log: Log) -> None:
+def test_full_index_rolls_the_segment(log: Log) -> None:
     log.settings = replace(SMALL, internal_segment_bytes=1 << 20, segment_index_bytes=48, index_interval_bytes=1)
     for i in range(12):
         log.append(batch(at_ms=T0 + i), now_ms=T0)
-    # 48 bytes are 4 time entries, the last of them kept for closing: batches 1 to 3 get one, batch 4 needs a segment.
+    # 48 bytes hold 4 time entries, one of them reserved: batches 1 to 3 get one each, and batch 4 causes a roll.
     assert [view.next_base - view.base for view in log.closed()] == [4, 4]
 
 
@@ -111,7 +111,7 @@ def test_a_roll_leaves_trimmed_files_and_a_snapshot(log: Log) -> None:
     assert names[f"{active:020d}.timeindex"] == 2040
 
 
-def test_the_last_append_is_the_mtime_and_survives(opened: Opened) -> None:
+def test_last_append_time_is_stored_as_mtime(opened: Opened) -> None:
     for i in range(30):
         opened.log.append(batch(2, size=100), now_ms=T0 + 1000 * i)
     before = opened.log.closed()
@@ -130,7 +130,7 @@ def test_append_time_never_runs_backwards(log: Log) -> None:
     assert [view.append_ms for view in log.closed()] == [T0 + 5000, T0 + 5000]
 
 
-def test_log_append_time(log: Log) -> None:
+def test_log_append_time_replaces_the_producer_timestamp(log: Log) -> None:
     log.settings = replace(SMALL, message_timestamp_type="LogAppendTime")
     done = log.append(batch(3, at_ms=5), now_ms=T0)
     assert done.log_append_time_ms == T0
@@ -142,12 +142,12 @@ def test_log_append_time(log: Log) -> None:
     assert (found.offset, found.timestamp_ms) == (0, T0)
 
 
-def test_a_bit_of_the_brokers_is_taken_back(log: Log) -> None:
+def test_log_append_time_flag_from_a_producer_is_cleared(log: Log) -> None:
     log.append(batch(attributes=0x08), now_ms=T0)
     assert not parse_header(slice_bytes(log, 0)).log_append_time
 
 
-def test_times_out_of_range(log: Log) -> None:
+def test_out_of_range_timestamps_are_rejected(log: Log) -> None:
     log.settings = replace(SMALL, message_timestamp_before_max_ms=1000)
     with pytest.raises(InvalidTimestamp) as refused:
         log.append(batch(3, at_ms=T0), now_ms=T0 + 1001)
@@ -157,7 +157,7 @@ def test_times_out_of_range(log: Log) -> None:
         log.append(batch(3, at_ms=T0 + 3_600_000), now_ms=T0)
 
 
-def test_preallocated_logs(opened: Opened) -> None:
+def test_preallocated_segment_survives_a_restart(opened: Opened) -> None:
     opened.place.settings = opened.log.settings = replace(SMALL, preallocate=True)
     fill(opened.log, 30)
     active = opened.log.directory / f"{opened.log.view().active_base:020d}.log"
@@ -171,7 +171,7 @@ def test_preallocated_logs(opened: Opened) -> None:
 
 
 @pytest.mark.parametrize("stops", [True, False])
-def test_a_preallocated_log_is_trimmed_whatever_the_settings_say_when_it_is_closed(stops: bool, opened: Opened) -> None:
+def test_preallocated_segment_is_trimmed_after_the_setting_changes(stops: bool, opened: Opened) -> None:
     log = opened.log
     log.settings = replace(SMALL, preallocate=True)
     log.roll()
@@ -186,7 +186,7 @@ def test_a_preallocated_log_is_trimmed_whatever_the_settings_say_when_it_is_clos
     assert written.endswith(path.read_bytes())
 
 
-def test_times_across_segments(log: Log) -> None:
+def test_time_lookup_across_segments(log: Log) -> None:
     for i in range(40):
         log.append(batch(3, size=90, at_ms=T0 + i * 100), now_ms=T0 + i * 100)
     for i in range(40):
@@ -202,12 +202,12 @@ def test_times_across_segments(log: Log) -> None:
     assert (largest.offset, largest.timestamp_ms) == (119, T0 + 39 * 100 + 2)
 
 
-def test_times_of_nothing(log: Log) -> None:
+def test_time_lookup_in_an_empty_log(log: Log) -> None:
     assert by_time(log, 0) is None
     assert largest_timestamp(log) is None
 
 
-def test_batches_in_a_range(log: Log) -> None:
+def test_batches_returns_an_offset_range(log: Log) -> None:
     fill(log, 40)
     assert [header.base_offset for header, _ in log.batches(5, 13)] == [4, 6, 8, 10, 12]
     assert b"".join(raw for _, raw in log.batches()) == log_bytes(log)

@@ -1,4 +1,4 @@
-"""Leader epochs of one log, and going on above what the bucket has."""
+"""Leader epochs, and resetting a log to the remote end offset."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +13,7 @@ from tierd.storage.log.log import Log
 from tierd.storage.view import LogSeed
 
 
-def test_epochs_only_rise(log: Log) -> None:
+def test_leader_epochs_only_increase(log: Log) -> None:
     fill(log, 1)
     log.begin(3, 0)
     log.begin(3, 0)
@@ -26,13 +26,13 @@ def test_epochs_only_rise(log: Log) -> None:
     assert parse_header(slice_bytes(log, 2)).leader_epoch == 3
 
 
-def test_nothing_is_appended_before_an_epoch_begins(opened: Opened) -> None:
+def test_append_requires_a_leader_epoch(opened: Opened) -> None:
     log = opened.again()
     with pytest.raises(StorageFailed):
         log.append(batch(), now_ms=T0)
 
 
-def test_a_disk_behind_the_bucket_goes_on_above_it(opened: Opened) -> None:
+def test_log_behind_the_bucket_is_reset_to_the_remote_end(opened: Opened) -> None:
     fill(opened.log, 30)
     producers = encode_snapshot([])
     opened.log.begin(6, 100, LogSeed(producers, b"0\n2\n0 0\n5 70\n"))
@@ -49,8 +49,8 @@ def test_a_disk_behind_the_bucket_goes_on_above_it(opened: Opened) -> None:
 
 @pytest.mark.parametrize("preallocate", [False, True])
 @pytest.mark.parametrize("again", [False, True])
-def test_a_log_that_never_had_a_record_is_nothing_to_set_aside(tmp_path: Path, preallocate: bool, again: bool) -> None:
-    """A recovery makes such logs before it takes them to where the bucket ends, also in a start that is killed."""
+def test_empty_segment_is_not_quarantined_on_reset(tmp_path: Path, preallocate: bool, again: bool) -> None:
+    """`serve --recover` creates empty logs and then resets them, possibly after a crash in between."""
     place = Place(tmp_path, replace(SMALL, preallocate=preallocate))
     directory = place.open()
     log = directory.create(TP, TOPIC_ID, place.settings)
@@ -58,11 +58,11 @@ def test_a_log_that_never_had_a_record_is_nothing_to_set_aside(tmp_path: Path, p
         directory.close(clean=False)
         directory = place.open()
         log = directory.logs[TP]
-    stranger = log.directory / f"{0:020d}.txnindex"
-    stranger.write_bytes(b"somebody wrote this")
+    foreign_file = log.directory / f"{0:020d}.txnindex"
+    foreign_file.write_bytes(b"not written by tierd")
     log.begin(6, 100, LogSeed(encode_snapshot([]), b"0\n1\n5 70\n"))
     assert (log.log_start, log.local_start, log.log_end) == (0, 100, 100)
-    assert place.set_aside_files() == [stranger.name]
+    assert place.set_aside_files() == [foreign_file.name]
     assert [path.name for path in log.directory.glob("*.log")] == [f"{100:020d}.log"]
     fill(log, 1)
     directory.close(clean=False)

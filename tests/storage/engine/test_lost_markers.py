@@ -1,4 +1,4 @@
-"""A transaction's end is lost with a broken piece in the middle of the log: nobody else's end takes its place."""
+"""When corruption destroys a transaction marker, the marker of another transaction does not take its place."""
 
 import os
 from pathlib import Path
@@ -15,7 +15,7 @@ PID = 7
 
 
 def write(log: Log, sequence: int) -> int:
-    """One record of the transaction; its offset."""
+    """Append one transactional record and return its offset."""
     one = batch(1, producer=(PID, 0, sequence), attributes=0x10)
     return log.append(one, now_ms=T0, in_transaction=True).first_offset
 
@@ -29,7 +29,7 @@ def plain(log: Log) -> int:
 
 
 def seen(log: Log, offset: int) -> set[int]:
-    """Batches of data that a client which reads committed records is shown from *offset* on, by Kafka's rules."""
+    """Return the data batches that a read_committed consumer sees from *offset* on, by Kafka's rules."""
     shown = set()
     while offset < log.last_stable:
         found = log.read(offset, 1 << 20, committed=True)
@@ -50,8 +50,8 @@ def seen(log: Log, offset: int) -> set[int]:
 
 
 def broken(place: Place, first_commits: bool) -> tuple[Log, dict[str, int]]:
-    """Two transactions of one producer; the piece that ends the first is broken, and with it goes a plain record. The
-    log opened again after a kill, and where its records are."""
+    """Write two transactions of one producer, and corrupt the first marker together with a plain record. Return the log
+    reopened after a kill, and the offsets of its records."""
     directory = place.open()
     log = place.new_log(directory)
     at = {"before": plain(log), "first": write(log, 0)}
@@ -75,13 +75,13 @@ def broken(place: Place, first_commits: bool) -> tuple[Log, dict[str, int]]:
 
 
 @pytest.mark.parametrize("first_commits", [True, False])
-def test_what_was_open_before_a_loss_ends_with_it(first_commits: bool, tmp_path: Path) -> None:
+def test_transaction_open_before_a_gap_ends_at_the_gap(first_commits: bool, tmp_path: Path) -> None:
     log, at = broken(Place(tmp_path, SMALL), first_commits)
     assert seen(log, 0) == {at["before"], at["after"], at["first" if first_commits else "second"]}
     assert seen(log, at["lost"]) == {at["after"]} | (set() if first_commits else {at["second"]})
 
 
-def test_no_answer_goes_over_a_loss(tmp_path: Path) -> None:
+def test_read_does_not_span_a_gap(tmp_path: Path) -> None:
     log, at = broken(Place(tmp_path, SMALL), False)
     assert [header.base_offset for _, header in iter_batches(slice_bytes(log, 0))] == [at["before"], at["first"]]
     found = log.read(at["lost"], 1 << 20, committed=True)
@@ -89,8 +89,8 @@ def test_no_answer_goes_over_a_loss(tmp_path: Path) -> None:
     assert found.aborted == ()
 
 
-def test_a_loss_at_the_end_leaves_nothing_of_what_lay_behind_it(tmp_path: Path) -> None:
-    """The segment after the loss is empty: the log continues after the gap, and knows of no marker in it."""
+def test_gap_at_the_log_end_discards_the_markers_in_it(tmp_path: Path) -> None:
+    """The segment after the gap is empty. The log continues there with the transaction still open."""
     place = Place(tmp_path, SMALL)
     directory = place.open()
     log = place.new_log(directory)
@@ -112,8 +112,8 @@ def test_a_loss_at_the_end_leaves_nothing_of_what_lay_behind_it(tmp_path: Path) 
     assert seen(again, 0) == {first}
 
 
-def test_what_a_vanished_log_had_aborted_stays_unseen(tmp_path: Path) -> None:
-    """The marker lies in a segment whose `.log` alone is gone: its `.txnindex` still tells."""
+def test_aborts_of_a_missing_segment_stay_hidden(tmp_path: Path) -> None:
+    """Only the `.log` with the marker is missing, so its `.txnindex` still lists the abort."""
     place = Place(tmp_path, SMALL)
     directory = place.open()
     log = place.new_log(directory)
@@ -135,7 +135,9 @@ def test_what_a_vanished_log_had_aborted_stays_unseen(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_a_log_that_has_lost_its_end_says_so(clean: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_ending_below_the_recovery_point_logs_an_error(
+    clean: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     place = Place(tmp_path, SMALL)
     directory = place.open()
     log = place.new_log(directory)

@@ -1,4 +1,4 @@
-"""A log and a plain list do the same things, and the power goes in between; afterwards they must say the same."""
+"""Model-based tests: a log and a plain list get the same operations, with power cuts, and must agree."""
 
 import pytest
 from hypothesis import settings

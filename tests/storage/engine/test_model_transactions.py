@@ -1,4 +1,4 @@
-"""The model of a log with transactions: what readers of committed records see, whatever was cut off or cleaned."""
+"""Model-based tests of what read_committed consumers see after truncation and compaction."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ class Transactional(LogModel):
 
     @property
     def unsure(self) -> bool:
-        """A cut has left no trace of a producer that wrote in transactions, and no promise."""
+        """Whether a power cut has erased all traces of a transactional producer, so that nothing can be asserted."""
         return any(producer >= 6 for producer in self.model.strangers)
 
     @rule(
@@ -63,7 +63,7 @@ class Transactional(LogModel):
         keys=st.lists(st.integers(0, 4), min_size=1, max_size=3),
     )
     def write_a_segment(self, commits: list[bool], keys: list[int]) -> None:
-        """Transactions one after the other; one that was open may go on into the next segment."""
+        """Write consecutive transactions. An open one may continue in the next segment."""
         for i, commit in enumerate(commits):
             self.write_in_a_transaction(keys=keys[i % len(keys) :], size=20, codec=0, producer=6 + i % 3)
             if self.model.transactions().open:
@@ -90,7 +90,7 @@ class Transactional(LogModel):
 
     @precondition(lambda self: not self.unsure and not self.log.settings.compacted)
     @rule(part=PART, length=st.integers(0, 40))
-    def look_for_aborted(self, part: float, length: int) -> None:
+    def list_aborted(self, part: float, length: int) -> None:
         start = max(int(self.model.end * part), self.log.local_start)
         stop = start + length
         wanted = [one for one in self.model.transactions().aborted if one[0] >= start and one[1] < stop]
@@ -98,7 +98,7 @@ class Transactional(LogModel):
 
 
 def shown(raw: bytes, aborted: tuple[AbortedTxn, ...]) -> tuple[list[Record], int, int]:
-    """What a client of committed records takes from an answer; the offsets where it begins and ends."""
+    """Return the records that a read_committed consumer takes from a response, and its offset range."""
     ahead = sorted(aborted, key=lambda txn: txn.first_offset, reverse=True)
     hidden: set[int] = set()
     seen: list[Record] = []
@@ -117,7 +117,7 @@ def shown(raw: bytes, aborted: tuple[AbortedTxn, ...]) -> tuple[list[Record], in
 
 
 class TransactionalCompacted(Transactional, CompactedModel):
-    """With cleaning, which takes what was aborted away."""
+    """Adds compaction, which removes aborted records."""
 
 
 TestTransactional, TestTransactionalCompacted = Transactional.TestCase, TransactionalCompacted.TestCase

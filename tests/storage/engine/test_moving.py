@@ -1,4 +1,4 @@
-"""A log moves to another directory while it is being written and read: nothing is lost, nothing comes twice."""
+"""A log moves to another data directory while it is written and read, without losing or duplicating records."""
 
 import os
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ def fill(log: Log, count: int, producer: int | None = None) -> None:
 
 
 def move(log: Log, source: LogDirectory, target: LogDirectory, between: int = 0) -> PartitionCopy:
-    """As the broker does it; *between* batches come while the copy is made."""
+    """Move the log as the broker does, appending *between* batches after each round."""
     copy = target.copy_of(log, source)
     copy.begin()
     for _ in range(2):
@@ -49,7 +49,7 @@ def move(log: Log, source: LogDirectory, target: LogDirectory, between: int = 0)
     return copy
 
 
-def test_a_moved_log_goes_on_and_opens_again(
+def test_moved_log_accepts_appends_and_reopens(
     directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
 ) -> None:
     a, b = directories
@@ -63,7 +63,8 @@ def test_a_moved_log_goes_on_and_opens_again(
     assert log.directory == b.path / "t-0"
     assert (TP in a.logs, b.logs[TP]) == (False, log)
     assert held.spans
-    assert os.pread(held.spans[0].fd, held.spans[0].length, held.spans[0].position)  # what readers hold stays readable
+    # an outstanding slice stays readable
+    assert os.pread(held.spans[0].fd, held.spans[0].length, held.spans[0].position)
     held.release()
     log.roll()
     job = log.unflushed()
@@ -79,7 +80,7 @@ def test_a_moved_log_goes_on_and_opens_again(
     again.close(clean=True)
 
 
-def test_producers_are_known_after_a_move(
+def test_producer_state_survives_a_move(
     directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
 ) -> None:
     a, b = directories
@@ -91,7 +92,7 @@ def test_producers_are_known_after_a_move(
         assert (again.duplicate, again.first_offset) == (True, firsts[n])
 
 
-def test_log_start_lasts_in_the_new_directory(
+def test_log_start_is_checkpointed_in_the_new_directory(
     directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
 ) -> None:
     a, b = directories
@@ -105,7 +106,7 @@ def test_log_start_lasts_in_the_new_directory(
     again.close(clean=True)
 
 
-def test_what_left_the_original_leaves_the_copy(
+def test_segments_deleted_from_the_source_are_deleted_from_the_copy(
     directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
 ) -> None:
     a, b = directories
@@ -121,7 +122,7 @@ def test_what_left_the_original_leaves_the_copy(
     assert copy.size_bytes == log.size_bytes
 
 
-def test_a_preallocated_segment_is_copied_as_far_as_it_counts(tmp_path: Path) -> None:
+def test_preallocated_space_is_not_copied(tmp_path: Path) -> None:
     import dataclasses
 
     settings = dataclasses.replace(SMALL, preallocate=True, internal_segment_bytes=1 << 20)
@@ -168,7 +169,7 @@ def test_a_copy_can_be_stopped(directories: tuple[LogDirectory, LogDirectory], p
 
 
 class _CutsOnOpening(PosixDisk):
-    """Cuts *source* when its copy is opened for the first time: a repair comes between the look at it and the copy."""
+    """Truncates *source* when its copy is first opened, like a repair between the stat and the copy."""
 
     source: Path | None = None
 
@@ -179,7 +180,7 @@ class _CutsOnOpening(PosixDisk):
         return super().open(path, create=create)
 
 
-def test_a_segment_that_is_cut_while_it_is_copied_comes_as_it_is_then(tmp_path: Path) -> None:
+def test_segment_truncated_during_the_copy_is_copied_again(tmp_path: Path) -> None:
     source, target = tmp_path / "t-0", tmp_path / "t-0.copy"
     source.mkdir()
     first, active = source / f"{0:020d}.log", source / f"{10:020d}.log"
@@ -192,5 +193,5 @@ def test_a_segment_that_is_cut_while_it_is_copied_comes_as_it_is_then(tmp_path: 
     copy.round(active.name, 100)
     copy.round(active.name, 100)
     assert (target / first.name).read_bytes() == b"x" * 500
-    with pytest.raises(CorruptFile):  # of the active one the log knows the size
+    with pytest.raises(CorruptFile):  # the size of the active segment is known exactly
         copy.round(active.name, 101)

@@ -1,4 +1,4 @@
-"""Opening a data directory: how much is read, side by side, with progress, and stopped half-way."""
+"""Loading a data directory: bytes read, parallelism, progress and cancellation."""
 
 import threading
 from pathlib import Path
@@ -21,16 +21,16 @@ MANY = 10_000
 
 
 def read_bytes() -> int:
-    """What this process has read so far, from whatever file."""
+    """Return the number of bytes that this process has read from any file."""
     return int(Path("/proc/self/io").read_text().split("rchar: ")[1].split()[0])
 
 
-def opened(place: Place, told: list[LoadProgress] | None = None) -> LogDirectory:
-    return place.open(settings=SMALL, on_progress=(told if told is not None else []).append)
+def opened(place: Place, reports: list[LoadProgress] | None = None) -> LogDirectory:
+    return place.open(settings=SMALL, on_progress=(reports if reports is not None else []).append)
 
 
 def many(root: Path, count: int) -> Place:
-    """A log of *count* closed segments with one batch of one record each, as a kill left it."""
+    """Create a log of *count* closed single-record segments, as left by a kill."""
     place = Place(root)
     directory = place.open()
     log = place.new_log(directory)
@@ -51,28 +51,28 @@ def many(root: Path, count: int) -> Place:
     return place
 
 
-def test_a_start_reads_what_the_recovery_point_demands(tmp_path: Path) -> None:
+def test_startup_reads_only_from_the_recovery_point(tmp_path: Path) -> None:
     place = many(tmp_path, MANY)
     segment_bytes = (place.data / f"{TP}" / segment_file(0, Suffix.LOG)).stat().st_size
     (place.data / RECOVERY_POINT_CHECKPOINT).write_bytes(encode_checkpoint({TP: MANY - 10}))
-    told: list[LoadProgress] = []
+    reports: list[LoadProgress] = []
     before = read_bytes()
-    directory = opened(place, told)
+    directory = opened(place, reports)
     used = read_bytes() - before
     log = directory.logs[TP]
     assert (log.log_end, log.recovery_point, len(log.closed())) == (MANY, MANY - 10, MANY)
     assert used < 10 * segment_bytes + 4096
-    assert told[0].segments_left == 11  # the active one, too
-    assert told[-1] == LoadProgress(place.data, 1, 0, 0, 0)
+    assert reports[0].segments_left == 11  # the active one, too
+    assert reports[-1] == LoadProgress(place.data, 1, 0, 0, 0)
 
     before = read_bytes()
     assert log.view().closed[0].largest_timestamp_ms == T0
-    assert read_bytes() - before <= MANY * 12 + 4096, "one entry of each time index tells how old its segment is"
+    assert read_bytes() - before <= MANY * 12 + 4096, "a segment's age needs only one time index entry"
 
     directory.close(clean=True)
     before = read_bytes()
     directory = opened(place)
-    assert read_bytes() - before < 8192, "after a clean stop nothing is read again"
+    assert read_bytes() - before < 8192, "a clean shutdown needs no recovery"
     assert directory.logs[TP].log_end == MANY
     directory.close(clean=False)
 
@@ -81,21 +81,21 @@ def test_without_a_checkpoint_everything_is_read_once(tmp_path: Path) -> None:
     place = many(tmp_path, 500)
     (place.data / RECOVERY_POINT_CHECKPOINT).unlink()
     total = sum(path.stat().st_size for path in (place.data / f"{TP}").glob("*.log"))
-    told: list[LoadProgress] = []
+    reports: list[LoadProgress] = []
     before = read_bytes()
-    directory = opened(place, told)
+    directory = opened(place, reports)
     used = read_bytes() - before
     assert total <= used < total * 1.2
     assert directory.logs[TP].log_end == 500
-    left = [one.bytes_left for one in told]
+    left = [one.bytes_left for one in reports]
     assert left == sorted(left, reverse=True)
-    assert total - told[0].bytes_left < 1000
-    assert told[-1] == LoadProgress(place.data, 1, 0, 0, 0)
+    assert total - reports[0].bytes_left < 1000
+    assert reports[-1] == LoadProgress(place.data, 1, 0, 0, 0)
     directory.close(clean=False)
 
 
 def several(root: Path, count: int = 12) -> Place:
-    """*count* logs of a few segments each, as a kill leaves them."""
+    """Create *count* logs of a few segments each, as left by a kill."""
     place = Place(root)
     directory = place.open()
     for number in range(count):
@@ -107,7 +107,7 @@ def several(root: Path, count: int = 12) -> Place:
     return place
 
 
-def test_logs_are_opened_side_by_side(tmp_path: Path) -> None:
+def test_logs_are_loaded_in_parallel(tmp_path: Path) -> None:
     place = several(tmp_path)
     together = threading.Barrier(2, timeout=30)
     first_two = iter(range(2))
@@ -128,7 +128,7 @@ def test_logs_are_opened_side_by_side(tmp_path: Path) -> None:
     directory.close(clean=True)
 
 
-def test_opening_can_be_stopped(tmp_path: Path) -> None:
+def test_loading_can_be_cancelled(tmp_path: Path) -> None:
     place = several(tmp_path)
 
     def stop(progress: LoadProgress) -> None:
@@ -138,12 +138,12 @@ def test_opening_can_be_stopped(tmp_path: Path) -> None:
     with pytest.raises(LoadCancelled):
         place.open(settings=SMALL, on_progress=stop)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("open")]
-    directory = opened(place)  # nothing is locked any more, nothing is lost
+    directory = opened(place)  # the lock was released and no data was lost
     assert {log.log_end for log in directory.logs.values()} == {80}
     directory.close(clean=False)
 
 
-def test_an_io_error_ends_the_opening(tmp_path: Path) -> None:
+def test_io_error_aborts_loading(tmp_path: Path) -> None:
     place = several(tmp_path)
     file = place.data / "t-7" / segment_file(0, Suffix.LOG)
     file.unlink()

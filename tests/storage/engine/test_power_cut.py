@@ -1,7 +1,6 @@
-"""The power goes at every single step of a log's life; what was promised must be there afterwards.
+"""A power cut at every disk step of a log's lifecycle loses nothing that was durable.
 
-Each cut is looked at three ways: the process died but the page cache lives (kill -9), everything not fsynced is gone,
-and a random part of it is gone.
+Each cut is tested three ways: the page cache survives (kill -9), all unsynced data is lost, or a random part of it.
 """
 
 import shutil
@@ -26,7 +25,7 @@ PRODUCER = 9
 
 @dataclass
 class Promise:
-    """What the log has told the world so far."""
+    """What the log has acknowledged or made durable so far."""
 
     acked: dict[int, bytes] = field(default_factory=dict)
     """Batch by base offset."""
@@ -50,8 +49,8 @@ class Promise:
             self.durable_to = max(self.durable_to, job.upto)
 
 
-def live(place: Place, promise: Promise) -> None:
-    """A log's life: born, written, rolled, flushed, evicted, cut at its start, closed, opened, written again."""
+def run_lifecycle(place: Place, promise: Promise) -> None:
+    """Create, append to, roll, flush, evict, trim, close and reopen a log."""
     directory = place.open()
     log = place.new_log(directory)
     promise.created = True
@@ -77,7 +76,7 @@ def live(place: Place, promise: Promise) -> None:
 
 
 def check(place: Place, promise: Promise, *, survives: bool) -> None:
-    """Open what is left: all that was promised is there, nothing else is, and the log goes on."""
+    """Reopen the log. Check that it has all durable records, no foreign ones, and accepts appends."""
     directory = place.open()
     must_be_there = promise.durable_to if not survives else max([0, *(b + 2 for b in promise.acked)])
     if TP not in directory.logs:
@@ -95,12 +94,12 @@ def check(place: Place, promise: Promise, *, survives: bool) -> None:
     assert at == log.log_end
     for header, raw in log.batches():
         assert raw == promise.acked[header.base_offset]
-    goes_on(log)
+    assert_appendable(log)
     directory.close(clean=True)
 
 
-def goes_on(log: Log) -> None:
-    """Epochs rise, the producer is remembered exactly as far as the log reaches."""
+def assert_appendable(log: Log) -> None:
+    """Check that a new epoch starts and that the producer state matches the log end exactly."""
     end = log.log_end
     log.begin(max(log.leader_epoch, 0) + 1, 0)
     resumed = log.log_end
@@ -114,16 +113,16 @@ def goes_on(log: Log) -> None:
     assert log.view().log_end == resumed + 2
 
 
-def steps_of_a_life(root: Path) -> int:
+def count_steps(root: Path) -> int:
     root.mkdir()
     disk = ModelDisk(root)
-    live(Place(root, TIERED, disk=disk), Promise())
+    run_lifecycle(Place(root, TIERED, disk=disk), Promise())
     return disk.steps
 
 
 @pytest.mark.parametrize("part", range(4))
 def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
-    steps = steps_of_a_life(tmp_path / "whole")
+    steps = count_steps(tmp_path / "whole")
     assert steps > 100
     for dies_at in range(1 + part, steps + 1, 4):
         for how in ("killed", "nothing", "some"):
@@ -132,7 +131,7 @@ def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
             disk = ModelDisk(root, dies_at)
             promise = Promise()
             with pytest.raises(PowerCut):
-                live(Place(root, TIERED, disk=disk), promise)
+                run_lifecycle(Place(root, TIERED, disk=disk), promise)
             if how != "killed":
                 disk.lose_unsynced(Random(dies_at) if how == "some" else None)
             try:
@@ -144,7 +143,7 @@ def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
 
 
 def flush_and_roll(place: Place) -> None:
-    """All is on the disk and noted so while the segment is still active; then it is closed."""
+    """Flush and checkpoint the active segment, then roll it."""
     directory = place.open()
     log = place.new_log(directory)
     promise = Promise()
@@ -157,7 +156,7 @@ def flush_and_roll(place: Place) -> None:
 
 
 @pytest.mark.parametrize("lose", [False, True])
-def test_power_cut_before_a_closed_segments_indexes_are_whole(lose: bool, tmp_path: Path) -> None:
+def test_power_cut_before_indexes_of_a_closed_segment_are_durable(lose: bool, tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()
     disk = ModelDisk(whole)
@@ -181,8 +180,8 @@ def test_power_cut_before_a_closed_segments_indexes_are_whole(lose: bool, tmp_pa
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_what_recovery_has_cut_off_does_not_come_back(seed: int, tmp_path: Path) -> None:
-    """Not even when the next segment's name has survived, and nothing else, and so nobody reads this one again."""
+def test_truncated_bytes_do_not_reappear_after_a_power_cut(seed: int, tmp_path: Path) -> None:
+    """This holds even if only the next segment's name survived, so that this one is not scanned again."""
     place, promise = Place(tmp_path, TIERED, disk=ModelDisk(tmp_path)), Promise()
     directory = place.open()
     log = place.new_log(directory)
@@ -202,8 +201,8 @@ def test_what_recovery_has_cut_off_does_not_come_back(seed: int, tmp_path: Path)
     directory.close(clean=True)
 
 
-def knows_a_retry(tmp_path: Path, epoch: int) -> None:
-    """The log, opened again, takes the last batch that the producer wrote for what it is."""
+def assert_detects_duplicate(tmp_path: Path, epoch: int) -> None:
+    """Reopen the log and check that the producer's last batch is recognized as a duplicate."""
     directory = Place(tmp_path, TIERED).open()
     log = directory.logs[TP]
     log.begin(epoch, 0)
@@ -213,8 +212,8 @@ def knows_a_retry(tmp_path: Path, epoch: int) -> None:
 
 
 @pytest.mark.parametrize("flushed", [True, False])
-def test_producers_are_remembered_though_all_they_wrote_was_deleted(flushed: bool, tmp_path: Path) -> None:
-    """Also when nothing has been flushed between the roll and the cut."""
+def test_producer_state_survives_deletion_of_all_its_segments(flushed: bool, tmp_path: Path) -> None:
+    """This holds even without a flush between the roll and the power cut."""
     disk, promise = ModelDisk(tmp_path), Promise()
     directory = Place(tmp_path, TIERED, disk=disk).open()
     log = Place(tmp_path, TIERED, disk=disk).new_log(directory)
@@ -227,12 +226,12 @@ def test_producers_are_remembered_though_all_they_wrote_was_deleted(flushed: boo
         directory.write_checkpoints()
     directory.close(clean=False)
     disk.lose_unsynced()
-    knows_a_retry(tmp_path, 1)
+    assert_detects_duplicate(tmp_path, 1)
 
 
-def test_a_start_does_not_take_for_flushed_what_was_closed_after_the_flush(tmp_path: Path) -> None:
-    """The recovery point lies where the new segment begins, but it came from a flush of the one before, which was then
-    still active; the kill in between leaves no sign of that."""
+def test_segment_rolled_after_its_flush_is_not_treated_as_sealed(tmp_path: Path) -> None:
+    """The recovery point equals the new segment's base, but it came from a flush while the previous segment was active.
+    After a kill, nothing on disk shows that."""
     disk, promise = ModelDisk(tmp_path), Promise()
     place = Place(tmp_path, TIERED, disk=disk)
     directory = place.open()
@@ -248,14 +247,14 @@ def test_a_start_does_not_take_for_flushed_what_was_closed_after_the_flush(tmp_p
     log.move_log_start(log.log_end)
     directory.close(clean=False)
     disk.lose_unsynced()
-    knows_a_retry(tmp_path, 2)
+    assert_detects_duplicate(tmp_path, 2)
 
 
 SEED = LogSeed(encode_snapshot([]), b"0\n2\n0 0\n5 70\n")
 
 
 def fall_behind(place: Place, promise: Promise) -> None:
-    """The bucket has offsets up to 100, the disk fewer: go on above it."""
+    """Reset a shorter local log to the remote end offset 100."""
     directory = place.open()
     log = place.new_log(directory)
     promise.append(log, 8)
@@ -266,7 +265,7 @@ def fall_behind(place: Place, promise: Promise) -> None:
     directory.close(clean=True)
 
 
-def test_power_cut_while_going_on_above_the_bucket(tmp_path: Path) -> None:
+def test_power_cut_during_reset_to_the_remote_end(tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()
     disk = ModelDisk(whole)
@@ -285,7 +284,7 @@ def test_power_cut_while_going_on_above_the_bucket(tmp_path: Path) -> None:
 
 
 def check_above(place: Place, promise: Promise) -> None:
-    """The next start gets above the bucket's end, in one piece, and every old byte is in the log or set aside."""
+    """Check that the next startup completes the reset, and that all old batches are in the log or quarantined."""
     directory = place.open()
     if TP not in directory.logs:
         assert promise.durable_to == 0
@@ -307,7 +306,7 @@ def check_above(place: Place, promise: Promise) -> None:
     directory.close(clean=True)
 
 
-def come_and_go(place: Place) -> None:
+def create_and_delete(place: Place) -> None:
     directory = place.open()
     log = place.new_log(directory)
     Promise().append(log, 8)
@@ -322,14 +321,14 @@ def test_power_cut_while_a_partition_is_deleted(how: str, tmp_path: Path) -> Non
     whole = tmp_path / "whole"
     whole.mkdir()
     disk = ModelDisk(whole)
-    come_and_go(Place(whole, TIERED, disk=disk))
+    create_and_delete(Place(whole, TIERED, disk=disk))
     removed = disk.trace.index("fsync_dir data", disk.trace.index("mkdir t-0"))
     for dies_at in range(1, disk.steps + 1):
         root = tmp_path / "life"
         root.mkdir()
         disk = ModelDisk(root, dies_at)
         with pytest.raises(PowerCut):
-            come_and_go(Place(root, TIERED, disk=disk))
+            create_and_delete(Place(root, TIERED, disk=disk))
         if how != "killed":
             disk.lose_unsynced(Random(dies_at) if how == "some" else None)
         place = Place(root, TIERED, disk=ModelDisk(root))
@@ -341,7 +340,7 @@ def test_power_cut_while_a_partition_is_deleted(how: str, tmp_path: Path) -> Non
         shutil.rmtree(root)
 
 
-def test_the_model_forgets_what_was_not_fsynced(tmp_path: Path) -> None:
+def test_disk_model_loses_unsynced_writes(tmp_path: Path) -> None:
     disk = ModelDisk(tmp_path)
     disk.write_new(tmp_path / "a", b"one")
     disk.fsync_file(tmp_path / "a")
@@ -353,5 +352,5 @@ def test_the_model_forgets_what_was_not_fsynced(tmp_path: Path) -> None:
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"a": b"one"}
 
 
-def test_headers_of_the_kit_are_what_they_seem() -> None:
+def test_batch_helper_sets_the_base_sequence() -> None:
     assert parse_header(batch(2, producer=(PRODUCER, 0, 4))).base_sequence == 4

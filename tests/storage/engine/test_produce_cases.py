@@ -1,4 +1,4 @@
-"""The 62 hand-made Produce requests that Kafka answered, as far as the engine decides them (under `full`)."""
+"""Replays 62 recorded Produce requests with `tierd.validate.records=full`, except those decided outside storage."""
 
 import json
 import struct
@@ -44,11 +44,11 @@ CODES: dict[type[AppendRefused], int] = {
 }
 NOT_THE_ENGINES = {"acks 2", "unknown topic", "unknown partition", "bad topic name", "zstd on v6", "null records"}
 SAFER = {"unknown codec 7", "gzip claimed, plain payload", "records garbage"}
-"""Kafka answers -1 UNKNOWN_SERVER_ERROR, we say what is wrong."""
+"""Kafka responds with UNKNOWN_SERVER_ERROR; tierd reports the cause."""
 CUT_SHORT = "<"
 """The recording gives the size of two long requests instead of their bytes."""
 NOW_MS = 1796032328414 - 3_600_000
-"""The recorder's clock, as the text of an answer names it."""
+"""The recorder's clock, taken from the text of a response."""
 
 
 def cases() -> list[dict[str, Any]]:
@@ -60,7 +60,7 @@ def code(refused: AppendRefused) -> int:
     return CODES.get(type(refused), 87)
 
 
-def test_kafkas_verdicts(tmp_path: Path) -> None:
+def test_produce_results_match_those_of_kafka(tmp_path: Path) -> None:
     directory = Place(tmp_path).open()
     logs = {}
     for i, (name, settings) in enumerate(TOPICS.items()):
@@ -86,8 +86,8 @@ def test_kafkas_verdicts(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("validate", ["batch", "full"])
 @pytest.mark.parametrize(("count", "fits"), [(60, True), (61, False), (2**31 - 1, False)])
-def test_more_records_than_a_plain_payload_can_hold(validate: str, count: int, fits: bool, tmp_path: Path) -> None:
-    """Kafka finds too few records when it decodes them ("count mismatch"); their number alone says it, too."""
+def test_record_count_must_fit_an_uncompressed_payload(validate: str, count: int, fits: bool, tmp_path: Path) -> None:
+    """Kafka finds the mismatch by decoding the records. The count and payload size alone reveal it too."""
     settings = replace(FULL, tierd_validate_records=validate)
     log = Place(tmp_path).open().create(TopicPartition("t", 0), Uuid(bytes(16)), settings)
     log.begin(0, 0)

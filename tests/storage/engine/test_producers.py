@@ -1,4 +1,4 @@
-"""The producer state alone; Kafka's verdicts on whole requests are in test_produce_cases."""
+"""ProducerStateManager in isolation. Whole requests are compared with Kafka in log/test_batch_validation.py."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def end(producers: ProducerStateManager, offset: int, kind: ControlType, *, epoc
     return None if done is None else done.last_stable
 
 
-def test_five_batches_are_remembered() -> None:
+def test_last_five_batches_are_detected_as_duplicates() -> None:
     producers = ProducerStateManager()
     for i in range(7):
         assert producers.check(header(0, i * 3)) is None
@@ -40,7 +40,7 @@ def test_five_batches_are_remembered() -> None:
 
 
 @pytest.mark.parametrize(("sequence", "count"), [(4, 3), (2, 3), (1, 3), (0, 2), (MAX_SEQUENCE, 3)])
-def test_gaps_and_overlaps(sequence: int, count: int) -> None:
+def test_sequence_gaps_and_overlaps_are_rejected(sequence: int, count: int) -> None:
     producers = ProducerStateManager()
     producers.update(header(0, 0), T0)
     with pytest.raises(OutOfOrderSequence):
@@ -55,7 +55,7 @@ def test_sequences_wrap() -> None:
         producers.check(header(0, 0))
 
 
-def test_epochs_fence_and_begin_at_zero() -> None:
+def test_new_epoch_fences_the_old_and_starts_at_sequence_zero() -> None:
     producers = ProducerStateManager()
     producers.update(header(0, 0, epoch=4), T0)
     for epoch in (3, -1):
@@ -68,7 +68,7 @@ def test_epochs_fence_and_begin_at_zero() -> None:
     assert producers.check(header(0, 0, epoch=5)) is not None
 
 
-def test_a_marker_of_the_next_epoch_begins_sequences_anew() -> None:
+def test_marker_with_a_bumped_epoch_resets_sequences() -> None:
     producers = ProducerStateManager()
     producers.update(header(0, 0, txn=True), T0)
     assert end(producers, 3, ControlType.COMMIT, epoch=1) == 4
@@ -80,14 +80,14 @@ def test_a_marker_of_the_next_epoch_begins_sequences_anew() -> None:
     assert (entry.coordinator_epoch, entry.txn_first_offset, entry.timestamp_ms) == (4, None, T0)
 
 
-def test_a_marker_of_the_same_epoch_goes_on() -> None:
+def test_marker_with_the_same_epoch_keeps_sequences() -> None:
     producers = ProducerStateManager()
     producers.update(header(0, 0, txn=True), T0)
     end(producers, 3, ControlType.ABORT, epoch=0)
     assert producers.check(header(0, 3)) is None
 
 
-def test_the_oldest_open_transaction() -> None:
+def test_last_stable_offset_follows_the_oldest_open_transaction() -> None:
     producers = ProducerStateManager()
     for pid, offset in ((1, 10), (2, 20), (3, 30)):
         producers.update(header(offset, 0, pid=pid, txn=True), T0)
@@ -99,7 +99,7 @@ def test_the_oldest_open_transaction() -> None:
     assert producers.first_open is None
 
 
-def test_a_snapshot_keeps_what_counts() -> None:
+def test_producer_state_round_trips_through_a_snapshot() -> None:
     producers = ProducerStateManager()
     producers.update(header(50, MAX_SEQUENCE - 1, pid=2, txn=True), T0)
     producers.update(header(20, 0, pid=1, txn=True), T0)
@@ -111,7 +111,7 @@ def test_a_snapshot_keeps_what_counts() -> None:
     assert known.first_offset == 50
 
 
-def test_silent_producers_are_forgotten_but_for_open_transactions() -> None:
+def test_idle_producers_expire_unless_a_transaction_is_open() -> None:
     producers = ProducerStateManager()
     producers.update(header(0, 0, pid=1), T0)
     producers.update(header(3, 0, pid=2, txn=True), T0)

@@ -1,4 +1,4 @@
-"""Answers that a stop swallowed: every batch that a client may send again is known, whatever lies in between."""
+"""Every batch that a client may resend after a shutdown is recognized as a duplicate."""
 
 from pathlib import Path
 
@@ -25,43 +25,43 @@ def reopened(place: Place, epoch: int) -> Log:
 
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("rolled_before", range(6))
-def test_five_batches_are_known_over_a_roll_and_a_start(rolled_before: int, clean: bool, tmp_path: Path) -> None:
+def test_five_duplicates_are_detected_after_a_roll_and_restart(rolled_before: int, clean: bool, tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
-    told = []
+    offsets = []
     for number in range(7):
         if number == 7 - rolled_before:
             log.roll()
-        told.append(append(log, number)[0])
+        offsets.append(append(log, number)[0])
         append(log, number, pid=6)
     directory.close(clean=clean)
     log = reopened(place, 1)
     for number in range(2, 7):
-        assert append(log, number) == (told[number], True)
+        assert append(log, number) == (offsets[number], True)
     with pytest.raises(OutOfOrderSequence):
         append(log, 1)
     assert append(log, 7) == (log.log_end - COUNT, False)
 
 
-def test_the_look_back_goes_over_several_segments_and_starts(tmp_path: Path) -> None:
+def test_history_is_restored_across_several_segments_and_restarts(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
-    told = []
+    offsets = []
     for number in range(5):
-        told.append(append(log, number)[0])
+        offsets.append(append(log, number)[0])
         log.roll()
         directory.close(clean=number % 2 == 0)
         directory = place.open()
         log = directory.logs[TP]
         log.begin(number + 1, 0)
     for number in range(5):
-        assert append(log, number) == (told[number], True)
+        assert append(log, number) == (offsets[number], True)
     directory.close(clean=False)
 
 
-def test_the_look_back_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_search_is_limited_to_the_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producer_history, "TAIL_BYTES", 1000)
     place = Place(tmp_path)
     directory = place.open()
@@ -75,7 +75,7 @@ def test_the_look_back_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert [append(log, number, pid=6)[1] for number in (98, 99)] == [True, True]
 
 
-def test_damage_ends_the_look_back(tmp_path: Path) -> None:
+def test_corruption_ends_the_history_search(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)

@@ -1,4 +1,4 @@
-"""After an unclean stop: Kafka's own recordings of a killed and of a damaged broker, and what we made safer."""
+"""Recovery after an unclean shutdown, compared with recordings of a killed and of a corrupted Kafka broker."""
 
 from pathlib import Path
 
@@ -52,23 +52,23 @@ def test_a_killed_broker_recovers_to_kafkas_files(tmp_path: Path) -> None:
 CUT = {
     "torn-tail", "garbage-tail", "flip-last", "flip-mid", "batch-longer-than-file", "undecided-txn-torn",
 }  # fmt: skip
-"""Kinds whose bytes are cut and set aside; a tail of zeros is cut, too, but zeros are not kept."""
+"""The kinds whose bytes are truncated and quarantined. A tail of zeros is truncated too, but not kept."""
 OURS, KAFKAS = "only we have it", "only Kafka has it"
 NOT_LIKE_KAFKA = {
     "no-index": (
-        "Kafka reads the segment without index again and forgets the snapshots behind it; we keep them",
+        "Kafka rescans the segment without an index and deletes the later snapshots; we keep them",
         {"00000000000000000105.snapshot": OURS, "00000000000000000135.snapshot": OURS},
     ),
     "leftover-deleted": (
-        "Kafka drops the snapshot at log start; it is the producers' memory of all that has gone",
+        "Kafka deletes the snapshot at the log start offset; we keep it for the producers of deleted segments",
         {"00000000000000000035.snapshot": OURS},
     ),
     "no-timeindex": (
-        "Kafka makes an empty file, and look-ups by time answer -1 from then on; we rebuild it",
+        "Kafka creates an empty file, so that time lookups return -1; we rebuild it",
         {"00000000000000000035.timeindex": "48 bytes, Kafka 0"},
     ),
     "flip-mid": (
-        "Kafka throws away every segment behind the broken batch; we cut the one segment and keep the others",
+        "Kafka deletes every segment after the corrupt batch; we truncate one segment and keep the others",
         {
             "00000000000000000035.index": "8 bytes, Kafka 2048",
             "00000000000000000035.timeindex": "12 bytes, Kafka 2040",
@@ -83,11 +83,11 @@ NOT_LIKE_KAFKA = {
         },
     ),
 }
-"""Files that differ from Kafka's after the start, and why they do; every other file of every kind is the same."""
+"""The files that differ from Kafka's after startup, with the reason. All others are identical."""
 KINDS = sorted(path.name[len("rd-") : -len("-0")] for path in partitions("kafka", "damaged"))
 
 
-def test_all_kinds_of_damage_are_looked_at() -> None:
+def test_all_recorded_kinds_of_corruption_are_covered() -> None:
     assert len(KINDS) == 24  # 23 kinds and a control
     assert set(NOT_LIKE_KAFKA) | CUT < set(KINDS)
 
@@ -107,7 +107,7 @@ def test_damage_is_repaired_as_kafka_does(kind: str, tmp_path: Path) -> None:
 
 
 def compared(ours: Path, want: Path) -> dict[str, str]:
-    """How each file that differs does."""
+    """Describe each file that differs."""
     found = {}
     for name in differing(ours, want):
         mine, theirs = read(ours / name), read(want / name)
@@ -118,8 +118,8 @@ def compared(ours: Path, want: Path) -> dict[str, str]:
     return found
 
 
-def test_a_broken_middle_keeps_all_that_is_good(tmp_path: Path) -> None:
-    """Kafka throws every later segment away; we cut the broken one only and set the bytes aside."""
+def test_corruption_in_the_middle_keeps_later_segments(tmp_path: Path) -> None:
+    """Kafka deletes every later segment. tierd truncates only the corrupt one and quarantines the bytes."""
     place = Place(tmp_path)
     directory = place.adopt("damaged", "rd-flip-mid")
     log = directory.logs[TopicPartition("rd-flip-mid", 0)]
@@ -133,7 +133,7 @@ def test_a_broken_middle_keeps_all_that_is_good(tmp_path: Path) -> None:
     assert log_bytes(log) == b"".join(whole[name] for name in sorted(whole))
     directory.close(clean=True)
     again = place.open()
-    assert again.logs[log.name].gaps == ((45, 70),), "a later start, clean or not, still knows"
+    assert again.logs[log.name].gaps == ((45, 70),), "the gap survives a restart"
     again.logs[log.name].move_log_start(70)
     again.close(clean=True)
     assert place.open().logs[log.name].gaps == ()
@@ -156,7 +156,7 @@ def test_wrong_indexes_below_the_recovery_point_are_rebuilt(kind: str, tmp_path:
     assert late.timestamp_ms == found.timestamp_ms + 40_000
 
 
-def test_a_directory_without_partition_metadata_is_read_and_no_more(tmp_path: Path) -> None:
+def test_partition_without_metadata_is_read_only(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.adopt("damaged", "rd-no-partition-metadata")
     tp = TopicPartition("rd-no-partition-metadata", 0)
@@ -195,7 +195,7 @@ def test_nothing_is_lost_when_the_process_dies(tmp_path: Path) -> None:
     log = place.new_log(directory)
     written = fill(log)
     assert len(log.closed()) > 2
-    directory.close(clean=False)  # nothing is flushed or trimmed: what a kill leaves
+    directory.close(clean=False)  # nothing is flushed or trimmed, as after a kill
     again = place.open().logs[TP]
     assert (again.log_end, again.cuts) == (120, [])
     assert log_bytes(again) == written
@@ -206,7 +206,7 @@ def test_nothing_is_lost_when_the_process_dies(tmp_path: Path) -> None:
         again.append(batch(3, producer=(5, -1, 0)), now_ms=T0)
 
 
-def test_an_unclean_start_gives_the_same_files_as_a_clean_stop(tmp_path: Path) -> None:
+def test_recovery_gives_the_same_files_as_a_clean_shutdown(tmp_path: Path) -> None:
     clean, killed = Place(tmp_path / "clean"), Place(tmp_path / "killed")
     for place, cleanly in ((clean, True), (killed, False)):
         directory = place.open()
@@ -217,7 +217,7 @@ def test_an_unclean_start_gives_the_same_files_as_a_clean_stop(tmp_path: Path) -
     assert differing(clean.data / f"{TP}", killed.data / f"{TP}") == set()
 
 
-def test_only_segments_from_the_recovery_point_on_are_read_again(tmp_path: Path) -> None:
+def test_only_segments_from_the_recovery_point_are_scanned(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -233,7 +233,7 @@ def test_only_segments_from_the_recovery_point_on_are_read_again(tmp_path: Path)
     broken[200] ^= 1
     first.write_bytes(broken)
     again = place.open().logs[TP]
-    assert again.cuts == []  # it lies below the recovery point: scrub will find it
+    assert again.cuts == []  # the corruption is below the recovery point, where only a scrub finds it
     assert again.log_end == 120
 
 
@@ -277,8 +277,8 @@ def test_producers_survive_without_any_snapshot(clean: bool, tmp_path: Path) -> 
     assert bases <= snapshots
 
 
-def test_a_half_done_eviction_leaves_no_hole(tmp_path: Path) -> None:
-    """Renames that were to go oldest first, but of which a later one is on the disk and an earlier one is not."""
+def test_interrupted_eviction_leaves_no_hole(tmp_path: Path) -> None:
+    """The renames were issued oldest first, but only a later one reached the disk."""
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -296,7 +296,7 @@ def test_a_half_done_eviction_leaves_no_hole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("marked", [(0,), (0, 1)])
-def test_a_removal_from_the_oldest_on_is_finished(marked: tuple[int, ...], tmp_path: Path) -> None:
+def test_interrupted_deletion_of_the_oldest_segments_is_finished(marked: tuple[int, ...], tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -310,8 +310,8 @@ def test_a_removal_from_the_oldest_on_is_finished(marked: tuple[int, ...], tmp_p
     assert not list((place.data / f"{TP}").glob("*.deleted"))
 
 
-def test_what_compaction_has_replaced_does_not_come_back(tmp_path: Path) -> None:
-    """Kafka marks all segments that a cleaned one was made of; the topic's policy may not be known here."""
+def test_segments_replaced_by_compaction_are_not_restored(tmp_path: Path) -> None:
+    """Kafka marks all source segments of a compacted one as deleted. The topic's policy may be unknown here."""
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -330,7 +330,7 @@ def test_what_compaction_has_replaced_does_not_come_back(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("recording", ["killed", "final"])
-def test_holes_of_compaction_are_no_loss_even_when_the_policy_is_not_known(recording: str, tmp_path: Path) -> None:
+def test_compaction_holes_are_not_gaps_even_if_the_policy_is_unknown(recording: str, tmp_path: Path) -> None:
     place = Place(tmp_path)
     copy_recording(recording, place.data, "compacted")
     directory = place.open(settings=SMALL)
@@ -341,7 +341,7 @@ def test_holes_of_compaction_are_no_loss_even_when_the_policy_is_not_known(recor
     directory.close(clean=False)
 
 
-def test_what_was_lost_while_nobody_knew_the_topic_is_known_later(tmp_path: Path) -> None:
+def test_gap_recorded_without_a_topic_id_is_kept_once_the_id_is_known(tmp_path: Path) -> None:
     place, tp = Place(tmp_path), TopicPartition("rd-flip-mid", 0)
     copy_recording("damaged", place.data, tp.topic)
     metadata = place.data / str(tp) / "partition.metadata"

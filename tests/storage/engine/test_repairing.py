@@ -1,4 +1,4 @@
-"""Damage that a thread repairs, and what happens to the log and its files meanwhile."""
+"""Background repairs, and concurrent operations on the log and its files."""
 
 import os
 import shutil
@@ -26,7 +26,7 @@ SETTINGS = replace(SMALL, file_delete_delay_ms=0)
 
 
 class Thread:
-    """The thread that repairs, at work only when a test says so."""
+    """A fake repair thread that runs only when the test calls `work`."""
 
     def __init__(self, directory: LogDirectory) -> None:
         self.waiting: list[RepairTask] = []
@@ -34,12 +34,12 @@ class Thread:
         self._repairs.hand_over = self.waiting.append
 
     def work(self, meanwhile: Callable[[], object] = lambda: None) -> None:
-        """Repair; *meanwhile* comes before the loop takes it in."""
+        """Run the next repair. *meanwhile* runs before the event loop's step."""
         repair = self.waiting.pop(0)
         try:
-            take_in = repair.work()
+            apply = repair.work()
             meanwhile()
-            take_in()
+            apply()
         except (CorruptFile, DiskFull, OSError) as error:
             self._repairs.end(repair, error)
         else:
@@ -47,7 +47,7 @@ class Thread:
 
 
 class Damaged:
-    """A log whose second segment is 100 bytes short: its last batch, two records, is `gap`."""
+    """A log whose second segment is 100 bytes short. `gap` covers the two records of its last batch."""
 
     def __init__(self, root: Path) -> None:
         self.place = Place(root, SETTINGS)
@@ -95,25 +95,25 @@ def without(gap: tuple[int, int], end: int) -> list[int]:
     return [offset for offset in range(0, end, 2) if not gap[0] <= offset < gap[1]]
 
 
-def begun(damaged: Damaged, offset: int | None = None) -> None:
-    """A read has met the damage: it has to wait, and whoever comes after it, too."""
+def start_repair(damaged: Damaged, offset: int | None = None) -> None:
+    """Start the repair with a read, and check that this read and the next both have to wait."""
     for _ in range(2):
         with pytest.raises(RepairInProgress):
             slice_bytes(damaged.log, damaged.base if offset is None else offset)
     assert len(damaged.thread.waiting) == 1
 
 
-def through(damaged: Damaged, meanwhile: Callable[[], object] = lambda: None) -> None:
-    """All repairs that are left: of the index, then of the log."""
+def finish_repairs(damaged: Damaged, meanwhile: Callable[[], object] = lambda: None) -> None:
+    """Run all remaining repairs: first of the index, then of the log."""
     while damaged.thread.waiting:
         damaged.thread.work(meanwhile)
         with suppress(RepairInProgress, OffsetOutOfRange, FileNotFoundError):
             slice_bytes(damaged.log, damaged.base)
 
 
-def test_all_else_goes_on_meanwhile(damaged: Damaged) -> None:
+def test_appends_and_other_reads_continue_during_a_repair(damaged: Damaged) -> None:
     log = damaged.log
-    begun(damaged)
+    start_repair(damaged)
     segments = len(log.closed())
 
     def meanwhile() -> None:
@@ -123,7 +123,7 @@ def test_all_else_goes_on_meanwhile(damaged: Damaged) -> None:
         with pytest.raises(RepairInProgress):
             slice_bytes(log, damaged.base)
 
-    through(damaged, meanwhile)
+    finish_repairs(damaged, meanwhile)
     assert len(log.closed()) > segments, "it has rolled"
     assert bases(log) == without(damaged.gap, log.log_end)
     assert (log.gaps, len(log.cuts), damaged.left(), log.repairing) == ((damaged.gap,), 1, [], False)
@@ -133,37 +133,37 @@ def test_all_else_goes_on_meanwhile(damaged: Damaged) -> None:
     assert (bases(again), again.gaps, again.cuts) == (without(damaged.gap, log.log_end), (damaged.gap,), [])
 
 
-def test_a_segment_that_is_dropped_meanwhile(damaged: Damaged) -> None:
-    begun(damaged)
+def test_repair_is_discarded_if_the_segment_is_deleted(damaged: Damaged) -> None:
+    start_repair(damaged)
     stop = damaged.ranges[1][1]
-    through(damaged, lambda: damaged.log.move_log_start(stop))
+    finish_repairs(damaged, lambda: damaged.log.move_log_start(stop))
     assert bases(damaged.log) == list(range(stop, 120, 2))
     assert (damaged.log.cuts, damaged.left()) == ([], [])
     damaged.directory.purge()
     assert not list(damaged.path(Suffix.LOG).parent.glob(f"{damaged.base:020d}*"))
 
 
-def test_a_log_that_is_deleted_meanwhile_and_one_that_gets_its_name(damaged: Damaged) -> None:
-    begun(damaged)
+def test_repair_does_not_touch_a_recreated_partition(damaged: Damaged) -> None:
+    start_repair(damaged)
     fresh: list[Log] = []
 
-    def anew() -> None:
+    def recreate() -> None:
         if not fresh:
             damaged.directory.remove(TP)
             fresh.append(damaged.place.new_log(damaged.directory))
             fill(fresh[0], 3)
 
     repair = damaged.thread.waiting[0]
-    through(damaged, anew)
-    damaged.thread.waiting.append(repair)  # or it comes to it only now
+    finish_repairs(damaged, recreate)
+    damaged.thread.waiting.append(repair)  # the thread may also start only after the deletion
     damaged.thread.work()
     assert (bases(fresh[0]), damaged.left()) == ([0, 2, 4], [])
     assert [path.name for path in damaged.path(Suffix.LOG).parent.glob("*.log")] == [f"{0:020d}.log"]
 
 
-def test_another_file_of_that_name_is_left_alone(damaged: Damaged) -> None:
-    """As when a cleaning puts its own in the segment's place."""
-    begun(damaged)
+def test_repair_does_not_truncate_a_replaced_file(damaged: Damaged) -> None:
+    """Compaction may replace the file during the repair."""
+    start_repair(damaged)
     damaged.thread.work()
     with pytest.raises(RepairInProgress):
         slice_bytes(damaged.log, damaged.base)
@@ -180,8 +180,8 @@ def test_another_file_of_that_name_is_left_alone(damaged: Damaged) -> None:
     assert cut.segment.size_bytes < size
 
 
-def test_what_went_wrong_is_told_once_and_tried_again(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
-    begun(damaged)
+def test_repair_error_is_raised_once_and_the_repair_retried(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
+    start_repair(damaged)
     full = DiskFull("no room")
 
     def no_room(*_: object) -> None:
@@ -192,34 +192,34 @@ def test_what_went_wrong_is_told_once_and_tried_again(damaged: Damaged, monkeypa
         damaged.thread.work()
     with pytest.raises(DiskFull, match="no room"):
         slice_bytes(damaged.log, damaged.base)
-    begun(damaged)
-    through(damaged)
+    start_repair(damaged)
+    finish_repairs(damaged)
     assert bases(damaged.log) == without(damaged.gap, 120)
     assert damaged.log.gaps == (damaged.gap,)
 
 
-def test_a_loss_that_only_the_old_index_tells_of_is_noted_before_that_goes(tmp_path: Path) -> None:
+def test_gap_is_recorded_before_the_index_that_reveals_it_is_replaced(tmp_path: Path) -> None:
     damaged = Damaged(tmp_path)
     path = damaged.path(Suffix.LOG)
     _, header = next(iter_batches(path.read_bytes()))
     os.truncate(path, 11 * header.size_bytes)
-    for dies_at in (1, 2):  # repairs that are done when the process is killed
+    for dies_at in (1, 2):  # determines how many repairs finish before the kill
         damaged.open()
-        begun(damaged)
+        start_repair(damaged)
         for _ in range(dies_at - 1):
             damaged.thread.work()
             with suppress(RepairInProgress):
                 slice_bytes(damaged.log, damaged.base)
         damaged.directory.close(clean=False)
     damaged.open()
-    begun(damaged)
-    through(damaged)
+    start_repair(damaged)
+    finish_repairs(damaged)
     gap = (damaged.base + 22, damaged.ranges[1][1])
     assert (bases(damaged.log), damaged.log.gaps) == (without(gap, 120), (gap,))
 
 
 @pytest.mark.parametrize("more", [3, 20])
-def test_the_active_segment_grows_or_closes_while_its_index_is_made_again(more: int, tmp_path: Path) -> None:
+def test_active_segment_grows_or_rolls_during_an_index_rebuild(more: int, tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     fill(place.new_log(directory), 10)
@@ -238,7 +238,7 @@ def test_the_active_segment_grows_or_closes_while_its_index_is_made_again(more: 
     thread.work(lambda: fill(log, more))
     assert bool(log.closed()) == (more == 20)
     for offset in range(log.log_end):
-        if log.closed():  # what was made lacks its end: once more
+        if log.closed():  # the rebuilt index is incomplete, so it is rebuilt again
             with suppress(RepairInProgress):
                 slice_bytes(log, offset, 1)
             while thread.waiting:
@@ -252,7 +252,7 @@ def test_the_active_segment_grows_or_closes_while_its_index_is_made_again(more: 
     assert log_bytes(place.open().logs[TP]) == whole
 
 
-def test_a_transaction_index_is_made_again_in_the_thread(tmp_path: Path) -> None:
+def test_txn_index_is_rebuilt_in_the_background(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -274,7 +274,7 @@ def test_a_transaction_index_is_made_again_in_the_thread(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_a_stop_at_any_step_loses_and_doubles_nothing(power: bool, tmp_path: Path) -> None:
+def test_crash_at_any_repair_step_loses_and_duplicates_nothing(power: bool, tmp_path: Path) -> None:
     template = Damaged(tmp_path / "template")
     for dies_at in count(1):
         damaged = template.copied(tmp_path / f"{dies_at}")
@@ -284,7 +284,7 @@ def test_a_stop_at_any_step_loses_and_doubles_nothing(power: bool, tmp_path: Pat
         try:
             with suppress(RepairInProgress):
                 slice_bytes(damaged.log, damaged.base)
-            through(damaged)
+            finish_repairs(damaged)
         except PowerCut:
             pass
         over = disk.steps < dies_at

@@ -1,4 +1,4 @@
-"""Closed segments below the recovery point that are not what their names say: found at their first use."""
+"""Corrupt closed segments below the recovery point are detected on first use."""
 
 import inspect
 import os
@@ -21,7 +21,7 @@ TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 
 
 def stopped(root: Path) -> tuple[Place, bytes, list[tuple[int, int]]]:
-    """A log stopped cleanly: its bytes, and [base, next base) of each closed segment."""
+    """Shut a log down cleanly. Return its bytes and the offset range of each closed segment."""
     place = Place(root, TIERED)
     directory = place.open()
     log = place.new_log(directory)
@@ -38,14 +38,14 @@ def log_file(place: Place, base: int) -> Path:
 
 
 def torn(root: Path) -> tuple[Place, bytes, tuple[int, int], int]:
-    """The second segment is 100 bytes short: with it goes its last batch, two records."""
+    """Truncate the second segment by 100 bytes, which destroys its last batch of two records."""
     place, whole, ranges = stopped(root)
     path = log_file(place, ranges[1][0])
     os.truncate(path, path.stat().st_size - 100)
     return place, whole, (ranges[1][1] - 2, ranges[1][1]), ranges[1][0]
 
 
-def test_a_torn_end_is_cut_and_named(tmp_path: Path) -> None:
+def test_torn_segment_is_truncated_and_the_gap_recorded(tmp_path: Path) -> None:
     place, _, gap, base = torn(tmp_path)
     directory = place.open()
     log = directory.logs[TP]
@@ -61,7 +61,7 @@ def test_a_torn_end_is_cut_and_named(tmp_path: Path) -> None:
     assert (log_bytes(again), again.gaps, again.cuts) == (sent, (gap,), [])
 
 
-def test_a_torn_end_is_left_to_a_bucket_that_has_it(tmp_path: Path) -> None:
+def test_torn_segment_is_read_from_the_bucket_if_it_has_it(tmp_path: Path) -> None:
     place, whole, gap, _ = torn(tmp_path)
     log = place.open().logs[TP]
     log.begin(1, 0)
@@ -72,7 +72,7 @@ def test_a_torn_end_is_left_to_a_bucket_that_has_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("indexed", [True, False])
-def test_a_segment_that_lies_in_another_is_set_aside(indexed: bool, tmp_path: Path) -> None:
+def test_segment_contained_in_another_is_quarantined(indexed: bool, tmp_path: Path) -> None:
     place, whole, ranges = stopped(tmp_path)
     base = ranges[1][0]
     raw = log_file(place, base).read_bytes()
@@ -87,7 +87,7 @@ def test_a_segment_that_lies_in_another_is_set_aside(indexed: bool, tmp_path: Pa
     assert copy.name in place.set_aside_files()
 
 
-def test_what_reaches_into_the_next_segment_is_cut(tmp_path: Path) -> None:
+def test_overlap_with_the_next_segment_is_truncated(tmp_path: Path) -> None:
     place, whole, ranges = stopped(tmp_path)
     first, second = (log_file(place, ranges[i][0]) for i in (1, 2))
     _, header = next(iter(iter_batches(second.read_bytes())))
@@ -99,7 +99,7 @@ def test_what_reaches_into_the_next_segment_is_cut(tmp_path: Path) -> None:
 
 
 def ends_with_a_batch(path: Path) -> int:
-    """Cut off in front of its last batches: all that is left is whole."""
+    """Truncate at a batch boundary, so that the rest is intact."""
     position, header = list(iter_batches(path.read_bytes()))[-2]
     os.truncate(path, position)
     return header.base_offset
@@ -116,14 +116,14 @@ def gone(path: Path) -> int:
 
 
 def overwritten(path: Path) -> int:
-    """It holds what a later segment does; what lies in between is not in it."""
+    """Replace the contents with those of a later, non-adjacent segment."""
     path.write_bytes(sorted(path.parent.glob("*.log"))[4].read_bytes())
     return int(path.stem)
 
 
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("damage", [ends_with_a_batch, emptied, gone, overwritten])
-def test_a_loss_that_only_the_indexes_tell_of_is_named(
+def test_loss_revealed_only_by_the_indexes_is_recorded(
     damage: Callable[[Path], int], clean: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     place, _, ranges = stopped(tmp_path)
@@ -144,8 +144,8 @@ def test_a_loss_that_only_the_indexes_tell_of_is_named(
 
 
 @pytest.mark.parametrize("steps", range(8))
-def test_an_index_that_compaction_has_left_tells_of_no_loss(steps: int, tmp_path: Path) -> None:
-    """A stop came while the old files got their marks; another one, before all of them were gone."""
+def test_indexes_left_by_compaction_do_not_indicate_a_loss(steps: int, tmp_path: Path) -> None:
+    """One crash interrupts renaming the old files, and a second one interrupts removing them."""
     place, _, ranges = stopped(tmp_path)
     path = log_file(place, ranges[2][0])
     deleted = path.with_name(f"{path.name}.deleted")
@@ -164,8 +164,8 @@ def test_an_index_that_compaction_has_left_tells_of_no_loss(steps: int, tmp_path
 
 
 @pytest.mark.parametrize("at", [1, -1])
-def test_a_segment_of_another_place_is_a_loss_where_it_is_read_again(at: int, tmp_path: Path) -> None:
-    """It holds what the active one does; the last closed one may then be all that is left."""
+def test_misplaced_segment_is_a_gap_after_recovery(at: int, tmp_path: Path) -> None:
+    """A closed segment has the active one's contents. If it is the last closed one, the two are swapped."""
     place, _, ranges = stopped(tmp_path)
     start, stop = ranges[at]
     (place.data / CLEAN_SHUTDOWN).unlink()
@@ -183,8 +183,8 @@ def test_a_segment_of_another_place_is_a_loss_where_it_is_read_again(at: int, tm
     assert (log.gaps, log.log_end) == (((start, stop),), (120 if at > 0 else stop) + 2)
 
 
-def test_a_hole_between_whole_segments_is_passed_over(tmp_path: Path) -> None:
-    """Compaction leaves such holes, and nobody knows what was compacted before it was adopted."""
+def test_hole_between_intact_segments_is_not_a_gap(tmp_path: Path) -> None:
+    """Compaction leaves such holes, and an adopted topic may have been compacted earlier."""
     place, _, ranges = stopped(tmp_path)
     for path in (place.data / f"{TP}").glob(f"{ranges[2][0]:020d}.*"):
         path.unlink()
@@ -195,14 +195,14 @@ def test_a_hole_between_whole_segments_is_passed_over(tmp_path: Path) -> None:
     assert (log.gaps, log.local_start) == ((), 0)
 
 
-def test_whole_segments_are_left_as_they_are(tmp_path: Path) -> None:
+def test_intact_segments_are_unchanged(tmp_path: Path) -> None:
     place, whole, _ = stopped(tmp_path)
     log = place.open().logs[TP]
     assert log_bytes(log) == whole
     assert (log.gaps, log.cuts, place.set_aside_files()) == ((), [], [])
 
 
-def test_a_folder_in_the_place_of_an_index_is_moved_away(tmp_path: Path) -> None:
+def test_directory_with_the_name_of_an_index_is_renamed(tmp_path: Path) -> None:
     place, whole, ranges = stopped(tmp_path)
     index = log_file(place, ranges[1][0]).with_suffix(".index")
     index.unlink()
@@ -212,7 +212,7 @@ def test_a_folder_in_the_place_of_an_index_is_moved_away(tmp_path: Path) -> None
     assert (index.parent / f"{index.name}.no-file").is_dir()
 
 
-def test_a_log_start_beyond_the_end_is_said_to_be_that(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_start_beyond_the_log_end_resets_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     place, _, _ = stopped(tmp_path)
     (place.data / "log-start-offset-checkpoint").write_text("0\n1\nt 0 1000\n")
     log = place.open().logs[TP]
@@ -223,17 +223,15 @@ def test_a_log_start_beyond_the_end_is_said_to_be_that(tmp_path: Path, caplog: p
 
 
 _DEEP = 100
-"""So much deeper than now Python may call itself: enough for all that is no recursion."""
+"""The stack frames allowed beyond the current depth, which suffices for code without recursion."""
 
 
 class WithoutSync(PosixDisk):
-    """For very many small files: the power stays on here."""
+    """Skips fsync, to speed up a test with many small files and no power cut."""
 
-    def fsync_file(self, path: Path) -> None:
-        """Nobody asks."""
+    def fsync_file(self, path: Path) -> None: ...
 
-    def fsync_dir(self, path: Path) -> None:
-        """Nobody asks."""
+    def fsync_dir(self, path: Path) -> None: ...
 
 
 @pytest.fixture
@@ -244,8 +242,8 @@ def shallow() -> Iterator[None]:
     sys.setrecursionlimit(limit)
 
 
-def test_very_many_segments_in_a_row_may_have_lost_all_they_had(tmp_path: Path, shallow: None) -> None:
-    """Only their indexes tell of them."""
+def test_long_run_of_emptied_segments_needs_no_recursion(tmp_path: Path, shallow: None) -> None:
+    """Only their indexes show that they had records."""
     place = Place(tmp_path, TIERED, disk=WithoutSync())
     directory = place.open()
     fill(place.new_log(directory), 2)

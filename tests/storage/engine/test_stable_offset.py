@@ -1,4 +1,4 @@
-"""Transactions in one log: what holds back the last stable offset, and what is remembered of aborted ones."""
+"""The last stable offset and the aborted transactions of one log."""
 
 from kit.logs import T0, Opened, batch, by_time, fill, slice_bytes
 from tierd.storage.format.batch import ControlType, encode_control_batch

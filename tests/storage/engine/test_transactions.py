@@ -1,4 +1,4 @@
-"""Transactions as one log sees them: who may write, how they end, who is fenced."""
+"""Transactional appends, markers and fencing in one log."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +25,7 @@ def transactional(sequence: int, epoch: int) -> memoryview:
     return batch(2, producer=(7, epoch, sequence), attributes=0x10)
 
 
-def test_the_end_of_a_transaction_is_written_once(log: Log) -> None:
+def test_marker_is_written_only_once(log: Log) -> None:
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)
     assert log.in_transaction(7, 0)
     assert not log.in_transaction(7, 1)
@@ -37,7 +37,7 @@ def test_the_end_of_a_transaction_is_written_once(log: Log) -> None:
     log.append(transactional(0, 1), now_ms=T0, in_transaction=True)
     with pytest.raises(ProducerFenced, match="is fenced; the log has 1"):
         log.end_transaction(7, 1, 4, commit=True, now_ms=T0, raised=True)
-    assert log.end_transaction(7, 1, 4, commit=True, now_ms=T0)  # a tool, or a client that raises no epochs
+    assert log.end_transaction(7, 1, 4, commit=True, now_ms=T0)  # an admin tool, or a client without epoch bumps
     assert (log.log_end, log.last_stable) == (6, 6)
     assert log.aborted(0, 6) == (AbortedTxn(7, 0),)
 
@@ -56,7 +56,7 @@ def test_zombies_are_fenced_by_the_marker(log: Log) -> None:
     assert log.log_end == 3
 
 
-def test_the_decision_of_the_own_coordinator_gets_through_a_later_epoch(log: Log) -> None:
+def test_own_coordinator_overrides_a_higher_coordinator_epoch(log: Log) -> None:
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)
     log.end_transaction(7, 0, 1000, commit=False, now_ms=T0)  # a tool
     log.append(transactional(2, 0), now_ms=T0, in_transaction=True)
@@ -67,14 +67,14 @@ def test_the_decision_of_the_own_coordinator_gets_through_a_later_epoch(log: Log
     assert (log.last_stable, log.aborted(0, 6)) == (6, (AbortedTxn(7, 0),))
 
 
-def test_a_marker_may_come_where_nothing_was_written(log: Log) -> None:
+def test_marker_without_data_is_accepted_and_fences(log: Log) -> None:
     assert log.end_transaction(8, 5, 0, commit=True, now_ms=T0)
     assert (log.log_end, log.last_stable, log.aborted(0, 1)) == (1, 1, ())
     with pytest.raises(ProducerFenced):
         log.append(batch(producer=(8, 4, 0), attributes=0x10), now_ms=T0, in_transaction=True)
 
 
-def test_a_batch_must_say_whether_it_belongs_to_the_transaction(log: Log) -> None:
+def test_transactional_flag_must_match_the_transaction_state(log: Log) -> None:
     with pytest.raises(TransactionRefused):
         log.append(transactional(0, 0), now_ms=T0)
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)
@@ -86,7 +86,7 @@ def test_a_batch_must_say_whether_it_belongs_to_the_transaction(log: Log) -> Non
     assert not log.append(batch(2, producer=(7, 0, 2)), now_ms=T0).duplicate
 
 
-def test_a_transaction_that_is_open_keeps_its_producer(log: Log) -> None:
+def test_open_transaction_prevents_producer_expiry(log: Log) -> None:
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)
     log.append(batch(producer=(8, 0, 0)), now_ms=T0)
     assert log.expire_producers(T0 + 1001, 1000) == 1
@@ -100,8 +100,8 @@ class ScarceDisk(PosixDisk):
         return self.free
 
 
-def test_a_transaction_can_be_ended_out_of_the_reserve(tmp_path: Path) -> None:
-    """Else what it holds back could never leave the disk."""
+def test_marker_may_use_the_disk_reserve(tmp_path: Path) -> None:
+    """Otherwise the segments that the transaction blocks could never be evicted."""
     disk = ScarceDisk()
     place = Place(tmp_path, disk=disk, reserve_bytes=1000)
     directory = place.open()

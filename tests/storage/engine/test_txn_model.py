@@ -1,4 +1,5 @@
-"""A log and a plain list take the same transactions, are killed and damaged, and must name the same aborts."""
+"""Model-based test: a log and a plain list get the same transactions, with kills and corruption, and must list the same
+aborts."""
 
 import os
 import shutil
@@ -22,7 +23,7 @@ Aborted = tuple[int, int, int]
 
 @dataclass
 class Transactions:
-    """The list."""
+    """The reference model."""
 
     end: int = 0
     open: dict[int, int] = field(default_factory=dict)
@@ -56,7 +57,7 @@ class Transactions:
 
 
 class TransactionModel(RuleBasedStateMachine):
-    """What is done to the log, and what must hold after each step."""
+    """The operations on the log, and the invariants after each."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -103,7 +104,7 @@ class TransactionModel(RuleBasedStateMachine):
 
     @rule(commits=st.lists(st.booleans(), min_size=2, max_size=6))
     def whole_segment(self, commits: list[bool]) -> None:
-        """Transactions one after the other; one that was open may go on into the next segment."""
+        """Write consecutive transactions. An open one may continue in the next segment."""
         for i, commit in enumerate(commits):
             self.write(3 + i % 3, 2, 100)
             if self.model.open:
@@ -133,7 +134,7 @@ class TransactionModel(RuleBasedStateMachine):
     @precondition(lambda self: self.model.aborted and self.disk.dies_at is None)
     @rule(which=st.integers(0, 5), left=st.integers(0, 33))
     def an_index_is_damaged(self, which: int, left: int) -> None:
-        """Between two runs; the active segment's as well."""
+        """Truncate a `.txnindex`, possibly the active segment's, between two runs."""
         self.directory.close(clean=True)
         indexes = sorted(self.log.directory.glob("*.txnindex"))
         if indexes:
@@ -148,7 +149,7 @@ class TransactionModel(RuleBasedStateMachine):
         self.log.begin((self.log.epochs[-1].epoch if self.log.epochs else 0) + 1, 0)
 
     @rule(start=st.floats(0, 1), length=st.integers(0, 40))
-    def look(self, start: float, length: int) -> None:
+    def list_aborted(self, start: float, length: int) -> None:
         at = int(self.model.end * start)
         assert self.log.aborted(at, at + length) == self.model.within(at, at + length)
 

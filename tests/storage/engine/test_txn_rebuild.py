@@ -1,4 +1,4 @@
-"""A `.txnindex` that is damaged is made again from the log: readers see what they saw."""
+"""A corrupt `.txnindex` is rebuilt from the log, so that consumers see the same aborts."""
 
 import json
 import os
@@ -19,7 +19,7 @@ from tierd.storage.view import AbortedTxn
 
 
 def write_transactions(log: Log, *, segments: int = 4) -> None:
-    """Three producers take turns, two of three transactions are aborted; some reach over the end of a segment."""
+    """Write transactions of three producers. Two in three are aborted, and some span segments."""
     sequences, epochs = {7: 0, 8: 0, 9: 0}, dict.fromkeys((7, 8, 9), 0)
     ended = 0
     for turn in range(10_000):
@@ -69,7 +69,7 @@ def damaged(opened: Opened) -> Opened:
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
-def test_a_damaged_index_is_made_again_on_first_use(damaged: Opened, kind: str) -> None:
+def test_corrupt_index_is_rebuilt_on_first_use(damaged: Opened, kind: str) -> None:
     log = damaged.log
     before, end = everything(log), log.log_end
     victim = sorted(log.directory.glob("*.txnindex"))[2]
@@ -87,7 +87,7 @@ def test_a_damaged_index_is_made_again_on_first_use(damaged: Opened, kind: str) 
 
 
 @pytest.mark.parametrize("less_bytes", [3, ENTRY_BYTES])
-def test_of_the_active_segment_too(damaged: Opened, less_bytes: int) -> None:
+def test_truncated_index_of_the_active_segment_is_rebuilt(damaged: Opened, less_bytes: int) -> None:
     log = damaged.log
     before = everything(log)
     damaged.directory.close(clean=True)
@@ -99,7 +99,7 @@ def test_of_the_active_segment_too(damaged: Opened, less_bytes: int) -> None:
     assert victim.read_bytes() == good
 
 
-def test_what_was_open_at_the_start_is_found_without_the_snapshot(damaged: Opened) -> None:
+def test_rebuild_without_snapshots_replays_earlier_segments(damaged: Opened) -> None:
     log = damaged.log
     for path in log.directory.glob("*.snapshot"):
         path.unlink()
@@ -115,7 +115,7 @@ def test_what_was_open_at_the_start_is_found_without_the_snapshot(damaged: Opene
     assert spans
 
 
-def test_nothing_is_made_up_when_nobody_knows_what_was_open(damaged: Opened) -> None:
+def test_rebuild_fails_if_the_open_transactions_are_unknown(damaged: Opened) -> None:
     log = damaged.log
     gone, base = log.closed()[0], log.closed()[1].base
     for path in [*log.directory.glob("*.snapshot"), *log.directory.glob(f"{gone.base:020d}.*")]:
@@ -124,7 +124,7 @@ def test_nothing_is_made_up_when_nobody_knows_what_was_open(damaged: Opened) -> 
         find_aborted(log.directory, base, log.closed()[1].size_bytes)
 
 
-def test_an_index_is_read_once(damaged: Opened) -> None:
+def test_index_is_cached_after_the_first_read(damaged: Opened) -> None:
     log = damaged.again()
     before = everything(log)
     for path in log.directory.glob("*.txnindex"):
@@ -133,7 +133,7 @@ def test_an_index_is_read_once(damaged: Opened) -> None:
     assert slice_bytes(log, 0, committed=True)
 
 
-def test_one_that_vanishes_comes_back(damaged: Opened) -> None:
+def test_index_deleted_at_runtime_is_rebuilt(damaged: Opened) -> None:
     log = damaged.again()
     victim = sorted(log.directory.glob("*.txnindex"))[1]
     good = victim.read_bytes()
@@ -145,7 +145,7 @@ def test_one_that_vanishes_comes_back(damaged: Opened) -> None:
 
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("which", [0, 1, 2, -1])
-def test_one_that_is_missing_at_a_start_is_made_again(damaged: Opened, which: int, clean: bool) -> None:
+def test_index_missing_at_startup_is_rebuilt(damaged: Opened, which: int, clean: bool) -> None:
     log = damaged.log
     before = everything(log)
     flush(log)
@@ -159,7 +159,7 @@ def test_one_that_is_missing_at_a_start_is_made_again(damaged: Opened, which: in
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_an_entry_that_a_kill_has_taken_is_missed(damaged: Opened, clean: bool) -> None:
+def test_inventory_detects_a_missing_entry(damaged: Opened, clean: bool) -> None:
     log = damaged.log
     before = everything(log)
     flush(log)
@@ -167,7 +167,7 @@ def test_an_entry_that_a_kill_has_taken_is_missed(damaged: Opened, clean: bool) 
     victim = sorted(log.directory.glob("*.txnindex"))[1]
     good = victim.read_bytes()
     os.truncate(victim, len(good) - ENTRY_BYTES)
-    for again in (False, True):  # the second start finds it out although nobody has looked at the first
+    for again in (False, True):  # the second startup detects it although the index was not used after the first
         damaged.directory = damaged.place.open()
         if again:
             assert everything(damaged.directory.logs[TP]) == before
@@ -175,8 +175,8 @@ def test_an_entry_that_a_kill_has_taken_is_missed(damaged: Opened, clean: bool) 
     assert victim.read_bytes() == good
 
 
-def test_of_a_log_that_is_another_now_no_index_is_missed(damaged: Opened) -> None:
-    """A Kafka has cleaned it meanwhile."""
+def test_inventory_entry_is_ignored_if_the_segment_has_changed(damaged: Opened) -> None:
+    """Kafka has compacted the segment meanwhile."""
     log = damaged.log
     base = log.closed()[1].base
     damaged.directory.close(clean=True)
@@ -188,7 +188,7 @@ def test_of_a_log_that_is_another_now_no_index_is_missed(damaged: Opened) -> Non
     assert damaged.place.set_aside_files() == []
 
 
-def test_a_list_of_an_older_tierd_counts(damaged: Opened) -> None:
+def test_older_inventory_format_is_accepted(damaged: Opened) -> None:
     log = damaged.log
     before = everything(log)
     damaged.directory.close(clean=True)
@@ -200,25 +200,25 @@ def test_a_list_of_an_older_tierd_counts(damaged: Opened) -> None:
     assert {len(row) for row in json.loads(path.read_bytes())} == {4}
 
 
-def test_the_list_follows_the_segments_and_goes_with_the_log(damaged: Opened) -> None:
+def test_inventory_tracks_the_segments_and_is_deleted_with_the_log(damaged: Opened) -> None:
     log, folder = damaged.log, damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)
     flush(log)
     [path] = folder.iterdir()
 
-    def there() -> list[int]:
+    def on_disk() -> list[int]:
         return sorted(int(one.stem) for one in log.directory.glob("*.txnindex"))
 
     def listed() -> list[int]:
         return [base for base, *_ in json.loads(path.read_bytes())]
 
-    assert listed() == there() == [segment.base for segment in log.closed()]
+    assert listed() == on_disk() == [segment.base for segment in log.closed()]
     log.move_log_start(log.closed()[1].base)
     damaged.directory.close(clean=True)
-    assert listed() == there()
+    assert listed() == on_disk()
     path.write_text("[1, {}]")
     assert everything(damaged.again())
     damaged.directory.close(clean=True)
-    assert listed() == there()
+    assert listed() == on_disk()
     damaged.again()
     damaged.directory.remove(TP)
     assert not path.exists()

@@ -41,7 +41,7 @@ def test_start_is_refused_without_changing_a_file(tmp_path, clean, segment, batc
     assert contents(tmp_path) == before
 
 
-def test_recovery_does_not_cut_an_unknown_batch_inside_a_segment(tmp_path):
+def test_recovery_does_not_truncate_an_unknown_batch_inside_a_segment(tmp_path):
     place, logs = stopped_log(tmp_path, 40)
     set_magic_3(logs[0], slice(3, 4))
     (place.data / CLEAN_SHUTDOWN).unlink()

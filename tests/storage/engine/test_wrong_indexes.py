@@ -1,4 +1,4 @@
-"""An offset index whose entries ascend but lead nowhere: each use of one finds it out, and the log makes it again."""
+"""Index entries that are in order but do not match the log are detected on use, and the index is rebuilt."""
 
 import struct
 from dataclasses import replace
@@ -18,7 +18,7 @@ _ENTRY = struct.Struct(">ii")
 
 
 def wrong(log: Log, base: int, number: int, *, offset: int = 0, position: int = 0) -> None:
-    """Add to both numbers of one entry."""
+    """Add *offset* and *position* to the fields of one entry."""
     path = log.directory / segment_file(base, Suffix.INDEX)
     raw = bytearray(path.read_bytes())
     had = _ENTRY.unpack_from(raw, number * _ENTRY.size)
@@ -34,7 +34,7 @@ def reopened(place: Place) -> Log:
 
 @pytest.mark.parametrize("error", [{"position": 5}, {"offset": -1}])
 @pytest.mark.parametrize("number", [0, 2])
-def test_of_the_active_segment(number: int, error: dict[str, int], tmp_path: Path) -> None:
+def test_wrong_entry_of_the_active_segment_is_rebuilt(number: int, error: dict[str, int], tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -56,7 +56,7 @@ SPARSE = replace(SMALL, index_interval_bytes=600)
 
 
 def closed(place: Place) -> Log:
-    """One closed segment of single records, with a transaction that begins in its middle and is aborted behind it."""
+    """Write a closed segment of single records, with a transaction that starts in it and is aborted in the next."""
     directory = place.open()
     log = place.new_log(directory)
     for _ in range(8):
@@ -72,7 +72,7 @@ def closed(place: Place) -> Log:
     return log
 
 
-def test_where_a_read_is_cut(tmp_path: Path) -> None:
+def test_wrong_entry_does_not_change_where_a_read_ends(tmp_path: Path) -> None:
     place = Place(tmp_path, SPARSE)
     log = closed(place)
     (_, header), *_ = iter_batches((log.directory / segment_file(0, Suffix.LOG)).read_bytes())
@@ -83,8 +83,8 @@ def test_where_a_read_is_cut(tmp_path: Path) -> None:
         assert len(slice_bytes(log, 0, most)) == most // size * size
 
 
-def test_where_the_aborted_transactions_of_an_answer_end(tmp_path: Path) -> None:
-    """With the entry as it is, the answer would be thought to end before the transaction begins."""
+def test_wrong_entry_does_not_hide_an_aborted_transaction(tmp_path: Path) -> None:
+    """The corrupt entry suggests that the response ends before the transaction starts."""
     place = Place(tmp_path, SPARSE)
     log = closed(place)
     wrong(log, 0, 2, offset=-1)
@@ -96,9 +96,7 @@ def test_where_the_aborted_transactions_of_an_answer_end(tmp_path: Path) -> None
         assert last < 8 or [one.first_offset for one in found.aborted] == [8]
 
 
-def test_a_broken_log_is_not_read_through_again_for_each_who_asks(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_corrupt_log_triggers_only_one_index_rebuild(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     place = Place(tmp_path, SPARSE)
     log = closed(place)
     path = log.directory / segment_file(0, Suffix.LOG)
@@ -124,7 +122,7 @@ TIMES = {
 }
 
 
-def test_a_broken_batch_beside_a_wrong_time_is_no_repair_without_end(tmp_path: Path) -> None:
+def test_corrupt_batch_with_a_wrong_time_index_is_repaired_once(tmp_path: Path) -> None:
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
@@ -153,8 +151,8 @@ def test_a_broken_batch_beside_a_wrong_time_is_no_repair_without_end(tmp_path: P
 
 @pytest.mark.parametrize("number", [0, 1, -1])
 @pytest.mark.parametrize("kind", TIMES)
-def test_a_time_that_the_log_does_not_bear_out(kind: str, number: int, tmp_path: Path) -> None:
-    """It would hide records from who looks them up by time, and let retention take them early."""
+def test_wrong_time_index_entry_is_rebuilt(kind: str, number: int, tmp_path: Path) -> None:
+    """It would otherwise hide records from time lookups and let retention delete them early."""
     place = Place(tmp_path)
     directory = place.open()
     log = place.new_log(directory)

@@ -1,4 +1,4 @@
-"""Batch by batch, record by record and entry by entry, tierd reads what Kafka's own DumpLogSegments reads."""
+"""tierd decodes the same batches, records and index entries as Kafka's DumpLogSegments."""
 
 import re
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ PARTITIONS = sorted(path.name for path in CLEAN.iterdir() if path.is_dir())
 
 
 @pytest.mark.parametrize("partition", PARTITIONS)
-def test_batches_and_records(partition: str) -> None:
+def test_batches_and_records_match_kafkas_dump(partition: str) -> None:
     for path, lines in _sections(partition, "log"):
         ours = list(_log_lines(path))
         theirs = [line for line in lines if line.startswith(("baseOffset: ", "| offset: "))]  # values may span lines
@@ -33,13 +33,13 @@ def test_batches_and_records(partition: str) -> None:
 
 
 @pytest.mark.parametrize("partition", PARTITIONS)
-def test_indexes_and_snapshots(partition: str) -> None:
+def test_indexes_and_snapshots_match_kafkas_dump(partition: str) -> None:
     for path, lines in _sections(partition, "indexes"):
         assert list(_entry_lines(path)) == [re.sub(r" firstSequence: \S+", "", line) for line in lines]
 
 
 def _sections(partition: str, kind: str) -> Iterator[tuple[Path, list[str]]]:
-    """What Kafka printed for each file."""
+    """Yield each file with Kafka's output for it."""
     text = (golden("kafka") / "dump" / f"{partition}.{kind}.txt").read_text()
     parts = re.split(r"^Dumping clean/(\S+)\n", text, flags=re.MULTILINE)
     assert len(parts) > 1
@@ -48,7 +48,7 @@ def _sections(partition: str, kind: str) -> Iterator[tuple[Path, list[str]]]:
 
 
 def _log_lines(path: Path) -> Iterator[list[str]]:
-    """For each line of Kafka's the parts of it that we know."""
+    """Yield the expected fragments of each line of Kafka's output."""
     raw = path.read_bytes()
     base = int(path.stem)
     for position, header in scan_segment(lambda at, length: raw[at : at + length], len(raw), base, path.name):

@@ -1,4 +1,4 @@
-"""Batches in place: headers, patching, the broker's time, markers, building what Kafka's producer builds."""
+"""Batch headers, in-place patching, log append time, markers, and encoding as Kafka's producer does."""
 
 import dataclasses
 from pathlib import Path
@@ -38,7 +38,7 @@ def _batches(partition: str) -> list[tuple[bytes, BatchHeader]]:
 
 
 @pytest.mark.parametrize("partition", ["codec-none-0", "codec-lz4-0", "idempotent-0", "compacted-0", "txn-0"])
-def test_we_build_the_very_bytes_that_kafka_stored(partition: str) -> None:
+def test_encoded_batches_match_the_bytes_that_kafka_stored(partition: str) -> None:
     for raw, header in _batches(partition):
         if header.delete_horizon:
             continue
@@ -56,7 +56,7 @@ def test_we_build_the_very_bytes_that_kafka_stored(partition: str) -> None:
         assert built == raw
 
 
-def test_markers() -> None:
+def test_encoded_markers_match_the_bytes_that_kafka_stored() -> None:
     markers = [(raw, header) for raw, header in _batches("txn-0") if header.control]
     assert len(markers) == 48
     for raw, header in markers:
@@ -75,7 +75,7 @@ def test_markers() -> None:
         assert len(raw) == 78
 
 
-def test_the_brokers_time_touches_nothing_else() -> None:
+def test_log_append_time_changes_only_timestamp_flag_and_crc() -> None:
     """The topics `codec-zstd` and `logappend` got the same payloads, one with the broker's time."""
     for (sent, plain), (stored, header) in zip(_batches("codec-zstd-0"), _batches("logappend-0"), strict=False):
         assert sent[HEADER_BYTES:] == stored[HEADER_BYTES:]
@@ -90,7 +90,7 @@ def test_the_brokers_time_touches_nothing_else() -> None:
 
 
 def _crc_with(stored: bytes, plain: BatchHeader) -> int:
-    """The CRC of *stored* had it come from the producer of *plain* (ids lie inside the CRC)."""
+    """The CRC of *stored* had it come from the producer of *plain* (the CRC covers the ids)."""
     swapped = bytearray(stored)
     swapped[43:57] = _ids(plain)
     clear_log_append_bit(swapped, 0)
@@ -106,7 +106,7 @@ def _ids(header: BatchHeader) -> bytes:
     )
 
 
-def test_the_log_append_bit_comes_and_goes() -> None:
+def test_log_append_time_flag_is_set_and_cleared() -> None:
     raw = bytearray(b"other bytes before" + encode_batch([Record(0, 5, b"k", b"v")]))
     at = len(b"other bytes before")
     before = bytes(raw)
@@ -132,20 +132,20 @@ def test_the_log_append_bit_comes_and_goes() -> None:
         ({"size_bytes": -5}, "byte 7: batch size -5 is below"),
     ],
 )
-def test_headers_that_cannot_be(change: dict[str, int], reason: str) -> None:
+def test_invalid_headers_are_rejected(change: dict[str, int], reason: str) -> None:
     header = dataclasses.replace(parse_header(encode_batch([Record(0, 5)])), **change)
     with pytest.raises(CorruptFile, match=f"a.log: {reason}"):
         parse_header(b"1234567" + encode_header(header), 7, "a.log")
 
 
-def test_a_header_needs_its_61_bytes_only() -> None:
+def test_header_parses_from_exactly_61_bytes() -> None:
     raw = encode_batch([Record(0, 5, b"k" * 1000)])
     assert parse_header(raw[:HEADER_BYTES]).size_bytes == len(raw) == batch_size_at(raw)
     with pytest.raises(CorruptFile, match="truncated batch header"):
         parse_header(raw[: HEADER_BYTES - 1])
 
 
-def test_a_crc_is_of_the_whole_batch_in_place() -> None:
+def test_crc_covers_the_whole_batch() -> None:
     raw = encode_batch([Record(0, 5, b"key", b"value")])
     assert check_crc(b"xx" + raw + b"yy", 2, len(raw))
     assert not check_crc(raw, 0, len(raw) + 1)
@@ -156,7 +156,7 @@ def test_a_crc_is_of_the_whole_batch_in_place() -> None:
         assert check_crc(changed, 0, len(raw)) == (at == 16)  # the magic is not covered
 
 
-def test_a_walk_ends_at_the_first_batch_that_is_not_whole() -> None:
+def test_iteration_stops_at_a_truncated_batch() -> None:
     raw = encode_batch([Record(0, 5)]) + encode_batch([Record(1, 6)])
     batches = iter_batches(raw[:-1], "x")
     assert next(batches)[0] == 0
@@ -164,7 +164,7 @@ def test_a_walk_ends_at_the_first_batch_that_is_not_whole() -> None:
         next(batches)
 
 
-def test_control_records_of_unknown_types_come_as_they_are() -> None:
+def test_control_records_of_unknown_types_are_parsed() -> None:
     assert parse_control(Record(0, 0, b"\x00\x00\x00\x03", b"\x00\x00\x00\x00\x00\x07")) == (3, 7)
     assert parse_control(Record(0, 0, b"\x00\x00\x00\x02", None)) == (2, -1)
     with pytest.raises(CorruptFile, match="too short"):

@@ -1,4 +1,4 @@
-"""What other producers send decodes; what lies about its size costs nothing."""
+"""Streams from other producers decode, and malicious ones are rejected in bounded memory."""
 
 import tracemalloc
 
@@ -16,7 +16,7 @@ MIB = 1024 * 1024
 
 
 @pytest.mark.parametrize("codec", COMPRESSED)
-def test_streams_may_follow_one_another(codec: Codec) -> None:
+def test_concatenated_streams_are_decoded(codec: Codec) -> None:
     assert decompress(codec, compress(codec, PLAIN) + compress(codec, b"end")) == PLAIN + b"end"
 
 
@@ -33,12 +33,12 @@ def test_streams_may_follow_one_another(codec: Codec) -> None:
         (Codec.GZIP, compress(Codec.GZIP, PLAIN, level=9)),
     ],
 )
-def test_other_ways_to_write_them(codec: Codec, data: bytes) -> None:
+def test_framing_variants_are_decoded(codec: Codec, data: bytes) -> None:
     assert decompress(codec, data) == PLAIN
 
 
 @pytest.mark.parametrize("codec", COMPRESSED)
-def test_a_bomb_is_refused_before_it_goes_off(codec: Codec) -> None:
+def test_decompression_bomb_is_rejected_in_bounded_memory(codec: Codec) -> None:
     bomb = compress(codec, bytes(64 * MIB))
     tracemalloc.start()
     try:
@@ -50,7 +50,7 @@ def test_a_bomb_is_refused_before_it_goes_off(codec: Codec) -> None:
 
 
 @pytest.mark.parametrize("codec", COMPRESSED)
-def test_pieces_are_small(codec: Codec) -> None:
+def test_chunks_are_bounded(codec: Codec) -> None:
     assert (
         max(memoryview(piece).nbytes for piece in decompress_chunks(codec, compress(codec, bytes(4 * MIB))))
         <= CHUNK_BYTES
@@ -58,7 +58,7 @@ def test_pieces_are_small(codec: Codec) -> None:
 
 
 @pytest.mark.parametrize("codec", COMPRESSED)
-def test_a_cut_stream_is_no_end(codec: Codec) -> None:
+def test_truncated_stream_is_rejected(codec: Codec) -> None:
     data = compress(codec, PLAIN)
     empty_stream = 16 if codec is Codec.SNAPPY else 0
     for size in {*range(1, 40), len(data) // 2, len(data) - 1} - {empty_stream}:
@@ -66,11 +66,11 @@ def test_a_cut_stream_is_no_end(codec: Codec) -> None:
             decompress(codec, data[:size], where="here", position=9)
 
 
-def test_a_snappy_block_cannot_claim_what_it_does_not_hold() -> None:
+def test_snappy_block_with_an_impossible_size_is_rejected() -> None:
     with pytest.raises(CorruptFile, match="impossible size of 2147483647"):
         decompress(Codec.SNAPPY, b"\xff\xff\xff\xff\x07\x00\x00\x00")
 
 
-def test_unknown_codecs() -> None:
+def test_unknown_codec_is_rejected() -> None:
     with pytest.raises(CorruptFile, match="unknown compression codec 5"):
         decompress(5, b"x")

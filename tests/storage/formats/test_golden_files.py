@@ -1,4 +1,4 @@
-"""Every file that a real Kafka wrote parses, and what the codecs write back are the same bytes."""
+"""Every file that a real Kafka wrote is parsed and encoded back to the same bytes."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ BROKEN = {
     "rd-bad-index-size-0/00000000000000000035.index": "byte 32: 3 stray bytes",
     "rd-bad-snapshot-0/00000000000000000195.snapshot": "byte 2: the CRC does not match",
 }
-"""What was done to some of the files in `damaged`; `repaired` still has the two indexes."""
+"""The corrupted files in `damaged` and their errors. `repaired` still has the two indexes."""
 
 SEEN = {
     "log": 461,
@@ -27,7 +27,7 @@ SEEN = {
     "meta.properties": 7,
     "clean shutdown": 3,
 }
-"""How many sound files the recordings have: none may go unread."""
+"""The number of intact files in the recordings, to ensure that none is skipped."""
 
 
 def _files(ending: str) -> list[Path]:
@@ -39,7 +39,7 @@ def _files(ending: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("kind", FORMATS, ids=str)
-def test_what_is_written_back_is_the_same(kind: Format) -> None:
+def test_recorded_files_round_trip(kind: Format) -> None:
     seen = 0
     for path in _files(kind.ending):
         recording = path.parent.parent.name
@@ -52,7 +52,7 @@ def test_what_is_written_back_is_the_same(kind: Format) -> None:
 
 
 @pytest.mark.parametrize("file", BROKEN)
-def test_broken_files_say_what_and_where(file: str) -> None:
+def test_corrupt_files_report_position_and_reason(file: str) -> None:
     path = golden("kafka") / "damaged" / file
     kind = next(kind for kind in FORMATS if path.name.endswith(kind.ending))
     with pytest.raises(CorruptFile, match=BROKEN[file]):

@@ -1,4 +1,4 @@
-"""No damage to any file gives anything but a CorruptFile that says what is wrong, or a sensible reading."""
+"""Any corruption of any file yields either a valid result or a CorruptFile with a reason and position."""
 
 import contextlib
 from collections.abc import Callable
@@ -48,7 +48,7 @@ def sample(kind: Format) -> bytes:
 
 
 def refusal(again: Callable[[bytes, int], bytes], raw: bytes) -> CorruptFile | None:
-    """Why *raw* was not taken."""
+    """Return the error for *raw*, or None if it was accepted."""
     try:
         again(raw, BASE)
     except CorruptFile as error:
@@ -58,16 +58,16 @@ def refusal(again: Callable[[bytes, int], bytes], raw: bytes) -> CorruptFile | N
     return None
 
 
-def says_enough(error: CorruptFile | None, raw: bytes) -> bool:
+def is_informative(error: CorruptFile | None, raw: bytes) -> bool:
     return error is None or (bool(error.reason) and 0 <= error.position <= len(raw))
 
 
 @pytest.mark.parametrize("kind", FORMATS, ids=str)
-def test_a_file_cut_anywhere(kind: Format) -> None:
+def test_file_truncated_at_any_position(kind: Format) -> None:
     raw = sample(kind)
     assert kind.again(raw, BASE) == raw
     refusals = [refusal(kind.again, raw[:size]) for size in range(len(raw))]
-    assert all(says_enough(error, raw) for error in refusals)
+    assert all(is_informative(error, raw) for error in refusals)
     taken = [size for size, error in enumerate(refusals) if error is None]
     whole_entries = {"offset index": 8, "time index": 12, "transaction index": 34}.get(kind.name)
     if whole_entries:
@@ -81,16 +81,16 @@ def test_a_file_cut_anywhere(kind: Format) -> None:
 
 
 @pytest.mark.parametrize("kind", FORMATS, ids=str)
-def test_mutations(kind: Format) -> None:
+def test_mutated_files_parse_or_raise_corrupt_file(kind: Format) -> None:
     for raw in mutations(sample(kind), MUTATIONS):
-        assert says_enough(refusal(kind.again, raw), raw)
+        assert is_informative(refusal(kind.again, raw), raw)
 
 
-def test_mutations_of_a_snapshot_behind_its_crc() -> None:
+def test_mutated_snapshot_with_a_valid_crc() -> None:
     kind = next(kind for kind in FORMATS if kind.name == "producer snapshot")
     for raw in mutations(sample(kind), MUTATIONS, seed=1):
         sealed = raw[:2] + crc32c(raw[6:]).to_bytes(4, "big") + raw[6:]
-        assert says_enough(refusal(kind.again, sealed), sealed)
+        assert is_informative(refusal(kind.again, sealed), sealed)
 
 
 @pytest.mark.parametrize("codec", COMPRESSED, ids=lambda codec: codec.name.lower())
@@ -104,7 +104,7 @@ def test_mutations_of_compressed_records(codec: Codec) -> None:
 
 
 @pytest.mark.parametrize("codec", COMPRESSED, ids=lambda codec: codec.name.lower())
-def test_compressed_records_cut_anywhere(codec: Codec) -> None:
+def test_truncated_compressed_records_are_rejected(codec: Codec) -> None:
     batch = encode_batch(_RECORDS, codec=codec, attributes=LOG_APPEND_TIME)
     header = parse_header(batch)
     for size in range(61, len(batch)):
@@ -113,7 +113,7 @@ def test_compressed_records_cut_anywhere(codec: Codec) -> None:
             list(iter_records(batch[:size], header))
 
 
-def test_a_scan_gives_the_good_part_of_every_cut() -> None:
+def test_scan_yields_the_valid_prefix_of_any_truncation() -> None:
     raw = SAMPLES["log"]
     ends = [position + header.size_bytes for position, header in iter_batches(raw)]
     for size in range(len(raw) + 1):
@@ -125,7 +125,7 @@ def test_a_scan_gives_the_good_part_of_every_cut() -> None:
         assert (scan.problem is None) == (size in (0, *ends))
 
 
-def test_a_scan_of_mutations_never_gives_a_changed_batch() -> None:
+def test_scan_never_yields_a_mutated_batch() -> None:
     raw = SAMPLES["log"]
     batches = {raw[position : position + header.size_bytes] for position, header in iter_batches(raw)}
     outside_crc = (slice(0, 8), slice(12, 16))

@@ -69,7 +69,7 @@ def check(raw, dice, file):
 
 @every_format
 @pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=pytest.mark.full)])
-def test_mutations(tmp_path, magic, codec, count):
+def test_parsers_agree_on_mutated_input(tmp_path, magic, codec, count):
     dice = random.Random(count)
     with (tmp_path / "log").open("w+b", buffering=0) as file:
         for raw in inputs(magic, codec, count):

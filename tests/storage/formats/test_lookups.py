@@ -1,4 +1,4 @@
-"""Look-ups in index bytes give what a search through all entries would."""
+"""Index lookups agree with a linear search, and invalid indexes are rejected."""
 
 import pytest
 from hypothesis import given
@@ -10,13 +10,13 @@ from tierd.storage.format.time_index import TimeEntry, TimeIndex, encode_time_en
 
 BASE = 1000
 NUMBERS = st.lists(st.integers(1, 200), max_size=30, unique=True).map(sorted)
-ROOM = st.sampled_from([0, 1, 7, 1000])
+PADDING = st.sampled_from([0, 1, 7, 1000])
 
 
-@given(NUMBERS, ROOM, st.integers(0, 210))
-def test_offset_index(numbers: list[int], room: int, wanted: int) -> None:
+@given(NUMBERS, PADDING, st.integers(0, 210))
+def test_offset_index_lookup_matches_a_linear_search(numbers: list[int], padding: int, wanted: int) -> None:
     entries = [IndexEntry(BASE + number, 3 * number) for number in numbers]
-    index = OffsetIndex(encode_index(entries, BASE) + bytes(8 * room), BASE)
+    index = OffsetIndex(encode_index(entries, BASE) + bytes(8 * padding), BASE)
     assert len(index) == len(entries)
     assert index.entries == entries
     assert index.last == (entries[-1] if entries else None)
@@ -26,17 +26,17 @@ def test_offset_index(numbers: list[int], room: int, wanted: int) -> None:
     assert index.floor_position(wanted) == (before[-1] if before else None)
 
 
-@given(NUMBERS, ROOM, st.integers(0, 210))
-def test_time_index(numbers: list[int], room: int, wanted: int) -> None:
+@given(NUMBERS, PADDING, st.integers(0, 210))
+def test_time_index_lookup_matches_a_linear_search(numbers: list[int], padding: int, wanted: int) -> None:
     entries = [TimeEntry(number, BASE + 2 * number) for number in numbers]
-    index = TimeIndex(encode_time_index(entries, BASE) + bytes(12 * room), BASE)
+    index = TimeIndex(encode_time_index(entries, BASE) + bytes(12 * padding), BASE)
     assert index.entries == entries
     assert index.last == (entries[-1] if entries else None)
     until = [entry for entry in entries if entry.timestamp_ms <= wanted]
     assert index.floor(wanted) == (until[-1] if until else None)
 
 
-def test_entries_are_counted_from_the_front() -> None:
+def test_out_of_range_entry_numbers_raise_index_error() -> None:
     index = OffsetIndex(encode_entry(BASE + 5, 60, BASE), BASE)
     times = TimeIndex(encode_time_entry(9, BASE + 5, BASE), BASE)
     assert index[0] == IndexEntry(BASE + 5, 60)
@@ -59,7 +59,7 @@ def test_entries_are_counted_from_the_front() -> None:
         ([(5, 60), (0, 0), (9, 90)], "byte 8: an empty entry precedes a used one"),
     ],
 )
-def test_offset_entries_out_of_order(entries: list[tuple[int, int]], reason: str) -> None:
+def test_unordered_offset_entries_are_rejected(entries: list[tuple[int, int]], reason: str) -> None:
     raw = encode_index([IndexEntry(BASE + relative, position) for relative, position in entries], BASE)
     with pytest.raises(CorruptFile, match=f"an.index: {reason}"):
         parse_index(raw, BASE, "an.index")
@@ -76,13 +76,13 @@ def test_offset_entries_out_of_order(entries: list[tuple[int, int]], reason: str
         ([(10, 5), (0, 0), (11, 6)], "byte 12: an empty entry precedes a used one"),
     ],
 )
-def test_time_entries_out_of_order(entries: list[tuple[int, int]], reason: str) -> None:
+def test_unordered_time_entries_are_rejected(entries: list[tuple[int, int]], reason: str) -> None:
     raw = encode_time_index([TimeEntry(timestamp, BASE + relative) for timestamp, relative in entries], BASE)
     with pytest.raises(CorruptFile, match=reason):
         parse_time_index(raw, BASE)
 
 
-def test_stray_bytes() -> None:
+def test_stray_bytes_are_rejected() -> None:
     with pytest.raises(CorruptFile, match="byte 8: 3 stray bytes"):
         parse_index(encode_entry(BASE + 5, 60, BASE) + b"abc", BASE)
     with pytest.raises(CorruptFile, match="byte 12: 1 stray bytes"):

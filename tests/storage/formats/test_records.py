@@ -1,4 +1,4 @@
-"""Records come one by one, whatever their size, and a batch that lies about them is found out."""
+"""Records of any size are decoded lazily, and a batch that misdescribes them is rejected."""
 
 import dataclasses
 import tracemalloc
@@ -21,13 +21,13 @@ def _records(count: int, size: int) -> list[Record]:
 
 @pytest.mark.parametrize("codec", Codec)
 @pytest.mark.parametrize(("count", "size"), [(2000, 700), (3, CHUNK_BYTES), (2, 3 * CHUNK_BYTES + 1), (1, 0)])
-def test_records_may_span_pieces(codec: Codec, count: int, size: int) -> None:
+def test_records_may_span_chunks(codec: Codec, count: int, size: int) -> None:
     records = _records(count, size)
     raw = encode_batch(records, codec=codec)
     assert list(iter_records(raw, parse_header(raw))) == records
 
 
-def test_a_large_batch_needs_little_memory_while_its_first_records_are_read() -> None:
+def test_large_batch_is_decoded_in_bounded_memory() -> None:
     raw = encode_batch(_records(64, MIB), codec=Codec.ZSTD)
     header = parse_header(raw)
     assert len(raw) < MIB
@@ -44,7 +44,7 @@ def test_a_large_batch_needs_little_memory_while_its_first_records_are_read() ->
 @pytest.mark.parametrize(
     ("change", "reason"), [(1, "invalid record|records, but the header declares 4"), (-1, "bytes")]
 )
-def test_a_wrong_count(codec: Codec, change: int, reason: str) -> None:
+def test_wrong_record_count_is_rejected(codec: Codec, change: int, reason: str) -> None:
     raw = encode_batch(_records(3, 10), codec=codec)
     header = parse_header(raw)
     header.count += change
@@ -55,13 +55,13 @@ def test_a_wrong_count(codec: Codec, change: int, reason: str) -> None:
 
 
 @pytest.mark.parametrize("codec", COMPRESSED)
-def test_a_record_above_the_limit(codec: Codec) -> None:
+def test_record_above_the_size_limit_is_rejected(codec: Codec) -> None:
     raw = encode_batch(_records(2, 5000), codec=codec)
     with pytest.raises(CorruptFile, match=r"a record of 50\d\d bytes, the limit is 4000"):
         list(iter_records(raw, parse_header(raw), limit_bytes=4000))
 
 
-def test_unknown_codecs_and_empty_batches() -> None:
+def test_unknown_codec_is_rejected_and_empty_batch_accepted() -> None:
     raw = encode_batch(_records(1, 1))
     header = parse_header(raw)
     with pytest.raises(CorruptFile, match="unknown compression codec 6"):
@@ -70,12 +70,12 @@ def test_unknown_codecs_and_empty_batches() -> None:
     assert list(iter_records(raw[:61], nothing)) == []
 
 
-def test_times_are_relative_to_a_delete_horizon_too() -> None:
+def test_timestamps_are_relative_to_the_delete_horizon() -> None:
     raw = encode_batch([Record(0, 2_000_000), Record(1, 10)], attributes=DELETE_HORIZON)
     assert [record.timestamp_ms for record in iter_records(raw, parse_header(raw))] == [2_000_000, 10]
 
 
-def test_header_names_that_are_not_utf8_come_back() -> None:
+def test_header_names_that_are_not_utf8_round_trip() -> None:
     name = b"\xff\xfeid".decode("utf-8", "surrogateescape")
     record = Record(0, 0, None, None, ((name, b"1"), ("", None)))
     raw = encode_batch([record])
@@ -95,7 +95,7 @@ def test_header_names_that_are_not_utf8_come_back() -> None:
         (b"", "invalid record"),
     ],
 )
-def test_records_that_cannot_be(body: bytes, reason: str) -> None:
+def test_malformed_records_are_rejected(body: bytes, reason: str) -> None:
     raw = bytearray(encode_batch([Record(0, 0)])[:61] + bytes([2 * len(body)]) + body)
     header = dataclasses.replace(parse_header(raw), size_bytes=len(raw))
     with pytest.raises(CorruptFile, match=reason):

@@ -1,4 +1,4 @@
-"""Whatever is encoded decodes to the same values."""
+"""Every encoder and its decoder round-trip arbitrary values."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -64,14 +64,16 @@ def ascending(draw: st.DrawFn) -> list[tuple[int, int]]:
 
 
 @given(st.integers(-(2**63), 2**63 - 1))
-def test_varints(value: int) -> None:
+def test_varints_round_trip(value: int) -> None:
     out = bytearray()
     varint.encode(value, out)
     assert varint.decode(out, 0) == (value, len(out))
 
 
 @given(records(), st.sampled_from(list(Codec)), I63, I16, I31, I31)
-def test_batches(found: list[Record], codec: Codec, producer_id: int, epoch: int, sequence: int, leader: int) -> None:
+def test_batches_round_trip(
+    found: list[Record], codec: Codec, producer_id: int, epoch: int, sequence: int, leader: int
+) -> None:
     raw = encode_batch(
         found,
         codec=codec,
@@ -91,7 +93,7 @@ def test_batches(found: list[Record], codec: Codec, producer_id: int, epoch: int
 
 
 @given(records(), I63, I31)
-def test_a_batch_keeps_its_crc_when_it_gets_its_place(found: list[Record], base: int, leader: int) -> None:
+def test_assigning_offset_and_epoch_keeps_the_crc_valid(found: list[Record], base: int, leader: int) -> None:
     raw = bytearray(encode_batch(found))
     assign_offset_and_epoch(raw, 0, base, leader)
     header = parse_header(raw)
@@ -100,7 +102,7 @@ def test_a_batch_keeps_its_crc_when_it_gets_its_place(found: list[Record], base:
 
 
 @given(records())
-def test_times_of_the_broker_hide_those_of_the_records(found: list[Record]) -> None:
+def test_log_append_time_overrides_record_timestamps(found: list[Record]) -> None:
     raw = encode_batch(found, log_append_time_ms=99)
     header = parse_header(raw)
     assert {record.timestamp_ms for record in iter_records(raw, header)} == {99}
@@ -108,18 +110,18 @@ def test_times_of_the_broker_hide_those_of_the_records(found: list[Record]) -> N
 
 
 @given(st.sampled_from(list(Codec)), st.binary(max_size=5000))
-def test_codecs(codec: Codec, data: bytes) -> None:
+def test_codecs_round_trip(codec: Codec, data: bytes) -> None:
     assert decompress(codec, compress(codec, data)) == data
 
 
 @given(ascending(), I63)
-def test_offset_indexes(pairs: list[tuple[int, int]], base: int) -> None:
+def test_offset_indexes_round_trip(pairs: list[tuple[int, int]], base: int) -> None:
     entries = [IndexEntry(base + relative, position) for relative, position in pairs]
     assert parse_index(encode_index(entries, base) + bytes(80), base) == entries
 
 
 @given(ascending(), I63)
-def test_time_indexes(pairs: list[tuple[int, int]], base: int) -> None:
+def test_time_indexes_round_trip(pairs: list[tuple[int, int]], base: int) -> None:
     entries = [TimeEntry(timestamp, base + relative) for timestamp, relative in pairs]
     assert parse_time_index(encode_time_index(entries, base) + bytes(120), base) == entries
 
@@ -140,39 +142,41 @@ def test_time_indexes(pairs: list[tuple[int, int]], base: int) -> None:
         max_size=5,
     )
 )
-def test_snapshots(entries: list[ProducerEntry]) -> None:
+def test_snapshots_round_trip(entries: list[ProducerEntry]) -> None:
     assert parse_snapshot(encode_snapshot(entries)) == entries
 
 
 @given(ascending(), I63)
-def test_transaction_indexes(pairs: list[tuple[int, int]], producer_id: int) -> None:
+def test_transaction_indexes_round_trip(pairs: list[tuple[int, int]], producer_id: int) -> None:
     entries = [AbortedEntry(producer_id, min(pair), max(pair), max(pair) + 1) for pair in pairs]
     assert parse_txn_index(encode_txn_index(entries)) == entries
 
 
 @given(ascending())
-def test_leader_epochs(pairs: list[tuple[int, int]]) -> None:
+def test_leader_epochs_round_trip(pairs: list[tuple[int, int]]) -> None:
     entries = [EpochEntry(epoch, start) for epoch, start in pairs]
     assert parse_epochs(encode_epochs(entries)) == entries
 
 
 @given(st.dictionaries(st.builds(TopicPartition, TOPICS, I31), I63, max_size=10))
-def test_checkpoints(offsets: dict[TopicPartition, int]) -> None:
+def test_checkpoints_round_trip(offsets: dict[TopicPartition, int]) -> None:
     assert parse_checkpoint(encode_checkpoint(offsets)) == offsets
 
 
 @given(UUIDS, st.none() | I31, st.none() | st.text(max_size=20), st.none() | UUIDS)
-def test_metadata(topic_id: Uuid, node: int | None, cluster: str | None, directory: Uuid | None) -> None:
+def test_metadata_files_round_trip(
+    topic_id: Uuid, node: int | None, cluster: str | None, directory: Uuid | None
+) -> None:
     assert parse_partition_metadata(encode_partition_metadata(topic_id)) == topic_id
     meta = MetaProperties(node_id=node, cluster_id=cluster, directory_id=directory)
     assert parse_meta_properties(encode_meta_properties(meta, "some day")) == meta
 
 
 @given(I63)
-def test_clean_shutdown(epoch: int) -> None:
+def test_clean_shutdown_marker_round_trips(epoch: int) -> None:
     assert parse_clean_shutdown(encode_clean_shutdown(epoch)) == epoch
 
 
 @given(st.dictionaries(st.text("ab.=: \\#!é\t", min_size=1), st.text("ab.=: \\#!é\t\n")))
-def test_properties(values: dict[str, str]) -> None:
+def test_java_properties_round_trip(values: dict[str, str]) -> None:
     assert parse_properties(encode_properties(values, ["a comment"]).decode("ascii")) == values

@@ -1,7 +1,7 @@
-"""What each API answers to who may do nothing, and to who may do this or that: the same questions to tierd and Kafka.
+"""Sends every API request under various ACLs and summarizes the responses, to compare tierd with Kafka.
 
-Everybody is User:ANONYMOUS here; who asks is told by the address that it comes from. MASTER may do everything.
-`python -m kit.access RECORDING` (with tests/ on the path) asks a real Kafka and writes down what it says.
+All clients are User:ANONYMOUS and are distinguished by source address. MASTER has all permissions. To record a real
+Kafka's responses, run this module with `python -m` and the output file, with tests/ on the path.
 """
 
 import json
@@ -34,15 +34,15 @@ _SHOWN |= {"partition_index", "index", "partition"}
 
 
 def outline(entity: Any) -> Any:
-    """What an answer says of errors and permissions, and of what."""
+    """Reduce a response to its error codes, its authorized operations, and the resources that they refer to."""
     kept: dict[str, Any] = {}
     for shape in field_specs(type(entity)):
         value = getattr(entity, shape.name)
         if shape.name == "configs":
-            continue  # which settings there are is nobody's right
+            continue  # the set of configs does not depend on permissions
         if shape.array and shape.entity is not None:
             rows = [outline(row) for row in value or ()]
-            kept[shape.name] = sorted((row for row in rows if not _own(row)), key=json.dumps)
+            kept[shape.name] = sorted((row for row in rows if not _is_internal(row)), key=json.dumps)
         elif shape.name.endswith("error_code") or shape.name.endswith("authorized_operations"):
             kept[shape.name] = int(value)
         elif shape.name in _SHOWN:
@@ -50,20 +50,20 @@ def outline(entity: Any) -> Any:
     return {name: value for name, value in kept.items() if value not in ([], {})}
 
 
-def _own(row: dict[str, Any]) -> bool:
-    """Of the broker's own topics."""
+def _is_internal(row: dict[str, Any]) -> bool:
+    """Whether the row is about an internal topic."""
     return str(row.get("name") or row.get("topic") or "").startswith("__")
 
 
 class Asker:
-    """One broker, who may do everything there, and who may do what is granted."""
+    """Two connections to a broker: a superuser, and a user who has only the permissions granted for each case."""
 
     def __init__(self, address: tuple[str, int], stack: ExitStack) -> None:
         self.master = stack.enter_context(Client(address, MASTER))
         self.user = stack.enter_context(Client(address, USER))
 
     def prepare(self) -> None:
-        """Topics, a group with offsets, a transactional id; from here on the user may do nothing."""
+        """Create topics, a group with offsets and a transactional id, then deny the user everything."""
         for name in (T1, T2):
             self.master.create(name)
         for name in (T1, T2):
@@ -77,18 +77,18 @@ class Asker:
         every = [
             (Op.ALL, kind, CLUSTER_NAME if kind is ResourceType.CLUSTER else "*") for kind in list(ResourceType)[2:6]
         ]
-        # A Kafka speaks to its own controller from there, also of these rules.
-        self._change([*(_row(grant, MASTER) for grant in every), _row(cluster(Op.CLUSTER_ACTION), USER)])
+        # Kafka connects to its own controller from the user's address, also to distribute these ACLs.
+        self._change_acls([*(_row(grant, MASTER) for grant in every), _row(cluster(Op.CLUSTER_ACTION), USER)])
 
     def ask(self, case: Case) -> Iterator[tuple[str, Any]]:
-        """What is granted, and the outline of the answer then."""
+        """Yield a description of each set of grants, with the summary of the response under it."""
         for grants in [[], *case.grants]:
             rows = [_row(grant, USER) for grant in grants]
-            self._change(rows)
-            answer = self._call(self.user, case)
-            self._change(rows, gone=True)
-            said = ", ".join(f"{op.name} {kind.name} {name}" for op, kind, name in grants)
-            yield said or "nothing", outline(answer)
+            self._change_acls(rows)
+            response = self._call(self.user, case)
+            self._change_acls(rows, gone=True)
+            description = ", ".join(f"{op.name} {kind.name} {name}" for op, kind, name in grants)
+            yield description or "nothing", outline(response)
 
     def _call(self, client: Client, case: Case) -> Any:
         version = API[case.key].last if case.version is None else case.version
@@ -98,7 +98,7 @@ class Asker:
         head = 5 if has_flexible_header(case.key, version) else 4
         return get_reader(schema)(
             DecodeCursor(raw, head)
-        )  # kio reads no time of -1, which is how some answers say "none"
+        )  # kio cannot read a timestamp of -1, which some responses use for "none"
 
     def _with_ids(self, value: Any) -> Any:
         if isinstance(value, IdOf):
@@ -110,8 +110,8 @@ class Asker:
     def _codes(self, case: Case) -> set[int]:
         return set(_codes(outline(self._call(self.master, case))))
 
-    def _change(self, rows: list[dict[str, Any]], *, gone: bool = False) -> None:
-        """Returns when the broker holds itself to it."""
+    def _change_acls(self, rows: list[dict[str, Any]], *, gone: bool = False) -> None:
+        """Create or delete ACLs, and wait until the broker enforces the change."""
         if not rows:
             return
         if gone:
@@ -160,7 +160,7 @@ def _filter(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def said_by(address: tuple[str, int], wanted: Sequence[Case] | None = None) -> dict[str, dict[str, Any]]:
-    """All answers, by case and grant."""
+    """Return the summaries of all responses, by case and grants."""
     with ExitStack() as stack:
         asker = Asker(address, stack)
         asker.prepare()
@@ -179,13 +179,13 @@ def said_by_kafka(home: Path) -> dict[str, dict[str, Any]]:
     try:
         return said_by(("127.0.0.1", kafka.port))
     finally:
-        kafka.kill()  # a clean stop needs rights that it does not have here
+        kafka.kill()  # a clean shutdown needs permissions that the broker lacks here
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
-        said = said_by_kafka(Path(folder))
-    Path(sys.argv[1]).write_text(json.dumps(said, indent=1, sort_keys=True) + "\n")
+        responses = said_by_kafka(Path(folder))
+    Path(sys.argv[1]).write_text(json.dumps(responses, indent=1, sort_keys=True) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The questions of `kit.access`: one request of every API, and with which rights it is sent."""
+"""The requests of the ACL comparison: one for every API, with the sets of permissions under which it is sent."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from tierd.wire.api_versions import API, ApiKey
 
 @dataclass(frozen=True)
 class IdOf:
-    """In fields, the id that a topic has at the broker that is asked."""
+    """A placeholder in request fields for the id that a topic has on the broker under test."""
 
     name: str
 
@@ -45,7 +45,7 @@ def txid(operation: Op) -> Grant:
 
 @dataclass(frozen=True)
 class Case:
-    """One request, and with which grants it is sent; always also with none."""
+    """A request and the sets of grants under which it is sent. It is also always sent without any."""
 
     key: ApiKey
     fields: dict[str, Any]
@@ -131,7 +131,7 @@ def _configs(kind: int, name: str) -> list[dict[str, Any]]:
 
 def produced(name: str | None = None) -> dict[str, Any]:
     partitions = [{"index": 0, "records": batch(1)}]
-    data = [{"name": one, "topic_id": IdOf(one), "partition_data": partitions} for one in (T1, T2)]
+    data = [{"name": topic_name, "topic_id": IdOf(topic_name), "partition_data": partitions} for topic_name in (T1, T2)]
     return {"transactional_id": name, "acks": -1, "timeout": 5000, "topic_data": data}
 
 

@@ -1,6 +1,6 @@
-"""What kafka-acls and kafka-configs are asked of rules and quotas, and what they say then, to tierd and to Kafka.
+"""Runs kafka-acls and kafka-configs commands and normalizes their output, to compare tierd with Kafka.
 
-`python -m kit.access_tools RECORDING` (with tests/ on the path) asks a real Kafka and writes down what they say.
+To record a real Kafka's output, run this module with `python -m` and the output file, with tests/ on the path.
 """
 
 import json
@@ -86,20 +86,21 @@ QUOTAS: Final = (
 
 
 def said_by(kafka: Tools) -> dict[str, list[object]]:
-    """Status and lines of each use; in any order, as the tools go through sets."""
-    said: dict[str, list[object]] = {}
-    for tool, uses in (("AclCommand", RULES), (_CONFIGS, QUOTAS)):
-        for number, words in enumerate(uses):
+    """Return the exit status and the output lines of each command. Lines are sorted, because the tools iterate over
+    sets."""
+    outputs: dict[str, list[object]] = {}
+    for tool, commands in (("AclCommand", RULES), (_CONFIGS, QUOTAS)):
+        for number, words in enumerate(commands):
             status, text = kafka.run(tool, *words.split())
-            said[f"{tool.rpartition('.')[2]} {number:02} {words}"] = [
+            outputs[f"{tool.rpartition('.')[2]} {number:02} {words}"] = [
                 status,
                 *_lines(text.replace(kafka.address, "{at}")),
             ]
-    return said
+    return outputs
 
 
 def _lines(text: str) -> list[str]:
-    """Without where an exception was thrown, and without the order of what one line lists."""
+    """Drop stack traces, and sort the lines and the lists within them."""
     lines = [line.strip() for line in text.splitlines()]
     kept = [line for line in lines if line and not line.startswith(("at ", "... ", "Caused by"))]
     return sorted(", ".join(sorted(line.split(", "))) for line in kept)
@@ -109,11 +110,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         kafka = Kafka(Path(folder) / "kafka", SETTINGS).start()
         try:
-            with tools.running(kafka.address, Path(folder)) as asked:
-                said = said_by(asked)
+            with tools.running(kafka.address, Path(folder)) as runner:
+                outputs = said_by(runner)
         finally:
             kafka.kill()
-    Path(sys.argv[1]).write_text(json.dumps(said, indent=1) + "\n")
+    Path(sys.argv[1]).write_text(json.dumps(outputs, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The recorded buckets of Aiven's plugin (tests/golden/PROVENANCE.md): as files, in memory, as rows of a catalog."""
+"""The recorded buckets of Aiven's plugin (tests/golden/PROVENANCE.md), as files, in memory and as catalog rows."""
 
 import shutil
 import tempfile
@@ -21,7 +21,7 @@ KEYS = Keys("tier/")
 
 @cache
 def recorded_ring() -> KeyRing:
-    """The key that protects the recordings, under the id that they were made with."""
+    """Return a key ring with the key of the encrypted recordings, under its original id."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "key1.pem"
         shutil.copy(golden("aiven") / "keys" / "private.pem", file)
@@ -35,12 +35,12 @@ def manifests(variant: str) -> list[Path]:
 
 
 def local_segment(variant: str, name: SegmentName, suffix: str) -> Path:
-    """The file that the broker had."""
+    """Return the broker's original local file of a recorded segment."""
     return golden("aiven") / f"local-{variant}" / f"{name.topic}-{name.partition}" / f"{name.base:020d}{suffix}"
 
 
 def recorded_bucket(variant: str) -> tuple[MemoryStore, Rows]:
-    """A bucket in memory, and its segments as tierd takes them in."""
+    """Return a recorded bucket in memory, and its segments as tierd loads them."""
     store, rows, root = MemoryStore(FakeClock()), Rows(), golden("aiven") / f"bucket-{variant}"
     for path in root.rglob("*.*"):
         data = path.read_bytes()

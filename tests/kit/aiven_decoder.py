@@ -1,6 +1,6 @@
-"""Reads segments that Aiven's plugin could have written: a decoder of its own, sharing no code with tierd.
+"""An independent decoder for the segment format of Aiven's plugin. It shares no code with tierd.
 
-It is the one that the recordings in tests/golden/ were checked with when they were made.
+The recordings in tests/golden/ were checked with this decoder.
 """
 
 import base64
@@ -34,7 +34,7 @@ def private_key(path: Path) -> RSAPrivateKey:
 
 
 def decode(manifest: bytes, log: bytes, indexes: bytes, keys: dict[str, RSAPrivateKey]) -> Decoded:
-    """Fails by an assertion where the plugin's own reader would refuse, or read something else."""
+    """Decode a segment. An assertion fails wherever the plugin's own reader would fail or read different data."""
     document = json.loads(manifest)
     assert json.dumps(document, separators=(",", ":"), ensure_ascii=False).encode() == manifest
     assert list(document) == [name for name in _FIELDS if name in document]
@@ -82,7 +82,7 @@ def _open(sealed: bytes, key: bytes, aad: bytes) -> bytes:
 
 
 def _chunks(index: dict[str, Any]) -> list[tuple[int, int]]:
-    """(original size, stored size) of each."""
+    """Return the original size and the stored size of each chunk."""
     size, chunk = index["originalFileSize"], index["originalChunkSize"]
     common = {"type", "originalChunkSize", "originalFileSize"}
     if index["type"] == "fixed":
@@ -95,7 +95,7 @@ def _chunks(index: dict[str, Any]) -> list[tuple[int, int]]:
         assert zstandard.frame_content_size(raw) >= 0
         stored = _sizes(zstandard.ZstdDecompressor().decompress(raw))
     last = len(stored) - 1
-    return [(chunk if number < last else size - chunk * last, one) for number, one in enumerate(stored)]
+    return [(chunk if number < last else size - chunk * last, stored_size) for number, stored_size in enumerate(stored)]
 
 
 def _sizes(raw: bytes) -> list[int]:

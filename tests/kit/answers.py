@@ -1,17 +1,17 @@
-"""Hold a broker's ListOffsets and Fetch answers against those of a real Kafka (tests/golden/PROVENANCE.md).
+"""Compares a broker's ListOffsets and Fetch responses with those of a real Kafka (tests/golden/PROVENANCE.md).
 
     report = check("127.0.0.1:9092", golden("kafka") / "final.answers.jsonl")
     assert report.agreed == report.asked, report
 
-Or from a shell, in tests/: `python -m kit.answers HOST:PORT [--evicted]`. What a broker may do differently:
+It also runs from tests/ with `python -m` and the arguments `HOST:PORT [--evicted]`. These differences are allowed:
 
-- A Fetch may end at a batch boundary where Kafka cuts the last batch off, and may go on into later segments
+- A Fetch may end at a batch boundary where Kafka truncates the last batch, and may continue into later segments
   within the byte limits.
-- The list of aborted transactions must name all that begin at or before the last batch returned, and none that
-  was never aborted; how far beyond the bytes it reaches depends on how dense an index is, in Kafka too.
-- A look-up by time may find a record that Kafka misses because compaction emptied the first segment.
-- The leader epoch of the log end (-1) and the latest tiered offset (-5) are the broker's own; so is the earliest
-  local offset (-4) once segments have left the disk (*evicted*).
+- The list of aborted transactions must include all that start at or before the last batch returned, and none that
+  was never aborted. How far it extends beyond the data depends on the index density, in Kafka too.
+- A timestamp lookup may find a record that Kafka misses because compaction emptied the first segment.
+- The leader epoch of the log end (-1) and the latest tiered offset (-5) depend on the broker. So does the earliest
+  local offset (-4) once segments have been evicted.
 """
 
 import argparse
@@ -38,12 +38,12 @@ from kio.static.primitive import i8, i32, i32Timedelta, i64
 from kit.golden import golden
 
 LATEST, EARLIEST_LOCAL, LATEST_TIERED = -1, -4, -5
-_PATIENCE_S = 30.0
+_RETRY_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class Offsets:
-    """A ListOffsets answer as it comes (-1: none)."""
+    """A raw ListOffsets response; -1 means none."""
 
     error: int
     offset: int
@@ -53,7 +53,7 @@ class Offsets:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """A Fetch answer as it comes (-1: none)."""
+    """A raw Fetch response; -1 means none."""
 
     error: int
     high_watermark: int
@@ -65,7 +65,7 @@ class Fetched:
 
     @property
     def last_base(self) -> int:
-        """Base offset of the last whole batch; -1 without one."""
+        """The base offset of the last complete batch, or -1."""
         at, base = 0, -1
         while at + 12 <= len(self.records):
             size = 12 + int.from_bytes(self.records[at + 8 : at + 12], "big")
@@ -77,7 +77,7 @@ class Fetched:
 
 
 class Asker:
-    """One connection that asks about a topic's partition, 0 unless told."""
+    """A blocking Kafka protocol connection. Requests are for partition 0 by default."""
 
     def __init__(self, address: str, timeout_s: float = 30) -> None:
         host, port = address.rsplit(":", 1)
@@ -131,7 +131,7 @@ class Asker:
         )
 
     def call(self, request: Any) -> Any:
-        """Send any request of kio's, return the answer. Raises OSError."""
+        """Send any kio request and return the response. Raises OSError."""
         kind = type(request)
         self._correlation_id += 1
         header = kind.__header_schema__(
@@ -172,10 +172,10 @@ class Difference:
 @dataclass(slots=True)
 class Report:
     by_topic: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """(agreed, asked) of each topic."""
+    """For each topic, the number of matching responses and the number of requests."""
     differences: list[Difference] = field(default_factory=list)
     repeats: int = 0
-    """Fetches that came back empty at first while the broker was still reading (only with *evicted*)."""
+    """With *evicted*: the fetches that were repeated because the remote read was not ready yet."""
 
     @property
     def asked(self) -> int:
@@ -192,10 +192,10 @@ class Report:
 
 
 def check(address: str, recording: Path, *, evicted: bool = False, topics: Collection[str] | None = None) -> Report:
-    """Ask everything that *recording* asked (only about *topics* if given) and compare. Raises OSError.
+    """Replay the requests of *recording*, optionally only for *topics*, and compare the responses. Raises OSError.
 
-    With *evicted* the closed segments lie in the bucket only: a fetch that comes back empty is asked again, as a
-    client does, for at most 30 s.
+    *evicted* means that closed segments are only in the bucket. An empty fetch is then repeated for up to 30 s, as a
+    client would do.
     """
     rows = [json.loads(line) for line in recording.read_text().splitlines()]
     ever_aborted: dict[str, set[tuple[int, int]]] = defaultdict(set)
@@ -235,7 +235,7 @@ def _compare_offsets(asker: Asker, row: Mapping[str, Any], evicted: bool) -> str
 
 
 def _fetch(asker: Asker, row: Mapping[str, Any], patient: bool) -> tuple[Fetched, int]:
-    deadline, repeats = time.monotonic() + _PATIENCE_S, 0
+    deadline, repeats = time.monotonic() + _RETRY_TIMEOUT_S, 0
     while True:
         got = asker.fetch(
             row["topic"], row["fetch_offset"], row["partition_max_bytes"], row["isolation"], row["max_bytes"]
@@ -288,7 +288,7 @@ def _unequal(row: Mapping[str, Any], pairs: list[tuple[str, int]]) -> str | None
 def main() -> int:
     parser = argparse.ArgumentParser(description="Compare a broker's answers with the recorded ones of Kafka.")
     parser.add_argument("address", metavar="HOST:PORT")
-    parser.add_argument("--evicted", action="store_true", help="closed segments lie in the bucket only")
+    parser.add_argument("--evicted", action="store_true", help="closed segments are only in the bucket")
     options = parser.parse_args()
     report = check(options.address, golden("kafka") / "final.answers.jsonl", evicted=options.evicted)
     print(report)

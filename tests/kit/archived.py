@@ -1,4 +1,4 @@
-"""Archives: a bucket served read-only, in this process or as `tierd archive`, and recorded buckets as directories."""
+"""Runs archive mode, in this process or as `tierd archive`, and provides recorded buckets as directories."""
 
 import asyncio
 import shutil
@@ -27,14 +27,14 @@ T = TypeVar("T")
 
 
 def aiven_bucket(folder: Path, *variants: str) -> Path:
-    """A directory with all that Kafka and Aiven's plugin wrote into the recorded buckets of these *variants*."""
+    """Copy the recorded buckets of Aiven's plugin for these *variants* into *folder*."""
     for variant in variants:
         shutil.copytree(golden("aiven") / f"bucket-{variant}" / "tier", folder, dirs_exist_ok=True)
     return folder
 
 
 def tree(folder: Path) -> dict[str, tuple[int, bytes]]:
-    """Everything in *folder*: modification times and contents."""
+    """Return the modification time and content of everything under *folder*."""
     return {
         path.relative_to(folder).as_posix(): (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"")
         for path in sorted(folder.rglob("*"))
@@ -42,7 +42,7 @@ def tree(folder: Path) -> dict[str, tuple[int, bytes]]:
 
 
 class Serving:
-    """An archive's broker on a loop in a thread, its tierer a process as always."""
+    """An archive mode broker on an event loop in a thread. Its tierer is a child process as usual."""
 
     def __init__(self, remote: str, state: Path, sets: dict[str, Any]) -> None:
         given = [f"{key}={value}" for key, value in sets.items()]
@@ -95,7 +95,7 @@ class Serving:
 
 @contextmanager
 def serving(bucket: Path | str, state: Path, **sets: Any) -> Iterator[Serving]:
-    """*bucket*: a directory, or a URL. *sets*: settings by their dotted names, `__` for a dot."""
+    """Serve *bucket*, a directory or a URL. *sets* are settings, with `__` for each dot in the name."""
     remote = bucket if isinstance(bucket, str) else f"file:{bucket}"
     started = Serving(remote, state, {key.replace("__", "."): value for key, value in sets.items()})
     try:
@@ -107,7 +107,7 @@ def serving(bucket: Path | str, state: Path, **sets: Any) -> Iterator[Serving]:
 
 @dataclass
 class ArchiveDaemon(Daemon):
-    """`tierd archive`. `data` only says where its log of lines lies; `state` must be given."""
+    """A `tierd archive` process. `data` only determines where its log is written; `state` is required."""
 
     def command(self) -> list[str]:
         assert self.state is not None
@@ -122,13 +122,14 @@ class ArchiveDaemon(Daemon):
 
 
 def local(variant: str, topic: str, stop: int) -> bytes:
-    """What the broker that wrote the bucket had below offset *stop*."""
+    """Return the original broker's log data below offset *stop*."""
     folder = golden("aiven") / f"local-{variant}" / f"{topic}-0"
     return b"".join(path.read_bytes() for path in sorted(folder.glob("*.log")) if int(path.stem) < stop)
 
 
 def fetched(client: "Client", topic: str, offset: int, **how: Any) -> Any:
-    """One answer with records; a fetch that the bucket is too slow for is sent again, as clients do."""
+    """Return the first non-empty fetch response. Like a client, it repeats the fetch while the remote read is
+    pending."""
 
     def look() -> Any:
         got = client.fetch(topic, offset, max_wait=500, **how)

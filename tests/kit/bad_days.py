@@ -1,5 +1,4 @@
-"""Days on which S3 does everything wrong: producers, consumers and copies go on through a plan of faults; then the
-reckoning."""
+"""Runs producers, consumers and uploads against an S3 server that injects faults, then checks the invariants."""
 
 import bisect
 import random
@@ -27,6 +26,7 @@ GONE = "gone-0"
 SETTINGS = {
     "internal.segment.bytes": "40KiB",
     f"topics.{LARGE}.internal.segment.bytes": "5500KiB",  # goes in parts
+    # uploaded in several parts
     "remote.part.bytes": "5MiB",
     "local.retention.bytes": "64KiB",
     "log.retention.check.interval.ms": "200ms",
@@ -34,7 +34,7 @@ SETTINGS = {
     "tierd.delete.delay.ms": "0",
     "offsets.topic.num.partitions": "2",
     "remote.head.interval.ms": "100ms",
-    "remote.request.timeout.ms": "2s",  # a busy machine takes half of one
+    "remote.request.timeout.ms": "2s",  # a busy machine can take a second
     "remote.retry.max.ms": "200ms",
     "remote.copy.threads": "8",
     "remote.cache.bytes": "64MiB",
@@ -44,20 +44,20 @@ SETTINGS = {
 LIMIT_S = 3_600
 _REST_S = 0.25
 _LATER = timedelta(hours=50)
-"""More than the age that a sweep waits for, and than a wrong date puts off the delete of a failed copy."""
+"""Longer than the sweep's minimum age, plus the delay that a wrong Date can add to deleting a failed upload."""
 _ROTATED_EVERY = 150
-"""Faults."""
+"""The number of faults between credential rotations."""
 
 
 class Reader:
-    """Reads a topic from its beginning, again and again, and compares each record with the one that was written."""
+    """Repeatedly reads a topic from its start and compares each record with the one that was written."""
 
     def __init__(self, address: str, ledger: Ledger, seed: int) -> None:
         self.passes = 0
         self.records = 0
         self._ledger = ledger
-        self._dice = random.Random(seed)
-        self._enough = threading.Event()
+        self._random = random.Random(seed)
+        self._stop = threading.Event()
         self._consumer = confluent_kafka.Consumer(
             {
                 "bootstrap.servers": address,
@@ -73,29 +73,29 @@ class Reader:
 
     def _run(self) -> None:
         try:
-            while not self._enough.is_set() and not self._ledger.failed:
+            while not self._stop.is_set() and not self._ledger.failed:
                 self._pass()
         finally:
             self._consumer.close()
 
     def _pass(self) -> None:
-        """From the first record to the last one that is acknowledged when it begins."""
+        """Read from the first record to the last one that was acknowledged when the pass started."""
         stop = max(self._ledger.acknowledged.values(), default=-1) + 1
         self._consumer.assign([confluent_kafka.TopicPartition(self._ledger.topic, 0, 0)])
         times: list[int] = []
-        while len(times) < stop and not self._enough.is_set() and not self._ledger.failed:
+        while len(times) < stop and not self._stop.is_set() and not self._ledger.failed:
             for m in self._consumer.consume(500, timeout=0.2):
                 error = m.error()
                 if error is None:
                     self._compare(m, len(times))
                     times.append(m.timestamp()[1])
-                elif error.code() in _WRONG:
+                elif error.code() in _FORBIDDEN_ERRORS:
                     self._ledger.failed.append(f"a reader of {self._ledger.topic} at {len(times)}: {error}")
         self.records += len(times)
         if times:
             self.passes += 1
-            self._ask_for(self._dice.choice(times), times)
-        self._enough.wait(0.2)
+            self._check_timestamp_lookup(self._random.choice(times), times)
+        self._stop.wait(0.2)
 
     def _compare(self, m: confluent_kafka.Message, offset: int) -> None:
         key, value = m.key() or b"", m.value()
@@ -105,30 +105,34 @@ class Reader:
         elif number < 0 or value != self._ledger.message(number).value:
             self._ledger.failed.append(f"a reader of {self._ledger.topic} got another record at {offset}")
 
-    def _ask_for(self, time_ms: int, times: list[int]) -> None:
-        """The first offset that has this time or a later one; times ascend, as one producer writes them."""
+    def _check_timestamp_lookup(self, time_ms: int, times: list[int]) -> None:
+        """Check a timestamp lookup. Timestamps ascend, because there is a single producer."""
         place = confluent_kafka.TopicPartition(self._ledger.topic, 0, time_ms)
         try:
             (found,) = self._consumer.offsets_for_times([place], timeout=10)
         except confluent_kafka.KafkaException:
-            return  # the bucket is silent, and tierd says so
+            return  # the bucket is unavailable, and tierd reports that
         right = bisect.bisect_left(times, time_ms)
         if found.error is None and found.offset != right:
-            self._ledger.failed.append(f"{self._ledger.topic}: {time_ms} is at {right}, {found.offset} was told")
+            self._ledger.failed.append(
+                f"{self._ledger.topic}: {time_ms} is at {right}, but the lookup returned {found.offset}"
+            )
 
     def finish(self) -> None:
-        self._enough.set()
+        self._stop.set()
         self._thread.join(60)
         assert not self._thread.is_alive(), "the reader did not end"
 
 
-_WRONG = frozenset({confluent_kafka.KafkaError.OFFSET_OUT_OF_RANGE, confluent_kafka.KafkaError._AUTO_OFFSET_RESET})
-"""What a reader of offsets that are there must never be told, however bad the day."""
+_FORBIDDEN_ERRORS = frozenset(
+    {confluent_kafka.KafkaError.OFFSET_OUT_OF_RANGE, confluent_kafka.KafkaError._AUTO_OFFSET_RESET}
+)
+"""Errors that a consumer of existing offsets must never receive, whatever the faults."""
 
 
 @dataclass
 class BadDays:
-    """One tierd before a bad S3, its clients, and what all of them were promised."""
+    """A tierd behind the fault proxy, its clients, and the record of what was acknowledged."""
 
     place: Path
     server: Weed
@@ -142,16 +146,16 @@ class BadDays:
         self._pause = threading.Event()
 
     def run(self) -> "BadDays":
-        """Until the plan's faults have all happened; then everything is held against what was promised."""
+        """Run until all faults of the plan have occurred, then check the invariants."""
         with bad_s3(self.server.endpoint, self.plan) as bad:
             daemon = self._daemon(bad)
             try:
                 daemon.start()
                 for topic in self.ledgers:
                     tiers.create(daemon, topic)
-                self._live(daemon, bad)
+                self._run_clients(daemon, bad)
                 self.plan.rest()
-                self._reckon(daemon, bad)
+                self._check_invariants(daemon, bad)
                 assert daemon.stop() == 0
             finally:
                 daemon.kill()
@@ -165,14 +169,14 @@ class BadDays:
         env = {"AWS_SHARED_CREDENTIALS_FILE": str(credentials), "AWS_EC2_METADATA_DISABLED": "true"}
         return Daemon(self.place / "data", self.remotely.url, None, sets, env)
 
-    def _live(self, daemon: Daemon, bad: BadS3) -> None:
+    def _run_clients(self, daemon: Daemon, bad: BadS3) -> None:
         ledgers = list(self.ledgers.values())
         writer = Writer(daemon.address, ledgers, _REST_S)
         follower = Follower(daemon.address, ledgers[0], "followers")
         readers = [Reader(daemon.address, ledger, number) for number, ledger in enumerate(ledgers[-2:])]
         rotated = 0
         try:
-            self._come_and_go(daemon)
+            self._create_and_delete_topic(daemon)
             for turn in range(LIMIT_S * 10):
                 if self.plan.over or any(ledger.failed for ledger in ledgers):
                     break
@@ -195,8 +199,8 @@ class BadDays:
             f"{sum(len(one.acknowledged) for one in ledgers)} acknowledged, {rotated} rotations"
         )
 
-    def _come_and_go(self, daemon: Daemon) -> None:
-        """A topic is deleted as soon as the bucket has one of its segments."""
+    def _create_and_delete_topic(self, daemon: Daemon) -> None:
+        """Create a topic and delete it as soon as one of its segments is in the bucket."""
         tiers.create(daemon, GONE, internal_segment_bytes="40000")
         traffic.produce_confluent(daemon.address, GONE, traffic.stream(GONE, 0, 200, 1_000), **{"batch.size": 16_384})
         tiers.until(f"a copy of {GONE}", lambda: any(self.remotely.named(f"{GONE}-*.rsm-manifest")), timeout_s=LIMIT_S)
@@ -204,12 +208,13 @@ class BadDays:
         self.say(f"{GONE} was deleted after {self.plan.done.total()} faults")
 
     def _sweep(self, daemon: Daemon, bad: BadS3) -> None:
-        """An object and an upload, as of requests that landed very late, stay today and go two days later."""
+        """Check that the sweep keeps objects and uploads from late requests at first, and deletes them two days
+        later."""
         store, needed = self.remotely.bucket.store, self.remotely.named("bad-*.rsm-manifest")
         late = [f"{needed[0].rpartition('/')[0]}/{0:020d}-{Uuid(byte * 16)}.log" for byte in (b"a", b"b")]
         self.remotely.put(late[0], b"late")
         store.begin_upload(late[1])
-        store.begin_upload(needed[0].replace(".rsm-manifest", ".log"))  # as when the answer to that was lost
+        store.begin_upload(needed[0].replace(".rsm-manifest", ".log"))  # as if its response was lost
         send_request(daemon.control, "sweep")
         assert len(bucket.unowned(self.remotely, tiers.state_of(daemon))) == len(late)
         assert daemon.stop() == 0
@@ -220,7 +225,7 @@ class BadDays:
         assert {one["keys"][0] for one in swept.result["leftovers"]} >= set(late), swept
         tiers.until("no upload is left", lambda: not list(store.list_uploads(self.remotely.bucket.keys.prefix)))
 
-    def _reckon(self, daemon: Daemon, bad: BadS3) -> None:
+    def _check_invariants(self, daemon: Daemon, bad: BadS3) -> None:
         reckoning = Reckoning(daemon, self.remotely)
         reckoning.all_is_there(self.ledgers.values(), kept_bytes={})
         reckoning.all_is_owned()

@@ -1,4 +1,4 @@
-"""Looks into a bucket and the catalog beside it, and says which objects nobody owns."""
+"""A test's direct access to a bucket and its catalog, and checks for objects that the catalog does not account for."""
 
 import fnmatch
 import json
@@ -25,11 +25,11 @@ _FINISHED = 1
 
 @dataclass(frozen=True, slots=True)
 class Remotely:
-    """A bucket as tierd is told of it, and our own way into it."""
+    """The settings that point tierd at a bucket, and a direct connection to it for the test."""
 
     bucket: Bucket
     folder: Path | None
-    """Where it lies, when it is a directory."""
+    """The directory of a `file:` bucket."""
     remote: RemoteSettings
     settings: dict[str, str] = field(default_factory=dict)
     env: dict[str, str] = field(default_factory=dict)
@@ -42,14 +42,15 @@ class Remotely:
         return [info.key for info in self.bucket.store.list(self.bucket.keys.prefix)]
 
     def named(self, pattern: str) -> list[str]:
-        """The keys that match it behind the prefix, ascending."""
+        """Return the sorted keys that match the glob *pattern* after the prefix."""
         return sorted(fnmatch.filter(self.objects(), self.bucket.keys.prefix + pattern))
 
     def put(self, key: str, raw: bytes) -> None:
         self.bucket.store.put(key, raw, crc32c=crc32c(raw))
 
     def damage(self, key: str, raw: bytes | None) -> None:
-        """The object has these bytes, or is gone; in a directory the note beside it stays as it is."""
+        """Overwrite an object, or delete it if *raw* is None. In a directory bucket, its metadata file is left
+        unchanged."""
         if self.folder is not None and raw is not None:
             (self.folder / key).write_bytes(raw)
         elif self.folder is not None:
@@ -61,38 +62,39 @@ class Remotely:
 
     @property
     def sets(self) -> list[str]:
-        """Its settings on a command line."""
+        """The settings as `--set` arguments."""
         return [word for pair in self.settings.items() for word in ("--set", "=".join(pair))]
 
     def config(self, file: Path) -> list[str]:
-        """The same for verbs that have no --set, by way of *file*."""
+        """Write the settings to *file* and return the `-c` arguments, for commands without `--set`."""
         file.write_text("".join(f'{key} = "{value}"\n' for key, value in self.settings.items()))
         return ["-c", str(file)]
 
     def through(self, endpoint: str) -> "Remotely":
-        """tierd is told of a proxy; our own way stays the direct one."""
+        """Point tierd at a proxy. The test's own connection stays direct."""
         return replace(self, settings=self.settings | {"remote.s3.endpoint": endpoint})
 
     def below(self, name: str) -> "Remotely":
-        """Another archive's place inside this one: SeaweedFS takes whole volumes for each bucket."""
+        """Return a nested prefix of this bucket. This avoids new buckets, for which SeaweedFS allocates whole
+        volumes."""
         if self.folder is not None:
             return in_folder(self.folder / name)
         inner = Bucket(self.bucket.store, Keys(f"{self.bucket.keys.prefix}{name}/"), f"{self.url}{name}/")
         return replace(self, bucket=inner, remote=self.remote.model_copy(update={"url": inner.url}))
 
     def mirror(self, folder: Path) -> None:
-        """Have the keys of the directory bucket *folder* and no others; what is there is not written again."""
+        """Make the set of keys equal to that of the directory bucket *folder*. Existing objects are not rewritten."""
         if folder == self.folder:
             return
-        source, prefix, there = in_folder(folder), self.bucket.keys.prefix, set(self.objects())
+        source, prefix, existing = in_folder(folder), self.bucket.keys.prefix, set(self.objects())
         wanted = {prefix + key for key in source.objects()}
-        for key in wanted - there:
+        for key in wanted - existing:
             self.put(key, source.bucket.store.get(key.removeprefix(prefix)))
-        self.bucket.store.delete(sorted(there - wanted))
+        self.bucket.store.delete(sorted(existing - wanted))
 
     @contextmanager
     def only_read(self) -> Iterator[None]:
-        """Fails when the block changes an object."""
+        """Assert that the block changes no object."""
         before = list(self.bucket.store.list(self.bucket.keys.prefix))
         yield
         assert list(self.bucket.store.list(self.bucket.keys.prefix)) == before
@@ -129,59 +131,65 @@ def _reading(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 def rows(state: Path) -> dict[str, tuple[int, int]]:
-    """Every segment that a catalog row names: its stem, the state of the row and the segment's size."""
+    """Return the state and size of every segment in the catalog, by key stem."""
     with _reading(state / "catalog.sqlite") as db:
         return {stem: (now, size) for stem, now, size in db.execute("SELECT stem, state, size_bytes FROM segments")}
 
 
 def ranges(state: Path, topic: str) -> list[tuple[int, int]]:
-    """[base, next base) of what the catalog counts as committed, ascending."""
+    """Return the sorted offset ranges [base, next base) of the topic's committed segments in the catalog."""
     query = f"SELECT base, next_base FROM segments WHERE topic = ? AND state = {_FINISHED} ORDER BY base"
     with _reading(state / "catalog.sqlite") as db:
         return db.execute(query, (topic,)).fetchall()
 
 
 def unowned(remotely: Remotely, state: Path) -> list[str]:
-    """What should not be there: objects and uploads that no catalog row names, rows of committed segments without all
-    their objects, and in a directory the notes beside objects that are gone."""
-    named, there = rows(state), defaultdict[str, set[str]](set)
+    """Describe the inconsistencies between bucket and catalog.
+
+    These are objects and multipart uploads without a catalog row, committed segments with missing objects, and, in a
+    directory bucket, metadata files without an object.
+    """
+    named, stored = rows(state), defaultdict[str, set[str]](set)
     for key in remotely.objects():
         stem, dot, kind = key.rpartition(".")
         if dot + kind in SUFFIXES:
-            there[stem].add(dot + kind)
-    wrong = [f"{stem}: {sorted(have)} and no row" for stem, have in there.items() if stem not in named]
-    for stem, (now, size) in named.items():
-        if now == _FINISHED and size and there.get(stem) != SUFFIXES:
-            wrong.append(f"{stem}: committed, but only {sorted(there.get(stem, ()))} are there")
+            stored[stem].add(dot + kind)
+    problems = [f"{stem}: {sorted(have)} and no row" for stem, have in stored.items() if stem not in named]
+    for stem, (row_state, size) in named.items():
+        if row_state == _FINISHED and size and stored.get(stem) != SUFFIXES:
+            problems.append(f"{stem}: committed, but only {sorted(stored.get(stem, ()))} are there")
     for upload in remotely.bucket.store.list_uploads(remotely.bucket.keys.prefix):
         if (
             PROBE_PREFIX not in upload.key and upload.key.rpartition(".")[0] not in named
-        ):  # a sweep takes those of a look
-            wrong.append(f"an upload of {upload.key}, which no row names")
-    return wrong if remotely.folder is None else wrong + _notes(remotely.folder, named)
+        ):  # the sweep removes the uploads of the capability probe
+            problems.append(f"an upload of {upload.key}, which no row names")
+    return problems if remotely.folder is None else problems + _check_metadata_files(remotely.folder, named)
 
 
-def _notes(folder: Path, named: dict[str, tuple[int, int]]) -> list[str]:
+def _check_metadata_files(folder: Path, named: dict[str, tuple[int, int]]) -> list[str]:
     wrong = []
     for path in (folder / META / "objects").rglob("*"):
         parts = path.relative_to(folder / META / "objects").parts
         if path.is_dir() or parts[0] == "tierd":
-            continue  # claims, heads, topics: a note before its object is overwritten when the key is written again
+            # claims, heads and topic files: a stale metadata file is overwritten with the next write of the key
+            continue
         key = "/".join(parts).removesuffix(".json")
         if not (folder / key).exists() and key.rpartition(".")[0] not in named:
-            wrong.append(f"{key}: a note without an object")
+            wrong.append(f"{key}: a metadata file without an object")
     for upload in (folder / META / "uploads").glob("*"):
         info = upload / "info.json"
         if not any(path.stat().st_size for path in upload.iterdir()):
-            continue  # begun or dropped by half, and swept after a day
+            continue  # half created or half removed; the sweep deletes it after a day
         if not info.exists() or json.loads(info.read_bytes())["key"].rpartition(".")[0] not in named:
-            wrong.append(f"{upload}: an upload of nobody's")
+            wrong.append(f"{upload}: an upload that no catalog row names")
     return wrong
 
 
 def left_of(prefix: str, remotely: Remotely, data: Path, state: Path) -> list[str]:
-    """All that is still there of deleted topics whose names begin with *prefix*, in the bucket, on the disk and in
-    the catalog; their tombstones in `tierd/topics/` stay for ever and are not counted."""
+    """List what remains of deleted topics named *prefix*... in the bucket, on disk and in the databases.
+
+    Their tombstones in `tierd/topics/` are permanent and are not counted.
+    """
     found = [key for key in remotely.objects() if f"/{prefix}" in f"/{key}" and "tierd/topics/" not in key]
     if remotely.folder is not None:
         found += [str(path) for path in remotely.folder.rglob(f"{prefix}*") if "topics" not in path.parts]

@@ -1,4 +1,4 @@
-"""A certificate authority of the test's own, and what it signs."""
+"""A certificate authority for tests."""
 
 import datetime
 import ipaddress
@@ -23,7 +23,7 @@ class Signed:
 
 
 class Authority:
-    """Makes files below *folder*."""
+    """Writes its certificates and keys to *folder*."""
 
     def __init__(self, folder: Path, name: str = "test authority") -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -37,22 +37,24 @@ class Authority:
     def sign(
         self, name: str, *, file: str | None = None, password: str | None = None, days: int = 2, unit: str = "tests"
     ) -> Signed:
-        """`CN=name,OU=unit` for localhost; a second one with the same *file* takes the first one's place."""
+        """Issue a certificate `CN=name,OU=unit` for localhost. It replaces an earlier one with the same *file*."""
         key = ec.generate_private_key(ec.SECP256R1())
         attributes = [(NameOID.ORGANIZATIONAL_UNIT_NAME, unit), (NameOID.COMMON_NAME, name)]
         subject = x509.Name([x509.NameAttribute(kind, value) for kind, value in attributes])
         addresses = [x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
         builder = self._builder(subject, key, x509.BasicConstraints(False, None), days)
-        made = builder.add_extension(x509.SubjectAlternativeName(addresses), False).sign(self._key, hashes.SHA256())
+        certificate = builder.add_extension(x509.SubjectAlternativeName(addresses), False).sign(
+            self._key, hashes.SHA256()
+        )
         signed = Signed(self._folder / f"{file or name}.pem", self._folder / f"{file or name}.key")
         locked = serialization.BestAvailableEncryption(password.encode()) if password else serialization.NoEncryption()
         pem = serialization.Encoding.PEM
         signed.key.write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, locked))
-        signed.certificate.write_bytes(made.public_bytes(pem))
+        signed.certificate.write_bytes(certificate.public_bytes(pem))
         return signed
 
     def client(self, shown: Signed | None = None) -> ssl.SSLContext:
-        """How somebody connects who trusts this authority."""
+        """Return a client context that trusts this authority and presents the certificate *shown*, if given."""
         context = ssl.create_default_context(cafile=str(self.file))
         if shown is not None:
             context.load_cert_chain(str(shown.certificate), str(shown.key))

@@ -1,5 +1,8 @@
-"""Kill rounds: SIGKILL of broker, tierer or both inside produce, roll, copy, evict, retention, topic creation and
-deletion, group commits and starts; then the reckoning."""
+"""Repeatedly kills the broker, the tierer or both with SIGKILL, then checks the invariants.
+
+The kills occur during produce, roll, upload, eviction, retention, topic creation and deletion, offset commits and
+startup.
+"""
 
 import random
 import signal
@@ -29,7 +32,7 @@ KEPT_BYTES = 2 * 1024 * 1024
 GONE_RECORDS, GONE_BYTES = 1_500, 1_000
 HIT_S = 20.0
 ANYTIME = "anytime"
-"""A kill from outside that waits for no step at all."""
+"""A kill at a random time instead of at a kill point."""
 SETTINGS = {
     "segment.bytes": "1MiB",
     f"topics.{SHORT}.retention.bytes": str(KEPT_BYTES),
@@ -39,13 +42,13 @@ SETTINGS = {
     "offsets.topic.num.partitions": "4",
     "log.retention.check.interval.ms": "300ms",
     "remote.head.interval.ms": "200ms",
-    "remote.request.timeout.ms": "200ms",  # ten times that, and what a cut copy left may go
+    "remote.request.timeout.ms": "200ms",  # the objects of an interrupted upload may be deleted after ten times this
 }
 
 
 @dataclass
 class Rounds:
-    """One tierd over many rounds, its clients, and what all of them were promised."""
+    """One tierd across many kills, its clients, and the record of what was acknowledged."""
 
     place: Path
     remotely: Remotely
@@ -54,9 +57,9 @@ class Rounds:
     settings: dict[str, str] = field(default_factory=dict)
     ledgers: dict[str, Ledger] = field(default_factory=dict)
     landed: Counter[str] = field(default_factory=Counter)
-    """How often a kill hit each deed."""
+    """The number of kills during each operation."""
     doomed: set[str] = field(default_factory=set)
-    """Topics whose deletion was asked for and not yet seen to be done."""
+    """Topics whose deletion was requested but not yet confirmed."""
 
     def __post_init__(self) -> None:
         self.dice = random.Random(self.seed)
@@ -71,15 +74,15 @@ class Rounds:
 
     # --- the rounds --------------------------------------------------------------------------------------------------
     def run(self, rounds: int) -> "Rounds":
-        """Kill *rounds* times, each deed about as often, then reckon and stop in order."""
-        deeds = [*DEEDS, ANYTIME]
-        order = [deeds[n % len(deeds)] for n in range(rounds)]
+        """Kill tierd *rounds* times, about equally often in each operation, then check the invariants and stop it."""
+        operations = [*DEEDS, ANYTIME]
+        order = [operations[n % len(operations)] for n in range(rounds)]
         self.dice.shuffle(order)
         try:
             self.daemon.start()
             for topic in (LONG, SHORT):
                 self.create(topic)
-            self._live(order)
+            self._run_rounds(order)
             reckoning = Reckoning(self.daemon, self.remotely)
             reckoning.all_is_there(self.ledgers.values(), kept_bytes={SHORT: KEPT_BYTES})
             reckoning.nothing_else_is_there("gone-")
@@ -91,22 +94,24 @@ class Rounds:
             self.daemon.kill()
         return self
 
-    def _live(self, order: list[str]) -> None:
+    def _run_rounds(self, order: list[str]) -> None:
         follower = Follower(self.daemon.address, self.ledgers[LONG], "followers")
         writer = Writer(self.daemon.address, list(self.ledgers.values()))
         try:
-            for number, deed in enumerate(order):
-                told = self.ledgers[LONG].committed
-                how = self._round(number, deed)
+            for number, operation in enumerate(order):
+                committed_before = self.ledgers[LONG].committed
+                how = self._round(number, operation)
                 writer.await_answer()
-                self.landed[deed] += 1
+                self.landed[operation] += 1
                 acknowledged = sum(len(ledger.acknowledged) for ledger in self.ledgers.values())
-                self.say(f"round {number + 1}/{len(order)}: {deed}: {how}; {acknowledged} acknowledged")
+                self.say(f"round {number + 1}/{len(order)}: {operation}: {how}; {acknowledged} acknowledged")
                 for ledger in self.ledgers.values():
                     assert not ledger.failed, ledger.failed[:3]
-                stands = traffic.committed_confluent(self.daemon.address, LONG, follower.group)
-                assert max(stands, 0) >= told, f"the group went back from {told} to {stands}"
-                if self.dice.random() < 0.3:  # others live on through several kills
+                committed_now = traffic.committed_confluent(self.daemon.address, LONG, follower.group)
+                assert max(committed_now, 0) >= committed_before, (
+                    f"the group went back from {committed_before} to {committed_now}"
+                )
+                if self.dice.random() < 0.3:  # otherwise the client survives several kills
                     writer.finish()
                     writer = Writer(self.daemon.address, list(self.ledgers.values()))
                 if self.dice.random() < 0.15:
@@ -118,30 +123,30 @@ class Rounds:
         for ledger in self.ledgers.values():
             assert not ledger.failed, ledger.failed[:3]
 
-    def _round(self, number: int, deed: str) -> str:
-        """One kill inside *deed*, and everything up again; say where it hit."""
-        if deed == ANYTIME:
+    def _round(self, number: int, operation: str) -> str:
+        """Kill during *operation*, restart, and return a description of where the kill occurred."""
+        if operation == ANYTIME:
             return self._any_time()
-        mine = choose(deed, self.dice, in_folder=self.remotely.folder is not None)
+        mine = choose(operation, self.dice, in_folder=self.remotely.folder is not None)
         tries = range(mine.nth, 0, -1) if mine.nth < 4 else (mine.nth, mine.nth // 2, 2, 1)
         for attempt, nth in enumerate(tries):
-            self.mine.unlink(missing_ok=True)  # one that was laid deeper than there are steps
+            self.mine.unlink(missing_ok=True)  # a previous kill point that was never reached
             topic = f"gone-{number * 10 + attempt}"
-            if deed == "delete":
+            if operation == "delete":
                 self.create(topic)
                 traffic.produce_confluent(self.daemon.address, topic, self._gone(topic))
                 until("the tierer is back and copies it", lambda: self.verb("copy", wait=True, roll=True))
             mine = Mine(role=mine.role, step=mine.step, nth=nth, after=mine.after, victims=mine.victims)
             mine.lay(self.mine)
-            if self._drive(deed, topic):
+            if self._drive(operation, topic):
                 break
         else:
-            raise AssertionError(f"{deed} never came to {mine}")
+            raise AssertionError(f"{operation} never came to {mine}")
         hit = hit_file(self.mine).read_text()
         if BROKER in mine.victims:
             self._start_again()
-        if deed in ("create", "delete"):
-            self._whole_or_gone(topic)
+        if operation in ("create", "delete"):
+            self._check_intact_or_deleted(topic)
         return f"{' and '.join(mine.victims)} killed {hit.replace(str(self.place), '')}"
 
     def _any_time(self) -> str:
@@ -156,25 +161,27 @@ class Rounds:
         self.daemon.kill()
         self.daemon.start()
 
-    # --- what brings each deed about ---------------------------------------------------------------------------------
-    def _drive(self, deed: str, topic: str) -> bool:
-        """Do the deed until the mine has gone off; False when it does not."""
-        if deed == "start":
+    # --- triggering each operation -----------------------------------------------------------------------------------
+    def _drive(self, operation: str, topic: str) -> bool:
+        """Perform the operation until the kill point is hit. Return False if it never is."""
+        if operation == "start":
             return self._die_starting()
-        if deed == "tierer again":
+        if operation == "tierer again":
             for pid in self.daemon.tierer_pids():
                 kill(pid, signal.SIGKILL)
-        if deed == "create":
+        if operation == "create":
             self._try(lambda: self.create(topic))
-        if deed == "delete":
+        if operation == "delete":
             self.doomed.add(topic)
             self._try(lambda: self.delete(topic))
         for _ in range(int(HIT_S * 10)):
             if hit_file(self.mine).exists():
                 return True
-            if deed in ("roll", "copy", "evict"):
-                self.verb("copy", wait=deed == "evict", roll=True, timeout_ms=5_000 if deed == "evict" else None)
-            if deed == "evict":
+            if operation in ("roll", "copy", "evict"):
+                self.verb(
+                    "copy", wait=operation == "evict", roll=True, timeout_ms=5_000 if operation == "evict" else None
+                )
+            if operation == "evict":
                 self.verb("evict")
             self._pause.wait(0.1)
         return False
@@ -187,11 +194,11 @@ class Rounds:
             if hit_file(self.mine).exists():
                 return True
             raise
-        self._pause.wait(1)  # what begins with the listener belongs to the start, too
+        self._pause.wait(1)  # work that starts with the listener is part of startup too
         return hit_file(self.mine).exists()
 
     def verb(self, do: str, **facts: object) -> bool:
-        """What `tierd copy` and `tierd evict` ask for; whether it is done: tierd may end before it answers."""
+        """Send a control command and return whether it succeeded. tierd may be killed before it replies."""
         try:
             return send_request(self.place / "data.tierd" / "control.sock", do, **facts).exit == 0
         except (TierdError, OSError):
@@ -199,8 +206,8 @@ class Rounds:
             return False
 
     def _try(self, work: Callable[[], None]) -> None:
-        """*work* whose answer may be lost with the broker."""
-        self._trying = threading.Thread(target=_quietly, args=(work,))
+        """Run *work*, whose response may be lost when the broker is killed."""
+        self._trying = threading.Thread(target=_ignore_kafka_errors, args=(work,))
         self._trying.start()
         while self._trying.is_alive() and not hit_file(self.mine).exists():
             self._trying.join(0.05)
@@ -223,9 +230,9 @@ class Rounds:
     def _gone(topic: str) -> list[traffic.Message]:
         return list(traffic.stream(topic, 0, GONE_RECORDS, GONE_BYTES))
 
-    def _whole_or_gone(self, topic: str) -> None:
-        """After a kill inside its creation or deletion a topic is usable as it was, or not there at all."""
-        self._trying.join()  # the client may ask the next broker once more, until it gives up
+    def _check_intact_or_deleted(self, topic: str) -> None:
+        """Check that, after a kill during its creation or deletion, a topic is either fully usable or absent."""
+        self._trying.join()  # the client may retry against the restarted broker
         deleting = topic in self.doomed
         if topic in self.topics():
             if not deleting:
@@ -237,11 +244,11 @@ class Rounds:
         assert topic not in self.topics()
 
 
-def _quietly(work: Callable[[], None]) -> None:
+def _ignore_kafka_errors(work: Callable[[], None]) -> None:
     try:
         work()
     except confluent_kafka.KafkaException:
-        return  # the answer went with the broker
+        return  # the response was lost with the broker
 
 
 def kill_rounds(
@@ -253,5 +260,5 @@ def kill_rounds(
     remotely: Remotely | None = None,
     settings: dict[str, str] | None = None,
 ) -> Rounds:
-    """Run *rounds*, by default with a directory as the bucket, and check everything at the end; give what was seen."""
+    """Run the kill rounds, by default with a directory bucket, and check the invariants at the end."""
     return Rounds(place, remotely or bucket.in_folder(place / "bucket"), seed, say, settings or {}).run(rounds)

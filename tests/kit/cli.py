@@ -1,4 +1,4 @@
-"""Runs a verb in this process, and plays the daemon that it talks to."""
+"""Runs a tierd command in this process, optionally against a fake control socket."""
 
 import json
 import socket
@@ -22,7 +22,7 @@ class Ended:
 
 
 def tierd(capsys: pytest.CaptureFixture[str], *words: str | Path) -> Ended:
-    """What `tierd WORDS` says and the code it ends with."""
+    """Run `tierd WORDS` and return its exit code and output."""
     capsys.readouterr()
     code = run([str(word) for word in words])
     out, err = capsys.readouterr()
@@ -31,7 +31,7 @@ def tierd(capsys: pytest.CaptureFixture[str], *words: str | Path) -> Ended:
 
 @contextmanager
 def answering(state: Path, *answers: dict[str, Any]) -> Iterator[list[dict[str, Any]]]:
-    """A daemon at *state* that answers one request with these lines, then closes; yields the requests it got."""
+    """Fake a daemon at *state* that replies to one request with these lines. Yields the list of received requests."""
     got: list[dict[str, Any]] = []
     state.mkdir(parents=True, exist_ok=True)
     with socket.socket(socket.AF_UNIX) as listener:

@@ -1,4 +1,4 @@
-"""A clock that moves when told."""
+"""A manually advanced clock."""
 
 
 class FakeClock:
@@ -13,10 +13,10 @@ class FakeClock:
         return self._monotonic_ms
 
     def advance(self, by_ms: int) -> None:
-        """Both clocks go on together."""
+        """Advance both the wall clock and the monotonic clock."""
         self._now_ms += by_ms
         self._monotonic_ms += by_ms
 
     def step_wall(self, by_ms: int) -> None:
-        """The wall clock jumps (either way), the monotonic one does not."""
+        """Step the wall clock, in either direction, without changing the monotonic clock."""
         self._now_ms += by_ms

@@ -1,5 +1,6 @@
-"""Who gives out credentials in a cloud, on the loopback: an instance's metadata service (IMDSv2), a token service (STS)
-and a container's; and a bucket that takes only what they gave out last.
+"""Fake AWS credential sources on loopback: instance metadata (IMDSv2), STS and the container endpoint.
+
+The same server acts as a bucket that accepts only the most recently issued credentials.
 """
 
 import json
@@ -17,17 +18,17 @@ _KEY = re.compile(r"Credential=([^/]+)/")
 
 
 class Cloud:
-    """Settings for a test: how long credentials are good for, and which services are away."""
+    """A test sets the lifetime of credentials (`ttl_s`) and whether the sources are unavailable (`away`)."""
 
     def __init__(self) -> None:
         self.ttl_s = 300
         self.away = False
         self.token = "first"
-        """What a web identity, or a container, has to show."""
+        """The token that a web identity or a container must present."""
         self.given: list[str] = []
-        """Access keys, in the order in which they were given out."""
+        """The access keys that were issued, in order."""
         self.used: list[str] = []
-        """Those that the bucket has seen, of good requests."""
+        """The access keys of the requests that the bucket accepted."""
         self.refused = 0
         self._lock = threading.Lock()
         self._server = _Server(self)
@@ -44,7 +45,7 @@ class Cloud:
         self._server.server_close()
 
     def revoke(self) -> None:
-        """What was given out so far is worth nothing from now on."""
+        """Invalidate all credentials issued so far."""
         with self._lock:
             self.given.append("revoked")
 
@@ -61,7 +62,7 @@ class Cloud:
         }
 
     def takes(self, authorization: str, session: str | None) -> bool:
-        """Whether a request is signed with what was given out last."""
+        """Whether a request is signed with the most recently issued credentials."""
         found = _KEY.search(authorization)
         with self._lock:
             good = bool(found and self.given and found[1] == self.given[-1] and session == f"session-{found[1]}")
@@ -134,18 +135,18 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Nobody reads it."""
+        """Suppress request logging."""
 
 
 def _assumed(given: dict[str, str]) -> bytes:
-    """What STS answers."""
+    """Return the STS response."""
     named = {"SessionToken" if name == "Token" else name: text for name, text in given.items()}
-    facts = "".join(f"<{name}>{text}</{name}>" for name, text in named.items())
+    elements = "".join(f"<{name}>{text}</{name}>" for name, text in named.items())
     arn = "<Arn>arn:aws:sts::1:assumed-role/r/s</Arn>"
-    who = f"<AssumedRoleUser>{arn}<AssumedRoleId>a</AssumedRoleId></AssumedRoleUser>"
-    verb, space = "AssumeRoleWithWebIdentity", "https://sts.amazonaws.com/doc/2011-06-15/"
-    result = f"<{verb}Result><Credentials>{facts}</Credentials>{who}</{verb}Result>"
-    return f'<{verb}Response xmlns="{space}">{result}</{verb}Response>'.encode()
+    user = f"<AssumedRoleUser>{arn}<AssumedRoleId>a</AssumedRoleId></AssumedRoleUser>"
+    action, space = "AssumeRoleWithWebIdentity", "https://sts.amazonaws.com/doc/2011-06-15/"
+    result = f"<{action}Result><Credentials>{elements}</Credentials>{user}</{action}Result>"
+    return f'<{action}Response xmlns="{space}">{result}</{action}Response>'.encode()
 
 
 def _error(code: str, *, sts: bool = False) -> bytes:

@@ -1,6 +1,6 @@
-"""A real Kafka cluster for tests: three small brokers on loopback, three replicas of everything, two of them in sync.
+"""A real three-broker Kafka cluster on loopback, with replication factor 3 and `min.insync.replicas=2`.
 
-It takes about ten seconds to come up, so a module's tests share one.
+It takes about ten seconds to start, so the tests of a module share one.
 """
 
 import os
@@ -35,7 +35,7 @@ _SETTINGS = {
     "transaction.state.log.replication.factor": "3",
     "transaction.state.log.num.partitions": "3",
     "transaction.state.log.min.isr": "2",
-    "broker.session.timeout.ms": "6000",  # a killed broker is missed after six seconds; less, and a busy one is, too
+    "broker.session.timeout.ms": "6000",  # with a shorter timeout, a busy broker would be fenced too
     "broker.heartbeat.interval.ms": "1000",
     "initial.broker.registration.timeout.ms": f"{START_S * 1000}",
     "auto.create.topics.enable": "false",
@@ -44,7 +44,7 @@ _SETTINGS = {
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """What the cluster says of one partition."""
+    """The metadata of a partition."""
 
     leader: int
     """-1: none."""
@@ -55,7 +55,7 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Brokers by node id, from 1 on; each is a `Kafka` to `stop`, `kill` and `start`."""
+    """The brokers by node id, starting at 1. Each can be stopped, killed and started individually."""
 
     nodes: Mapping[int, Kafka]
 
@@ -64,7 +64,7 @@ class Cluster:
         return ",".join(node.address for node in self.nodes.values())
 
     def start(self, *nodes: int) -> "Cluster":
-        """These, or all, at once: the first one up waits for a second one."""
+        """Start these brokers, or all, concurrently, because the first one waits for a quorum."""
         self._all(Kafka.start, nodes)
         return self
 
@@ -99,14 +99,14 @@ class Cluster:
         admin.delete_topics([topic])[topic].result(START_S)
 
     def _admin(self) -> AdminClient:
-        """To be held until the answer is there."""
+        """Keep a reference to the client until its response has arrived."""
         return AdminClient({"bootstrap.servers": self.bootstrap, "log_level": 0})
 
     def topic_id(self, topic: str) -> Uuid:
         return Uuid(self._described(topic).topic_id.bytes)
 
     def partitions(self, topic: str) -> dict[int, Partition]:
-        """Empty while the broker that is asked does not know the topic."""
+        """Return the partitions' metadata. It is empty while the queried broker does not know the topic."""
         return {
             one.partition_index: Partition(
                 one.leader_id, one.leader_epoch, tuple(one.replica_nodes), frozenset(one.isr_nodes)
@@ -122,35 +122,35 @@ class Cluster:
     def _described(self, topic: str) -> Any:
         named = (metadata.MetadataRequestTopic(topic_id=None, name=TopicName(topic)),)
         request = metadata.MetadataRequest(topics=named, include_topic_authorized_operations=False)
-        return self._ask(request).topics[0]
+        return self._send(request).topics[0]
 
-    # --- who leads and who follows -----------------------------------------------------------------------------------
+    # --- leadership and assignment -----------------------------------------------------------------------------------
     def lead(self, topic: str, partition: int, node: int) -> Partition:
-        """Let *node*, a replica in sync, lead the partition from now on."""
+        """Make *node*, an in-sync replica, the leader of the partition."""
         replicas = self.partitions(topic)[partition].replicas
         self.reassign(topic, partition, [node, *(other for other in replicas if other != node)])
         return self._elect(topic, partition, PREFERRED, lambda now: now.leader == node)
 
     def elect_unclean(self, topic: str, partition: int) -> Partition:
-        """Give a partition whose leader is dead to a replica that was not in sync: what it lacks is lost."""
-        dead = self.partitions(topic)[partition].leader  # the controller may not have missed it yet
+        """Elect an out-of-sync replica for a partition whose leader is dead. Records that it lacks are lost."""
+        dead = self.partitions(topic)[partition].leader  # the controller may not have fenced it yet
         return self._elect(topic, partition, UNCLEAN, lambda now: now.leader not in {-1, dead})
 
     def _elect(self, topic: str, partition: int, how: int, done: Callable[[Partition], bool]) -> Partition:
         which = (election.TopicPartitions(topic=TopicName(topic), partitions=(i32(partition),)),)
 
         def elected() -> Partition | None:
-            self._ask(election.ElectLeadersRequest(election_type=i8(how), topic_partitions=which))
+            self._send(election.ElectLeadersRequest(election_type=i8(how), topic_partitions=which))
             now = self.partitions(topic)[partition]
             return now if done(now) else None
 
         return until(f"{topic}-{partition} has its new leader", elected, timeout_s=START_S)
 
     def reassign(self, topic: str, partition: int, replicas: Sequence[int]) -> None:
-        """Move the partition to these brokers, the one that should lead first; returns when it is there."""
+        """Reassign the partition to *replicas*, the preferred leader first, and wait for completion."""
         wanted = move.ReassignablePartition(partition_index=i32(partition), replicas=tuple(map(BrokerId, replicas)))
         topics = (move.ReassignableTopic(name=TopicName(topic), partitions=(wanted,)),)
-        answer = self._ask(move.AlterPartitionReassignmentsRequest(topics=topics))
+        answer = self._send(move.AlterPartitionReassignmentsRequest(topics=topics))
         assert not answer.responses[0].partitions[0].error_code, answer
 
         def moved() -> bool:
@@ -159,8 +159,8 @@ class Cluster:
 
         until(f"{topic}-{partition} is on {replicas}", moved, timeout_s=START_S)
 
-    def _ask(self, request: Any) -> Any:
-        """Any broker that runs; it asks the controller where it must."""
+    def _send(self, request: Any) -> Any:
+        """Send *request* to any running broker, which forwards it to the controller if necessary."""
         running = next(node for node in self.nodes.values() if node.is_running)
         with Asker(running.address, START_S) as asker:
             return asker.call(request)
@@ -168,7 +168,7 @@ class Cluster:
 
 @contextmanager
 def running(home: Path, settings: Mapping[str, str] | None = None, flags: Sequence[str] = FLAGS) -> Iterator[Cluster]:
-    """A fresh cluster in *home*, killed at the end. *settings* are all brokers', *flags* all JVMs'."""
+    """Run a new cluster in *home* and kill it at the end. *settings* and the JVM *flags* apply to all brokers."""
     cluster = _formatted(home, settings or {}, flags)
     try:
         yield cluster.start()
@@ -198,7 +198,7 @@ def _formatted(home: Path, settings: Mapping[str, str], flags: Sequence[str]) ->
 
 
 def _format_like(first: Kafka, other: Kafka) -> None:
-    """Copy what the tool wrote for *first*, under the other's ids: a JVM less to wait for."""
+    """Copy the formatted directory of *first* and change its ids, which saves starting a JVM."""
     other.configure()
     shutil.copytree(first.data, other.data)
     path = other.data / file_names.META_PROPERTIES

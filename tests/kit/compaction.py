@@ -1,4 +1,4 @@
-"""Cleaning a log in a test as broker and worker do it together, and what is left of records afterwards."""
+"""Compacts a log in the test process, as broker and worker would together, and reads back the result."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -32,7 +32,7 @@ def run_job(job: CleanJob, disk: Disk | None = None) -> tuple[CleanReport, list[
 
 
 def flush(log: Log) -> None:
-    """Only what is flushed may be cleaned."""
+    """Flush the log, because only flushed segments can be compacted."""
     job = log.unflushed()
     if job is not None:
         job.run()
@@ -53,7 +53,7 @@ def clean(
     memory_bytes: int = MIB,
     disk: Disk | None = None,
 ) -> CleanReport | None:
-    """One whole cleaning, if there is one to do."""
+    """Run one complete compaction pass, if one is due."""
     planned = plan(log, now_ms, copied_to)
     if planned is None:
         return None
@@ -77,7 +77,7 @@ def batches(directory: Path) -> Iterator[tuple[BatchHeader, bytes]]:
 
 
 def records(directory: Path) -> list[Record]:
-    """Every record, markers apart, as it is stored."""
+    """Return all stored records except transaction markers."""
     return [record for header, raw in batches(directory) if not header.control for record in iter_records(raw, header)]
 
 
@@ -87,7 +87,8 @@ def markers(directory: Path) -> list[int]:
 
 
 def shapes(directory: Path) -> list[BatchHeader]:
-    """The headers, without what depends on when and by whom a batch was written anew: horizon, CRC, packed size."""
+    """Return the batch headers without the fields that a rewrite may change: delete horizon, CRC and compressed
+    size."""
     return [
         replace(
             header,

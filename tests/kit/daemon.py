@@ -1,4 +1,4 @@
-"""A whole tierd as its users start it: a process, its ready line, its verbs. Ended by its pid."""
+"""Runs `tierd serve` as a separate process, as users do, and runs commands against it."""
 
 import json
 import os
@@ -24,7 +24,7 @@ LEAN = KIT / "lean"
 
 
 class DidNotStart(AssertionError):
-    """tierd ended or stayed silent before its ready line; holds the exit code and what it said."""
+    """tierd exited or timed out before its ready line. Holds the exit code and the log output."""
 
     def __init__(self, exit_code: int | None, said: str) -> None:
         super().__init__(f"exit {exit_code}\n{said}")
@@ -45,12 +45,12 @@ class Daemon:
     program: Sequence[str] = ("-m", "tierd")
     """What `python` runs as tierd."""
     warm: bool = False
-    """Born of a nursery, by a test that starts it very often."""
+    """Start through the fork server. For tests that start tierd very often."""
     _process: subprocess.Popen[str] | nursery.Born | None = None
 
     @property
     def control(self) -> Path:
-        """The socket that the verbs ask."""
+        """The path of the control socket."""
         return (self.state or self.data.with_name(self.data.name + ".tierd")) / "control.sock"
 
     @property
@@ -75,14 +75,15 @@ class Daemon:
             "--data",
             str(self.data),
             "--listen",
-            self.address or f"127.0.0.1:{free_ports(1)[0]}",  # at a port of our own: restarts need it again
+            # a port from our own block, so that a restart can reuse it
+            self.address or f"127.0.0.1:{free_ports(1)[0]}",
         ]
         words += ["--state", str(self.state)] if self.state else []
         words += ["--remote", self.remote] if self.remote else []
         return [*words, *self.extra]
 
     def start(self, *, timeout_s: float = START_S) -> "Daemon":
-        """Return when the ready line is out; DidNotStart when the process ends first or says nothing in time."""
+        """Start tierd and wait for its ready line. Raises StartupFailed if it exits or times out first."""
         with self.log.open("a") as log:
             if self.warm:
                 self._process = nursery.popen(self.command(), stderr=log, env=self.environment)
@@ -115,7 +116,7 @@ class Daemon:
         return [pid for pid, words in self._children().items() if b"--fd" in words and b"tierd.worker" not in words]
 
     def worker_pids(self) -> list[int]:
-        """The same of the worker."""
+        """Pids of the children of the broker process that run a worker."""
         return [pid for pid, words in self._children().items() if b"tierd.worker" in words]
 
     def _children(self) -> dict[int, bytes]:
@@ -123,7 +124,7 @@ class Daemon:
         return {int(child): Path(f"/proc/{child}/cmdline").read_bytes() for child in children}
 
     def stop(self, *, timeout_s: float = 30) -> int:
-        """SIGTERM and wait; give the exit code."""
+        """Send SIGTERM, wait, and return the exit code."""
         assert self._process is not None
         self._process.send_signal(signal.SIGTERM)
         return self._process.wait(timeout_s)
@@ -140,7 +141,7 @@ class Daemon:
 
     @property
     def place(self) -> list[str]:
-        """How a verb finds it."""
+        """The arguments with which a command finds this daemon."""
         return ["--data", str(self.data), *(["--state", str(self.state)] if self.state else [])]
 
     def verb(self, *words: str, expect: int | None = 0, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
@@ -157,7 +158,8 @@ class Daemon:
         return done
 
     def status(self) -> dict[str, Any]:
-        """As `tierd status --json`; needs no process while the daemon runs."""
+        """Return the document of `tierd status --json`. Uses the control socket directly while the daemon is
+        running."""
         answer: dict[str, Any]
         try:
             answer = send_request(self.control, "status").result

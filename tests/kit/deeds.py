@@ -1,4 +1,4 @@
-"""What a kill may interrupt: the deeds of a running tierd, and the durable steps that each is made of."""
+"""The operations of a running tierd that a kill may interrupt, and the durable steps of each."""
 
 import random
 from dataclasses import dataclass
@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from kit.mined import BROKER, TIERER, Mine
 
 LONG, SHORT = "chaos", "short"
-"""A topic that keeps everything, and one whose retention is always busy."""
+"""A topic with unlimited retention, and one whose retention is constantly deleting segments."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A place for a mine: somewhere among the first *most* steps of *role* that match *pattern*."""
+    """Candidates for a kill point: the first *most* steps of process *role* that match *pattern*."""
 
     role: str
     pattern: str
@@ -69,9 +69,9 @@ DEEDS: dict[str, tuple[Step, ...]] = {
 
 
 def choose(deed: str, dice: random.Random, *, in_folder: bool) -> Mine:
-    """A mine somewhere in *deed*; a start, of both or of the tierer alone, is only interrupted by killing who starts.
+    """Return a random kill point in the operation. A startup is always interrupted by killing the starting process.
 
-    *in_folder*: the bucket is a directory, whose own steps count, too.
+    *in_folder* means that the bucket is a directory, whose file system steps are candidates too.
     """
     step = dice.choice([step for step in DEEDS[deed] if in_folder or "/bucket/" not in step.pattern])
     victims = dice.choice([(BROKER,), (TIERER,), (BROKER, TIERER)])

@@ -1,4 +1,4 @@
-"""A disk that gives errors on demand: which, at which steps, below which folder."""
+"""A disk that fails selected operations under a given directory."""
 
 import os
 from collections.abc import Iterator
@@ -26,13 +26,13 @@ class Fault:
 
 
 class FailingDisk(PosixDisk):
-    """Every durable step asks `_step` first; nothing of a step that fails is done."""
+    """Checks for a matching fault before every operation. A failed operation has no effect."""
 
     def __init__(self) -> None:
         self._faults: list[Fault] = []
 
     def fail(self, code: int, *steps: str, below: Path, exactly: bool = False) -> None:
-        """From now on *steps* (all without any) below a folder, or *exactly* there, give the error *code*."""
+        """Make *steps* (by default all) fail with errno *code* under the path *below*, or *exactly* at that path."""
         self._faults.append(Fault(code, frozenset(steps), below, exactly))
 
     def heal(self) -> None:

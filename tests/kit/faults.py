@@ -1,4 +1,4 @@
-"""What a bad S3 server does to requests, and a plan that draws it: seeded, so that the same draws come again."""
+"""The faults that the S3 proxy can inject, and a seeded plan that chooses them reproducibly."""
 
 import random
 import re
@@ -12,30 +12,30 @@ from kit.http_message import Message
 
 
 class Fault(Enum):
-    """One thing that goes wrong with one request."""
+    """A fault that affects one request."""
 
     SLOW_DOWN = "503"
     INTERNAL = "500"
     RESET = "reset"
-    """Before anything is done."""
+    """The connection is reset before the request is forwarded."""
     STALL = "stall"
-    """Nothing is done, and nothing answered until the client goes."""
+    """The request is neither forwarded nor answered until the client disconnects."""
     TRUNCATED = "truncated answer"
-    """The answer ends somewhere in its headers or its body."""
+    """The response ends within its headers or body."""
     WRONG_BYTES = "wrong bytes"
-    """One byte of an object is another one: on the way out of the bucket, or on the way into it."""
+    """One bit of an object is flipped, during a download or an upload."""
     LOST = "lost answer"
-    """It is done, and the connection is reset instead of an answer."""
+    """The request is executed, but the connection is reset before the response."""
     DONE_500 = "500 although it is done"
     SLOW = "slow"
-    """The answer comes in small pieces."""
+    """The response arrives in small pieces."""
     DRIP = "drip"
-    """The answer comes byte by byte, and never ends."""
+    """The response arrives byte by byte and never completes."""
     SKEWED = "wrong date"
-    """The answer's `Date` is hours away."""
+    """The response's `Date` header is wrong by hours."""
     TOO_SKEWED = "403 clock"
     EXPIRED = "400 credentials"
-    """As AWS says it."""
+    """The form that AWS uses."""
     EXPIRED_403 = "403 credentials"
 
 
@@ -47,11 +47,11 @@ ERRORS: Mapping[Fault, tuple[int, str]] = {
     Fault.EXPIRED: (400, "ExpiredToken"),
     Fault.EXPIRED_403: (403, "ExpiredToken"),
 }
-"""Status and code of the answers that are made here."""
+"""The HTTP status and error code of the responses that the proxy generates itself."""
 
 _RARER = {Fault.STALL: 1, Fault.DRIP: 1, Fault.EXPIRED: 2, Fault.EXPIRED_403: 2}
 WEIGHTS: Mapping[Fault, int] = dict.fromkeys(Fault, 4) | _RARER
-"""How often each is drawn; those that cost a whole time-out are rare, and two forms of one fault share its weight."""
+"""Relative frequencies. Faults that cost a full timeout are rare, and two forms of one fault share its weight."""
 
 _KEY = re.compile(rb"/[^/?]+/[^?]+")
 """A path that names an object of a bucket."""
@@ -59,7 +59,7 @@ _KEY = re.compile(rb"/[^/?]+/[^?]+")
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A request, as far as a plan may look at it."""
+    """The properties of a request on which a plan may depend."""
 
     method: str
     path: str
@@ -71,7 +71,7 @@ class Asked:
 
     @property
     def of_bytes(self) -> bool:
-        """Bytes of an object go one way or the other: the checksums are there for them."""
+        """Whether the request transfers object data, which is protected by checksums."""
         query = self.path.partition("?")[2]
         plain = not query or "uploadId=" in query
         return self.of_object and plain and (self.method == "GET" or (self.method == "PUT" and self.body_bytes > 0))
@@ -83,7 +83,7 @@ def asked(request: Message) -> Asked:
 
 
 class Plan:
-    """Draws a fault for about *share* of the requests, *most* in all. Any thread."""
+    """Chooses a fault for about *share* of the requests, up to *most* faults in total. Thread-safe."""
 
     def __init__(
         self,
@@ -94,45 +94,45 @@ class Plan:
         weights: Mapping[Fault, int] = WEIGHTS,
         only: Callable[[Asked], bool] = lambda _: True,
     ) -> None:
-        self._dice = random.Random(seed)
+        self._random = random.Random(seed)
         self._share = share
-        self._left = most
+        self._remaining = most
         self._faults, self._weights = list(weights), list(weights.values())
         self._only = only
         self._lock = threading.Lock()
-        self._resting = False
+        self._stopped = False
         self.done: Counter[Fault] = Counter()
-        """Faults that really happened."""
+        """The faults that have been injected."""
         self.requests = 0
 
     def draw(self, request: Asked) -> Fault | None:
-        """Counts a drawn fault as one that happens."""
+        """Choose the fault for *request*, if any, and count it as injected."""
         with self._lock:
             self.requests += 1
-            if self._resting or self._left == 0 or not self._only(request) or self._dice.random() >= self._share:
+            if self._stopped or self._remaining == 0 or not self._only(request) or self._random.random() >= self._share:
                 return None
-            (fault,) = self._dice.choices(self._faults, self._weights)
+            (fault,) = self._random.choices(self._faults, self._weights)
             if fault is Fault.WRONG_BYTES and not request.of_bytes:
                 fault = Fault.RESET
-            if self._left is not None:
-                self._left -= 1
+            if self._remaining is not None:
+                self._remaining -= 1
             self.done[fault] += 1
             return fault
 
     def number(self, below: int) -> int:
-        """A choice inside a fault: which byte, how far."""
+        """Return a random number for a detail of a fault, such as the byte to corrupt."""
         with self._lock:
-            return self._dice.randrange(below)
+            return self._random.randrange(below)
 
     def rest(self) -> None:
-        """No more faults."""
+        """Stop injecting faults."""
         with self._lock:
-            self._resting = True
+            self._stopped = True
 
     @property
     def over(self) -> bool:
-        """All faults that it was to bring about have happened."""
-        return self._left == 0
+        """Whether all planned faults have been injected."""
+        return self._remaining == 0
 
     def words(self) -> str:
         kinds = ", ".join(f"{fault.value} {self.done[fault]}" for fault in self._faults if self.done[fault])
@@ -140,5 +140,5 @@ class Plan:
 
 
 def always(faults: Sequence[Fault], *, only: Callable[[Asked], bool] = lambda _: True) -> Plan:
-    """Each request that *only* takes has one of *faults*."""
+    """Return a plan that injects one of *faults* into every request that *only* accepts."""
     return Plan(1, 1.0, weights=dict.fromkeys(faults, 1), only=only)

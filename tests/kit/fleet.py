@@ -1,4 +1,4 @@
-"""A real Kafka cluster with a tierd in watch mode beside each broker, all with one bucket."""
+"""A real Kafka cluster with a watch mode tierd for each broker, all sharing one bucket."""
 
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -26,17 +26,17 @@ TIERDS = {"remote.head.interval.ms": "1s", "watch.rescan.interval.ms": "1s", "re
 class Fleet:
     kafka: Cluster
     tierds: Mapping[int, Watcher]
-    """By the node id of the broker beside which each one runs."""
+    """By the node id of the watched broker."""
     remotely: Remotely
 
     def head(self, topic: str, topic_id: Uuid, partition: int = 0) -> Head | None:
-        """What the bucket says of a partition."""
+        """Read a partition's head from the bucket."""
         bucket = self.remotely.bucket
         stored = read_head(bucket.store, bucket.keys, topic, topic_id, partition)
         return None if stored is None else stored.head
 
     def copied_to(self, ids: Mapping[str, Uuid], part: tuple[str, int]) -> int:
-        """*ids* of topics, by name."""
+        """Return the partition's remote end offset. *ids* maps topic names to ids."""
         topic, partition = part
         head = self.head(topic, ids[topic], partition)
         return 0 if head is None else head.copied_to or 0
@@ -49,7 +49,7 @@ def running(
     settings: Mapping[str, str] | None = None,
     brokers: Mapping[str, str] | None = None,
 ) -> Iterator[Fleet]:
-    """*settings* are all tierds', *brokers* all brokers'."""
+    """Run a fleet. *settings* apply to every tierd, and *brokers* to every Kafka broker."""
     given = TIERDS | dict(remotely.settings) | dict(settings or {})
     sets = [word for pair in given.items() for word in ("--set", "=".join(pair))]
     with cluster.running(home, BROKERS | dict(brokers or {})) as kafka:

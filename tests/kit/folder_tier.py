@@ -1,4 +1,4 @@
-"""A LocalTier over partition directories that a real Kafka wrote: the broker's side of the tierer in tests."""
+"""A fake broker for tierer tests: a LocalTier over partition directories that a real Kafka wrote."""
 
 import asyncio
 import shutil
@@ -15,7 +15,7 @@ from tierd.storage.view import PartitionView, SegmentView
 
 
 def segments_of(directory: Path) -> list[SegmentView]:
-    """Every segment of a directory with what its batches say; the last one is the active one."""
+    """Return a view of each segment in *directory*, derived from its batches. The last one is the active segment."""
     bases = sorted(int(path.stem) for path in directory.glob("*.log"))
     found = []
     for base, after in zip(bases, [*bases[1:], None], strict=True):
@@ -36,7 +36,7 @@ def segments_of(directory: Path) -> list[SegmentView]:
 
 
 def view_of(directory: Path, settings: TopicSettings, *, last_stable: int | None = None) -> PartitionView:
-    """The directory as a broker that has just recovered it would show it; nothing is open, all is flushed."""
+    """Return the view that a broker would have just after recovery: fully flushed, with no open transaction."""
     name = file_names.parse_partition_directory(directory.name)
     assert name is not None
     topic_id = (directory / "partition.metadata").read_text().rpartition("topic_id: ")[2].strip()
@@ -61,11 +61,11 @@ def view_of(directory: Path, settings: TopicSettings, *, last_stable: int | None
 
 
 class FolderTier:
-    """Evicts for real: files go. *changed* is told every new view, as the broker tells the tierer."""
+    """Eviction really deletes files. *changed* receives every new view, as the tierer would from the broker."""
 
     def __init__(self, changed: Callable[[PartitionView], None] = lambda _: None) -> None:
         self.changed = changed
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self.views: dict[PartitionId, PartitionView] = {}
         self.remotes: dict[PartitionId, RemotePartition] = {}
         self.claims: list[Claim] = []
@@ -76,7 +76,7 @@ class FolderTier:
     def adopt(
         self, source: Path, target: Path, settings: TopicSettings, last_stable: int | None = None
     ) -> PartitionView:
-        """Take a copy of a recorded partition."""
+        """Add a copy of a recorded partition."""
         directory = target / source.name
         shutil.copytree(source, directory)
         view = view_of(directory, settings, last_stable=last_stable)
@@ -84,11 +84,11 @@ class FolderTier:
         return view
 
     def roll(self, part: PartitionId) -> PartitionView:
-        """Close the active segment without beginning a new file: enough for the tierer."""
+        """Mark the active segment as closed. No new file is created, because the tierer does not need one."""
         view = self.views[part]
         active = segments_of(view.directory)[-1]
         closed = (*view.closed, active) if view.active_bytes else view.closed
-        return self._now(
+        return self._update_view(
             replace(
                 view,
                 closed=closed,
@@ -100,16 +100,16 @@ class FolderTier:
         )
 
     def set(self, part: PartitionId, **facts: object) -> PartitionView:
-        return self._now(replace(self.views[part], **facts))  # type: ignore[arg-type]
+        return self._update_view(replace(self.views[part], **facts))  # type: ignore[arg-type]
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Look again after each thing that the tierer did or said here; the test's timeout ends a wait in vain."""
+        """Wait for *condition*, rechecking after each call from the tierer. Only the test's timeout limits the wait."""
         while not condition():
-            self._news.clear()
-            await self._news.wait()
+            self._updated.clear()
+            await self._updated.wait()
 
-    def _now(self, view: PartitionView) -> PartitionView:
-        self._news.set()
+    def _update_view(self, view: PartitionView) -> PartitionView:
+        self._updated.set()
         self.views[view.id] = view
         self.changed(view)
         return view
@@ -117,28 +117,28 @@ class FolderTier:
     # --- LocalTier ---------------------------------------------------------------------------------------------------
     async def evict(self, part: PartitionId, local_start: int) -> int:
         view = self.views[part]
-        gone = [one for one in view.closed if one.next_base <= local_start]
+        gone = [candidate for candidate in view.closed if candidate.next_base <= local_start]
         for segment in gone:
             (view.directory / file_names.log_file(segment.base)).unlink()
         self.steps.append(f"evict {view.name} {local_start}")
-        kept = tuple(one for one in view.closed if one not in gone)
-        self._now(replace(view, closed=kept, local_start=max(view.local_start, local_start)))
+        kept = tuple(candidate for candidate in view.closed if candidate not in gone)
+        self._update_view(replace(view, closed=kept, local_start=max(view.local_start, local_start)))
         return self.views[part].local_start
 
     async def move_log_start(self, part: PartitionId, log_start: int) -> int:
         view = self.views[part]
         self.steps.append(f"log start {view.name} {log_start}")
-        self._now(replace(view, log_start=max(view.log_start, log_start)))
+        self._update_view(replace(view, log_start=max(view.log_start, log_start)))
         await self.evict(part, log_start)
         return self.views[part].log_start
 
     def remote_changed(self, remote: RemotePartition) -> None:
         self.remotes[remote.id] = remote
-        self._news.set()
+        self._updated.set()
 
     def claim_changed(self, claim: Claim) -> None:
         self.claims.append(claim)
-        self._news.set()
+        self._updated.set()
 
     def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
         self.newer[topic_id] = config

@@ -1,4 +1,4 @@
-"""A log that somebody writes, and beside it one that follows its files as if a Kafka broker were the writer."""
+"""A writable log that stands in for a Kafka broker's, and a FollowedLog that reads its files."""
 
 import os
 from contextlib import suppress
@@ -18,7 +18,7 @@ from tierd.storage.view import FollowedPartition
 
 @dataclass
 class Beside:
-    """*reader* is the data directory of the one that follows."""
+    """*reader* is the data directory of the following side."""
 
     writer: Log
     reader: LogDirectory
@@ -32,7 +32,7 @@ class Beside:
         self.log = FollowedLog(self.logs, TP, TOPIC_ID, self.writer.settings)
 
     def partition(self, *, end: int | None = None, stable: int | None = None) -> FollowedPartition:
-        """As the writer is now, or with other ends."""
+        """Describe the writer's current state, optionally with a different high watermark or last stable offset."""
         writer = self.writer
         high = writer.log_end if end is None else end
         return FollowedPartition(
@@ -56,31 +56,31 @@ class Beside:
 
 @dataclass
 class Replica:
-    """One partition of a real Kafka, as somebody who looks at its directory and asks its broker tells of it."""
+    """A partition of a real Kafka, described from its directory and from queries to its broker."""
 
     data: Path
     topic: str
     asker: Asker
     pins: Path
-    """Closed segments are linked there, so that Kafka's own retention takes none away..."""
+    """Closed segments are hard-linked here, so that Kafka's retention does not remove them."""
     pinned_from: int = 0
-    """... unless they begin below it: the bucket has those."""
+    """Segments below this offset are not pinned, as if they were already uploaded."""
 
     def look(self) -> FollowedPartition:
         directory = self.data / f"{self.topic}-0"
         names = sorted(path.name for path in directory.glob("*.log"))
-        for name in (one for one in names[:-1] if int(one[:20]) >= self.pinned_from):
+        for name in (candidate for candidate in names[:-1] if int(candidate[:20]) >= self.pinned_from):
             for suffix in (".log", ".index", ".timeindex", ".txnindex"):
                 self._pin(directory / name.replace(".log", suffix))
         ends = [self.asker.list_offsets(self.topic, LATEST, isolation) for isolation in (0, 1)]
-        there = sorted({*names, *(path.name for path in self.pins.glob("*.log"))})
+        available = sorted({*names, *(path.name for path in self.pins.glob("*.log"))})
         metadata = parse_partition_metadata((directory / PARTITION_METADATA).read_bytes())
         return FollowedPartition(
             name=TopicPartition(self.topic, 0),
             id=PartitionId(metadata, 0),
             topic_partitions=1,
             directories=(directory, self.pins),
-            start=int(there[0][:20]),
+            start=int(available[0][:20]),
             active_base=int(names[-1][:20]),
             high_watermark=ends[0].offset,
             last_stable=ends[1].offset,

@@ -1,4 +1,4 @@
-"""Every file format of a data directory as one table: read a file and write it again."""
+"""A table of all file formats of a data directory, each with a function that parses and re-encodes a file."""
 
 import dataclasses
 import random
@@ -29,20 +29,20 @@ from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
 class Format:
     name: str
     ending: str
-    """How the names of its files end."""
+    """The suffix of its file names."""
     again: Callable[[bytes, int], bytes]
-    """Parse the bytes of a file (of a segment with this base) and encode what was found. Raises CorruptFile."""
+    """Parses a file's bytes, given the segment's base offset, and encodes the result. Raises CorruptFile."""
 
     def __str__(self) -> str:
         return self.name
 
 
 def _log(raw: bytes, base: int) -> bytes:
-    """Codecs choose their own bytes, so a compressed payload is compared plain and then taken as it was."""
+    """Compressed output is not reproducible, so a compressed payload is compared decompressed and then reused."""
     out = bytearray()
     for position, header in iter_batches(raw):
         batch = memoryview(raw)[position : position + header.size_bytes]
-        # The broker's time hides the producer's deltas; without its bit they are seen.
+        # LogAppendTime hides the producer's timestamp deltas; clearing the flag exposes them.
         plain = dataclasses.replace(header, attributes=header.attributes & ~LOG_APPEND_TIME)
         records = encode_records(iter_records(batch, plain), header.base_offset, header.base_timestamp_ms)
         assert records == decompress(header.codec, batch[HEADER_BYTES:])
@@ -50,7 +50,7 @@ def _log(raw: bytes, base: int) -> bytes:
     return bytes(out)
 
 
-def _with_room(used: bytes, raw: bytes) -> bytes:
+def _pad_like(used: bytes, raw: bytes) -> bytes:
     return used + bytes(len(raw) - len(used))
 
 
@@ -62,11 +62,11 @@ def _meta(raw: bytes, _: int) -> bytes:
 
 FORMATS = (
     Format("log", ".log", _log),
-    Format("offset index", ".index", lambda raw, base: _with_room(encode_index(parse_index(raw, base), base), raw)),
+    Format("offset index", ".index", lambda raw, base: _pad_like(encode_index(parse_index(raw, base), base), raw)),
     Format(
         "time index",
         ".timeindex",
-        lambda raw, base: _with_room(encode_time_index(parse_time_index(raw, base), base), raw),
+        lambda raw, base: _pad_like(encode_time_index(parse_time_index(raw, base), base), raw),
     ),
     Format("producer snapshot", ".snapshot", lambda raw, _: encode_snapshot(parse_snapshot(raw))),
     Format("transaction index", ".txnindex", lambda raw, _: encode_txn_index(parse_txn_index(raw))),
@@ -87,27 +87,27 @@ FORMATS = (
 
 
 def base_of(name: str) -> int:
-    """The base offset that the name of a segment file tells; 0 for other files."""
+    """Return the base offset in a segment file's name, or 0 for other files."""
     parsed = file_names.parse_segment_file(name)
     return parsed.offset if parsed else 0
 
 
 def mutations(raw: bytes, count: int, seed: int = 0) -> Iterator[bytes]:
-    """*count* damaged copies of *raw*: bytes changed, cut out, doubled, put in, or the end cut off."""
-    dice = random.Random(seed)
+    """Yield *count* corrupted copies of *raw*, with bytes changed, removed, duplicated or inserted, or truncated."""
+    rng = random.Random(seed)
     for _ in range(count):
         copy = bytearray(raw)
-        for _ in range(dice.choice((1, 1, 1, 2, 4))):
-            at = dice.randrange(len(copy) + 1)
-            match dice.randrange(8):
+        for _ in range(rng.choice((1, 1, 1, 2, 4))):
+            at = rng.randrange(len(copy) + 1)
+            match rng.randrange(8):
                 case 0:
                     del copy[at:]
                 case 1:
-                    del copy[at : at + dice.randrange(1, 16)]
+                    del copy[at : at + rng.randrange(1, 16)]
                 case 2:
-                    copy[at:at] = copy[at : at + dice.randrange(1, 16)]
+                    copy[at:at] = copy[at : at + rng.randrange(1, 16)]
                 case 3:
-                    copy[at:at] = dice.randbytes(dice.randrange(1, 16))
+                    copy[at:at] = rng.randbytes(rng.randrange(1, 16))
                 case _:
-                    copy[at : at + 1] = bytes([dice.choice((0, 1, 0x7F, 0x80, 0xFF, dice.randrange(256)))])
+                    copy[at : at + 1] = bytes([rng.choice((0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)))])
         yield bytes(copy)

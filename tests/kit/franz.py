@@ -27,7 +27,7 @@ def require_go() -> None:
 
 
 def go(*words: str, cwd: Path = MODULE) -> str:
-    """Run Go's own tool in the module; what it printed."""
+    """Run the `go` tool in the module and return its output."""
     command = ["go", *words]
     done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=BUILD_S, check=False)
     assert done.returncode == 0, (command, done.stdout, done.stderr)
@@ -36,7 +36,7 @@ def go(*words: str, cwd: Path = MODULE) -> str:
 
 @functools.cache
 def program() -> Path:
-    """The built client, kept beside Kafka's jars; another run may build at the same time."""
+    """Build the client and return its path in the test cache. Safe against concurrent test runs."""
     require_go()
     place = Path.home() / ".cache" / "tierd-tests"
     place.mkdir(parents=True, exist_ok=True)
@@ -45,8 +45,8 @@ def program() -> Path:
         return Path(fresh, "franz").rename(place / "franz")
 
 
-def run(address: str, verb: str, *words: object, stdin: str | None = None) -> str:
-    command = [str(program()), address, verb, *map(str, words)]
+def run(address: str, action: str, *words: object, stdin: str | None = None) -> str:
+    command = [str(program()), address, action, *map(str, words)]
     done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=RUN_S, check=False)
     assert done.returncode == 0, (command, done.stderr)
     return done.stdout

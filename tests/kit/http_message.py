@@ -1,4 +1,4 @@
-"""HTTP/1.1 messages off a socket, whole: enough for a proxy between a client and an S3 server."""
+"""Reads complete HTTP/1.1 messages from a socket. Sufficient for a proxy between a client and an S3 server."""
 
 from dataclasses import dataclass
 from socket import socket
@@ -9,12 +9,12 @@ LINE_BYTES = 65_536
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A request or an answer. Its body is plain, however it came."""
+    """A request or a response. A chunked body has been decoded."""
 
     first: bytes
-    """Request line or status line, without its end."""
+    """The request line or status line, without the line ending."""
     headers: tuple[tuple[str, str], ...]
-    """Names as they came."""
+    """The names have their original case."""
     body: bytes
 
     def header(self, name: str) -> str | None:
@@ -28,7 +28,7 @@ class Message:
         return Message(self.first, tuple(kept), self.body)
 
     def head(self, length: int | None) -> bytes:
-        """All before the body, which has *length* bytes (None: nothing is said of it)."""
+        """Serialize everything before the body. If *length* is None, the original length headers are kept."""
         lines = [self.first]
         lines += [
             f"{name}: {value}".encode("latin-1")
@@ -40,7 +40,7 @@ class Message:
 
 
 def read_request(stream: BinaryIO, connection: socket) -> Message | None:
-    """The next one; None at the end. One that waits for a `100 Continue` is told to go on."""
+    """Return the next request, or None at end of file. Sends `100 Continue` if the client expects it."""
     head = _head(stream)
     if head is None:
         return None
@@ -52,7 +52,7 @@ def read_request(stream: BinaryIO, connection: socket) -> Message | None:
 
 
 def read_answer(stream: BinaryIO, method: bytes) -> Message:
-    """Raises ConnectionError when the server ends before it."""
+    """Raises ConnectionError if the server closes the connection first."""
     head = _head(stream)
     if head is None:
         raise ConnectionError("the server ended")

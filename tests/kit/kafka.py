@@ -1,7 +1,7 @@
-"""A real Kafka for tests: its broker, its tools, and somebody else's partitions opened in it.
+"""Runs a real Kafka broker and Kafka's tools, also on partition directories that tierd wrote.
 
-Needs Java 17 and Maven; the jars come once from Maven Central (kit/java/pom.xml) into `$TIERD_KAFKA_HOME` or
-`~/.cache/tierd-tests`. Where Java or Maven are missing a test that asks for `jars()` is skipped, with CI=true it fails.
+Needs Java 17 and Maven. The jars are downloaded once from Maven Central (kit/java/pom.xml) into `$TIERD_KAFKA_HOME` or
+`~/.cache/tierd-tests`. Without Java or Maven, a test that calls `jars()` is skipped, or fails if CI=true.
 `running` starts the current Kafka in KRaft mode; `running_with_zookeeper` starts one of `ZOOKEEPER_VERSIONS`.
 """
 
@@ -43,7 +43,7 @@ FLAGS = (
     "-XX:+UseSerialGC",
     "-XX:TieredStopAtLevel=1",
 )
-"""A JVM that starts fast. It never gets fast: who measures must give others."""
+"""These flags make the JVM start quickly but run slowly. Benchmarks must use others."""
 _LOGGING = (
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
     "-Dorg.slf4j.simpleLogger.log.kafka.server.KafkaRaftServer=info",
@@ -53,12 +53,13 @@ _LOGGING = (
 LOADING = tuple(
     f"-Dorg.slf4j.simpleLogger.log.{name}=info" for name in ("kafka.log.LogManager", "org.apache.kafka.storage")
 )
-"""Let it tell in detail what it thinks of the files that it opens."""
+"""Enables detailed logging of log loading and recovery."""
 
 _COMPLAINT = re.compile("WARN|ERROR|Recovering unflushed|[Rr]ebuilding (?!producer state)|[Cc]orrupt|[Tt]runcat")
 _HARMLESS = re.compile(
     "controller activation|log.cleaner.enable` is deprecated|"
-    "Stopped loading .* no longer the leader"  # coordinators begin before the first epoch is over, and then again
+    # coordinators start loading during the first leader epoch, and then restart
+    "Stopped loading .* no longer the leader"
 )
 
 
@@ -96,7 +97,7 @@ def _require(program: str) -> None:
 
 
 def _download(project: Sequence[str], home: Path, libs: Path) -> None:
-    """Whole or not at all, also when several test runs do it at once."""
+    """Download atomically, so that concurrent test runs are safe."""
     home.mkdir(parents=True, exist_ok=True)
     partial = Path(tempfile.mkdtemp(dir=home, prefix="libs-"))
     command = ["mvn", "-q", "-B", *project, "dependency:copy-dependencies"]
@@ -112,9 +113,9 @@ def _download(project: Sequence[str], home: Path, libs: Path) -> None:
 
 
 def java(*arguments: str | Path, stdin: str | None = None, timeout_s: float = TOOL_S, check: bool = True) -> str:
-    """Run a class with Kafka on its class path, or a single `.java` file; return what it printed.
+    """Run a class with Kafka on the class path, or a single `.java` file, and return its output.
 
-    With *check* a run that does not exit with 0 fails the test and shows what it said.
+    With *check*, a non-zero exit code fails the test and shows the output.
     """
     command = ["java", *FLAGS, *_LOGGING, "-cp", f"{jars()}/*", *map(str, arguments)]
     done = subprocess.run(
@@ -133,14 +134,14 @@ def java(*arguments: str | Path, stdin: str | None = None, timeout_s: float = TO
 
 
 def dump_log_segments(*files: Path) -> str:
-    """What Kafka itself reads in segment, index and snapshot files."""
+    """Return the output of Kafka's DumpLogSegments for these segment, index and snapshot files."""
     named = ",".join(map(str, files))
     return java("org.apache.kafka.tools.DumpLogSegments", "--deep-iteration", "--print-data-log", "--files", named)
 
 
 @dataclass(slots=True)
 class Kafka:
-    """One KRaft node on loopback; `home` holds its configuration, data and log. Ended by its pid, nothing else."""
+    """One KRaft node on loopback. `home` holds its configuration, data and log. It is stopped by process id."""
 
     home: Path
     settings: Mapping[str, str] = field(default_factory=dict)
@@ -177,7 +178,7 @@ class Kafka:
         return self.home / "server.properties"
 
     def configure(self) -> None:
-        """Write the configuration, at ports of its own."""
+        """Allocate ports and write the configuration."""
         self.home.mkdir(parents=True, exist_ok=True)
         if not self.port:
             self.port, self.controller_port = free_ports(2)
@@ -191,7 +192,7 @@ class Kafka:
         java("kafka.tools.StorageTool", "format", *quorum, "-t", str(cluster), "-c", self.configuration)
 
     def start(self) -> "Kafka":
-        """Start, or start again after `stop` or `kill`; returns when the broker answers."""
+        """Start or restart the broker, and wait until it is ready."""
         if not (self.data / file_names.META_PROPERTIES).exists():
             self.format()
         jvm = ["java", *self.flags, *_LOGGING, "-cp", f"{jars(self.version)}/*"]
@@ -211,12 +212,12 @@ class Kafka:
         return self
 
     def complaints(self) -> list[str]:
-        """Every warning and error, and what it has said of recovering, rebuilding or truncating logs."""
+        """Return the log lines with warnings and errors, and those about recovering, rebuilding or truncating logs."""
         lines = self.log.read_text().splitlines()
         return [line for line in lines if _COMPLAINT.search(line) and not _HARMLESS.search(line)]
 
     def recovered_nothing(self, logs: int) -> bool:
-        """Whether it has taken *logs* logs as a clean stop left them."""
+        """Whether the broker loaded *logs* logs as cleanly shut down, without recovery."""
         return f"Skipping recovery of {logs} logs from {self.data}" in self.log.read_text()
 
     def stop(self) -> None:
@@ -248,7 +249,7 @@ class Kafka:
         started.put(False)
 
     def _configured(self) -> dict[str, str]:
-        """Nothing is deleted, cleaned or rolled by age: whatever lies in the data directory stays as it is."""
+        """Retention and compaction are disabled, so the data directory keeps its content."""
         internal = ("offsets.topic", "transaction.state.log", "share.coordinator.state.topic")
         single = {f"{topic}.{key}": "1" for topic in internal for key in ("replication.factor", "num.partitions")}
         return {
@@ -336,7 +337,7 @@ def running_with_zookeeper(
     """
     with running_zookeeper(home / "zookeeper", version) as zookeeper:
         kafka = ZooKeeperKafka(home, settings or {}, version=version, zookeeper=zookeeper)
-        with _ended(kafka):
+        with _stopped_on_exit(kafka):
             kafka.start()
             yield kafka
 
@@ -344,7 +345,7 @@ def running_with_zookeeper(
 @contextmanager
 def running(home: Path, settings: Mapping[str, str] | None = None, flags: Sequence[str] = FLAGS) -> Iterator[Kafka]:
     """A fresh Kafka in *home*, stopped at the end. *flags* are the JVM's."""
-    with _ended(Kafka(home, settings or {}, flags)) as kafka:
+    with _stopped_on_exit(Kafka(home, settings or {}, flags)) as kafka:
         yield kafka.start()
 
 
@@ -352,12 +353,12 @@ def running(home: Path, settings: Mapping[str, str] | None = None, flags: Sequen
 def opened(
     home: Path, source: Path, topics: Sequence[str], settings: Mapping[str, str] | None = None
 ) -> Iterator[Kafka]:
-    """A Kafka that serves copies of the partition directories of *topics* in *source*, whoever wrote them.
+    """Run a Kafka that serves copies of the partition directories of *topics* in *source*.
 
-    Its leader epoch is above all of theirs. Checkpoints and the clean-shutdown marker are taken along where there are.
-    It tells in detail what it thinks of the files (`complaints`, `recovered_nothing`).
+    Its leader epoch is above all of theirs. Checkpoints and the clean shutdown marker are copied if they exist. Log
+    loading is logged in detail, for `complaints` and `recovered_nothing`.
     """
-    with _ended(Kafka(home, settings or {}, (*FLAGS, *LOADING))) as kafka:
+    with _stopped_on_exit(Kafka(home, settings or {}, (*FLAGS, *LOADING))) as kafka:
         fill(kafka, source, topics)
         kafka.start()
         until("leads every partition", lambda: _leads(kafka, source, topics), timeout_s=START_S)
@@ -366,8 +367,8 @@ def opened(
 
 @contextmanager
 def formatted(home: Path) -> Iterator[Kafka]:
-    """A Kafka that was formatted and not started yet; it tells in detail what it thinks of the files."""
-    with _ended(Kafka(home, {}, (*FLAGS, *LOADING))) as kafka:
+    """Yield a Kafka that is formatted but not started, with detailed logging of log loading."""
+    with _stopped_on_exit(Kafka(home, {}, (*FLAGS, *LOADING))) as kafka:
         kafka.format()
         yield kafka
 
@@ -394,7 +395,7 @@ def fill(kafka: Kafka, source: Path, topics: Sequence[str]) -> None:
 
 
 def _leads(kafka: Kafka, source: Path, topics: Sequence[str]) -> bool:
-    """Whether it has settled: it says that it is started before its registration has led to a new epoch everywhere."""
+    """Whether the broker leads all partitions. It logs "started" before its registration has bumped every epoch."""
     with Asker(kafka.address) as asker:
         return all(
             asker.list_offsets(topic, LATEST, partition=number).leader_epoch > _epoch(source, topic)
@@ -412,7 +413,7 @@ def _topic_arguments(source: Path, topic: str) -> list[str]:
 
 
 def _epoch(source: Path, topic: str) -> int:
-    """Above all epochs in which its partitions were written."""
+    """Return an epoch above all in which the topic's partitions were written."""
     files = [directory / file_names.LEADER_EPOCH_CHECKPOINT for directory in _partitions(source, topic).values()]
     return (
         max((entry.epoch for file in files if file.exists() for entry in parse_epochs(file.read_bytes())), default=0)
@@ -426,7 +427,7 @@ def _partitions(source: Path, topic: str) -> dict[int, Path]:
 
 
 @contextmanager
-def _ended(kafka: Kafka) -> Iterator[Kafka]:
+def _stopped_on_exit(kafka: Kafka) -> Iterator[Kafka]:
     try:
         yield kafka
     except BaseException:

@@ -13,7 +13,7 @@ _FORMAT = "%o %T %k %s\\n"
 
 
 def kcat(address: str, *words: object, stdin: str | None = None) -> str:
-    """What it printed; its keys and values are lines here, so hexadecimal digits stand for bytes."""
+    """Run kcat and return its output. It is line-based, so keys and values are passed in hexadecimal."""
     if shutil.which("kcat") is None:
         pytest.skip("kcat is not installed")
     command = ["kcat", "-b", address, *map(str, words)]
@@ -23,7 +23,7 @@ def kcat(address: str, *words: object, stdin: str | None = None) -> str:
 
 
 def produce(address: str, topic: str, messages: Iterable[Message]) -> None:
-    """Idempotent, acks=all, partition 0. It gives records the time of day, whatever theirs is."""
+    """Produce to partition 0 with idempotence and acks=all. kcat replaces the timestamps with the current time."""
     lines = "".join(f"{m.key.hex()}:{m.value.hex()}\n" for m in messages)
     kcat(address, "-P", "-t", topic, "-p", 0, "-K:", "-X", "enable.idempotence=true", "-X", "acks=all", stdin=lines)
 
@@ -41,12 +41,12 @@ def group(address: str, topic: str, group: str, count: int) -> list[Message]:
 
 
 def offset_at(address: str, topic: str, timestamp_ms: int) -> int:
-    said = kcat(address, "-Q", "-t", f"{topic}:0:{timestamp_ms}")
-    return int(said.rpartition("offset ")[2])
+    output = kcat(address, "-Q", "-t", f"{topic}:0:{timestamp_ms}")
+    return int(output.rpartition("offset ")[2])
 
 
-def _messages(said: str) -> list[Message]:
-    return list(map(_message, said.splitlines()))
+def _messages(output: str) -> list[Message]:
+    return list(map(_message, output.splitlines()))
 
 
 def _message(line: str) -> Message:

@@ -23,14 +23,14 @@ class _Producer:
 
 @dataclass
 class History:
-    """Appends to a log what chance wants. *clock_ms* moves on with each batch; it is the broker's and the records'."""
+    """Appends random batches to a log. *clock_ms* advances with each batch and is both broker and record time."""
 
     dice: Random
     keys: int = 20
     codecs: tuple[Codec, ...] = tuple(Codec)
     clock_ms: int = T0
     large: float = 0.0
-    """How many batches have many records, all of one size."""
+    """The fraction of batches that have many records of equal size."""
     producers: list[_Producer] = field(default_factory=lambda: [_Producer(100 + i) for i in range(4)])
     written: dict[int, Record] = field(default_factory=dict)
     """Every data record by offset."""
@@ -39,7 +39,7 @@ class History:
     _pending: dict[int, list[Record]] = field(default_factory=dict)
 
     def write(self, log: Log, batches: int, *, roll: float = 0.1) -> None:
-        """Append *batches* batches, or a marker now and then, closing the segment with a chance of *roll* before."""
+        """Append *batches* batches or transaction markers. Before each, roll the log with probability *roll*."""
         for _ in range(batches):
             if self.dice.random() < roll:
                 log.roll()
@@ -137,7 +137,7 @@ class History:
             self.committed += records
 
     def known(self) -> dict[bytes, bytes]:
-        """The value of each key in its committed record with the largest offset; none when that is a tombstone."""
+        """Return the latest committed value of each key, omitting keys whose latest record is a tombstone."""
         latest: dict[bytes, Record] = {}
         for record in self.committed:
             assert record.key is not None

@@ -1,6 +1,7 @@
-"""Work in a process of its own, which a SIGKILL ends before its n-th durable step; on request the power goes with it.
+"""Runs a function in a child process that crashes before its n-th durable step, by SIGKILL or a simulated power cut.
 
-Steps of a kill are those of `kit.mined`: disk, databases, bucket. Those of a power cut are a ModelDisk's.
+For a kill, the steps are the kill points on disk, in the databases and in the bucket. For a power cut, they are those
+of a PowerCutDisk.
 """
 
 import os
@@ -17,23 +18,23 @@ from tierd.base.disk import Disk
 from tierd.storage.fs.posix_disk import PosixDisk
 
 Work = Callable[[Disk, Callable[[], None]], None]
-"""Gets the disk to use, and what to call where its steps begin to count. It is pickled."""
+"""Receives the disk to use, and a function to call when steps should start to count. It must be picklable."""
 
 _HANG_S = 120
 _CHANGING = "^(?!fsync)"
-"""A kill before an fsync leaves the same as one behind it."""
+"""A kill before an fsync has the same result as a kill after it."""
 
 
 def dies(work: Work, step: int, place: Path, *, power_of: Path | None = None) -> bool:
-    """False when *work* has fewer steps. Below *power_of* what was not fsynced is lost, in that case too.
+    """Return whether *work* crashed, or False if it has fewer than *step* steps.
 
-    *place*: a folder for the order and for temporary files.
+    Unsynced data under *power_of* is lost in either case. *place* is a directory for temporary files.
     """
     order = place / "order"
     order.write_bytes(pickle.dumps((work, step, power_of)))
     env = os.environ | {"TMPDIR": str(place)}
-    with (place / "said").open("w") as said:
-        fds = dict.fromkeys(range(3), said.fileno())
+    with (place / "said").open("w") as output:
+        fds = dict.fromkeys(range(3), output.fileno())
         child = nursery.Born(nursery.of_tests().bear([__name__, str(order)], env, fds))
     try:
         code = child.wait(_HANG_S)

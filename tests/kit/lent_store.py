@@ -1,4 +1,4 @@
-"""A real store where a test of the tierer has one in memory: time is told, and each request is announced."""
+"""Wraps a real object store for tierer tests that expect a MemoryStore, with a fake clock and a request hook."""
 
 from collections.abc import Callable
 from typing import Any, cast
@@ -8,14 +8,14 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectStore
 
 
-class _Lent:
+class _InstrumentedStore:
     def __init__(self, store: ObjectStore, clock: Clock) -> None:
         self._store = store
         self.now_ms = clock.now_ms
         self.before: Callable[[str, Any], None] = lambda *_: None
 
     def close(self) -> None:
-        """Left to the lender."""
+        """The owner of the wrapped store closes it."""
 
     def __getattr__(self, name: str) -> Any:
         def request(*of: Any, **how: Any) -> Any:
@@ -27,5 +27,5 @@ class _Lent:
 
 
 def lent(store: ObjectStore, clock: Clock) -> MemoryStore:
-    """*store* with a MemoryStore's `before`. Objects bear the real time: *clock* has to begin at that."""
-    return cast(MemoryStore, _Lent(store, clock))
+    """Give *store* the `before` hook of a MemoryStore. Objects carry real timestamps, so *clock* must start at now."""
+    return cast(MemoryStore, _InstrumentedStore(store, clock))

@@ -1,4 +1,4 @@
-"""A log and a plain list (`log_model`) do the same things, and the power goes in between: machines for Hypothesis."""
+"""Hypothesis state machines that apply the same operations to a log and to its model, with power cuts in between."""
 
 import shutil
 import tempfile
@@ -36,8 +36,8 @@ PART = st.floats(0, 1)
 BOUNDED = settings(max_examples=25, stateful_step_count=40, deadline=None)
 
 
-def until_the_power_goes(work: Callable[..., None]) -> Callable[..., None]:
-    """When it goes in the middle of *work*, the machine boots again."""
+def reboot_on_power_cut(work: Callable[..., None]) -> Callable[..., None]:
+    """Reboot if the power is cut during *work*."""
 
     @wraps(work)
     def done(self: "LogModel", **how: Any) -> None:
@@ -50,7 +50,7 @@ def until_the_power_goes(work: Callable[..., None]) -> Callable[..., None]:
 
 
 class LogModel(RuleBasedStateMachine):
-    """What every log can do."""
+    """The operations that apply to every log."""
 
     settings_of_topic: TopicSettings = TIERED
 
@@ -63,7 +63,7 @@ class LogModel(RuleBasedStateMachine):
         self.model = Model()
         self.epoch = 0
         self.local_limit = 0
-        """Local start is not above it, whatever was under way."""
+        """An upper bound of the local start offset, even after an interrupted operation."""
         self.how, self.chance = KILLED, Random(0)
 
     def teardown(self) -> None:
@@ -78,7 +78,7 @@ class LogModel(RuleBasedStateMachine):
     # -- the power --
 
     @rule(steps=st.integers(1, 40), how=st.sampled_from([KILLED, NOTHING, SOME]), seed=st.integers(0, 99))
-    def power_is_about_to_go(self, steps: int, how: str, seed: int) -> None:
+    def schedule_power_cut(self, steps: int, how: str, seed: int) -> None:
         self.disk.dies_at, self.how, self.chance = self.disk.steps + steps, how, Random(seed)
 
     def boot(self) -> None:
@@ -91,7 +91,7 @@ class LogModel(RuleBasedStateMachine):
         else:
             self.disk.power_on()
         self.directory = self.place.open()
-        if TP in self.directory.unidentified:  # whose registry knows it
+        if TP in self.directory.unidentified:  # the broker's registry would know the topic id
             write_topic_id(self.directory.unidentified[TP], self.disk, TOPIC_ID)
             self.directory.close(clean=False)
             self.directory = self.place.open()
@@ -120,7 +120,7 @@ class LogModel(RuleBasedStateMachine):
         codec=st.sampled_from([0, 0, 0, 1, 4]),
         producer=PRODUCERS,
     )
-    @until_the_power_goes
+    @reboot_on_power_cut
     def append(self, keys: list[int], size: int, late_ms: int, codec: int, producer: int | None) -> None:
         producer = None if producer in self.model.strangers else producer
         sequence = 0 if producer is None else self.model.next_sequence(producer)
@@ -131,30 +131,30 @@ class LogModel(RuleBasedStateMachine):
         self.model.appended()
 
     @rule(producer=st.integers(3, 5))
-    def send_the_last_one_again(self, producer: int) -> None:
+    def resend_last_batch(self, producer: int) -> None:
         last = None if producer in self.model.strangers else self.model.last_of(producer)
         if last is not None:
             done = self.log.append(last.again(), now_ms=T0)
             assert (done.first_offset, done.next_offset, done.duplicate) == (last.first, last.next_offset, True)
 
     @rule(producer=st.integers(3, 5), skipped=st.integers(1, 9))
-    def leave_sequences_out(self, producer: int, skipped: int) -> None:
+    def skip_sequences(self, producer: int, skipped: int) -> None:
         if producer not in self.model.strangers and self.model.last_of(producer) is not None:
             sequence = self.model.next_sequence(producer) + skipped
             raw = client_batch([0], size=1, at_ms=T0, codec=0, producer=producer, sequence=sequence)
             with pytest.raises(OutOfOrderSequence):
                 self.log.append(memoryview(bytearray(raw)), now_ms=T0)
 
-    # -- what is done to the files --
+    # -- file operations --
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def roll(self) -> None:
         empty = not self.log.view().active_bytes
         assert self.log.roll() != empty
 
     @rule(active=st.booleans())
-    @until_the_power_goes
+    @reboot_on_power_cut
     def flush(self, active: bool) -> None:
         job = self.log.unflushed(active=active)
         if job is not None:
@@ -164,7 +164,7 @@ class LogModel(RuleBasedStateMachine):
         assert self.log.recovery_point >= self.log.view().active_base or job is None
 
     @rule(part=PART)
-    @until_the_power_goes
+    @reboot_on_power_cut
     def evict(self, part: float) -> None:
         before, target = self.log.local_start, int(self.model.end * part)
         self.local_limit = max(self.local_limit, target)
@@ -174,7 +174,7 @@ class LogModel(RuleBasedStateMachine):
         self.local_limit = now
 
     @rule(part=PART)
-    @until_the_power_goes
+    @reboot_on_power_cut
     def delete_records(self, part: float) -> None:
         self.move_log_start(max(self.model.log_start, int(self.model.end * part)))
 
@@ -186,7 +186,7 @@ class LogModel(RuleBasedStateMachine):
         self.local_limit = self.log.local_start
 
     @rule(keep_bytes=st.integers(0, 4000))
-    @until_the_power_goes
+    @reboot_on_power_cut
     def retain(self, keep_bytes: int) -> None:
         view = self.log.view()
         start = log_start_after_retention(
@@ -202,17 +202,17 @@ class LogModel(RuleBasedStateMachine):
         assert not view.closed or self.log.size_bytes - view.closed[0].size_bytes < keep_bytes
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def purge(self) -> None:
         self.directory.purge()
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def write_checkpoints(self) -> None:
         self.directory.write_checkpoints()
 
     @rule(clean=st.booleans())
-    @until_the_power_goes
+    @reboot_on_power_cut
     def restart(self, clean: bool) -> None:
         local_start, views, points = self.log.local_start, self.log.closed(), self.log.recovery_point
         self.directory.close(clean=clean)
@@ -224,7 +224,7 @@ class LogModel(RuleBasedStateMachine):
         assert self.log.recovery_point == self.model.end or self.log.recovery_point <= points
         self.begin()
 
-    # -- what readers see --
+    # -- reads --
 
     @precondition(lambda self: self.model.end > self.log.local_start)
     @rule(part=st.floats(0, 1, exclude_max=True), max_bytes=st.integers(1, 5000))
@@ -233,7 +233,7 @@ class LogModel(RuleBasedStateMachine):
         offset = start + int((self.model.end - start) * part)
         raw = slice_bytes(self.log, offset, max_bytes)
         found = [header for _, header in iter_batches(raw)]
-        if not found:  # of a compacted log nothing tells that the last records before its end were lost in a cut
+        if not found:  # in a compacted log, nothing shows that the last records were lost in a power cut
             assert self.log.settings.compacted or any(stop == self.log.log_end for _, stop in self.log.gaps)
             assert list(self.log.batches(offset)) == []
             return
@@ -247,15 +247,15 @@ class LogModel(RuleBasedStateMachine):
         assert records == self.model.within(first, found[-1].next_offset)
 
     @rule(late_ms=st.integers(-6000, 6000))
-    def look_up_a_time(self, late_ms: int) -> None:
+    def find_timestamp(self, late_ms: int) -> None:
         found = by_time(self.log, T0 + late_ms)
         got = None if found is None else (found.offset, found.timestamp_ms)
         times = self.model.times(self.log.local_start)
         assert got == next((pair for pair in times if pair[1] >= T0 + late_ms), None)
 
     @rule()
-    def look_up_the_largest_time(self) -> None:
-        """Unless a batch that compaction has emptied is later than all records: it keeps its time, as with Kafka."""
+    def find_largest_timestamp(self) -> None:
+        """Not checked if a batch emptied by compaction has the largest timestamp, which it keeps, as in Kafka."""
         emptied = [header.max_timestamp_ms for header, _ in self.log.batches() if not header.count]
         found = largest_timestamp(self.log)
         got = None if found is None else (found.offset, found.timestamp_ms)
@@ -280,7 +280,7 @@ class LogModel(RuleBasedStateMachine):
 
 
 class CompactedModel(LogModel):
-    """Segments above what was evicted, that is copied, are cleaned, too."""
+    """Also compacts the segments above the evicted (uploaded) ones."""
 
     settings_of_topic = COMPACTED
 
@@ -289,7 +289,7 @@ class CompactedModel(LogModel):
         self.copied_to: int | None = None
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def clean(self) -> None:
         copied_to = self.log.local_start
         plan = compaction.plan(self.log, T0, copied_to)

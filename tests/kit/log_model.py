@@ -1,4 +1,4 @@
-"""What a log should hold, as plain lists and numbers; the engine must say the same (storage/engine/test_model.py)."""
+"""A reference model of a log's content, in plain lists and numbers, to compare the storage engine with."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -20,14 +20,14 @@ class Sent:
     first: int
     next_offset: int
     commit: bool | None = None
-    """Of the end of a transaction: how it ends."""
+    """For a transaction marker: True for commit, False for abort."""
     transactional: bool = False
 
     def again(self) -> memoryview:
         return memoryview(bytearray(self.raw))
 
     def records(self) -> list[Record]:
-        """As the log has them."""
+        """Return the records with their assigned offsets."""
         found = iter_records(self.raw, parse_header(self.raw))
         return [replace(record, offset=self.first + i) for i, record in enumerate(found)]
 
@@ -59,13 +59,13 @@ def client_batch(
 
 @dataclass(slots=True)
 class Transactions:
-    """What follows from all that was sent."""
+    """The transaction state that follows from the batches sent."""
 
     open: dict[int, int] = field(default_factory=dict)
     """Producer -> offset of the first batch."""
     epochs: dict[int, int] = field(default_factory=dict)
     sequences: dict[int, int] = field(default_factory=dict)
-    """What comes next."""
+    """Producer -> next sequence number."""
     ended: list[tuple[int, int, int, bool]] = field(default_factory=list)
     """Marker, first offset, producer, whether it was aborted."""
     data: dict[int, list[range]] = field(default_factory=dict)
@@ -93,27 +93,27 @@ class Transactions:
 
 @dataclass
 class Model:
-    """The list. Records leave it by compaction and by loss; those below log start and local start stay, unasked for."""
+    """Records are removed only by compaction and crashes. Those below the log start or local start offset remain."""
 
     records: dict[int, Record] = field(default_factory=dict)
     ever: dict[int, Record] = field(default_factory=dict)
-    """Those that were superseded, too: until a cleaning is on the disk they may come back."""
+    """Also the superseded records, which may reappear until a compaction is durable."""
     sent: list[Sent] = field(default_factory=list)
     end: int = 0
     log_start: int = 0
     durable_to: int = 0
-    """What lies below was promised to survive any cut."""
+    """Offsets below this must survive any power cut."""
     under_way: Sent | None = None
     strangers: set[int] = field(default_factory=set)
-    """Producers of which a cut has left no trace and no promise: the log may know them or not."""
+    """Producers whose state is undefined after a power cut: the log may or may not know them."""
     moving_to: int | None = None
-    """Where log start is about to go."""
+    """The target of a log start offset change that is in progress."""
     doubtful: frozenset[int] = frozenset()
-    """Records that a cleaning under way may have taken."""
+    """Records that a compaction in progress may have removed."""
     _known: tuple[object, Transactions] | None = None
-    """What follows from `sent`, and from what of it."""
+    """Caches the result of `transactions`, with the inputs that it was computed from."""
 
-    # -- what is done: told before, and after it has been done --
+    # -- operations: each is recorded before it starts and after it completes --
 
     def sending(
         self,
@@ -157,7 +157,7 @@ class Model:
         self.log_start, self.moving_to = log_start, None
 
     def skip_to(self, log_start: int) -> None:
-        """A log that has lost records which nobody may read any more goes on behind them."""
+        """A log that has lost records below its log start offset continues after them."""
         self.end = max(self.end, log_start)
 
     # -- transactions --
@@ -189,7 +189,7 @@ class Model:
         last = self.last_of(producer)
         return 0 if last is None else last.sequence + last.next_offset - last.first
 
-    # -- what must be there --
+    # -- expected content --
 
     def within(self, start: int, stop: int) -> list[Record]:
         return [record for offset, record in self.records.items() if start <= offset < stop]
@@ -199,8 +199,11 @@ class Model:
         return [(record.offset, record.timestamp_ms) for record in self.within(start, self.end)]
 
     def learn(self, log: Log, *, lost: bool) -> None:
-        """After a cut (*lost*: what was not fsynced may have gone): see that nothing promised is missing, and nothing
-        there was never written; then take what is there for the truth."""
+        """Check the log after a crash, then adopt its content as the new state.
+
+        Nothing durable may be missing, and nothing may appear that was never written. *lost* means that unsynced data
+        may have been lost.
+        """
         promised = self.durable_to if lost else self.end
         if self.under_way is not None and log.log_end == self.under_way.next_offset:
             self.appended()
@@ -223,8 +226,10 @@ class Model:
         lasting = [sent for sent in self.sent if sent.first < promised or sent.first in bases]
         unseen = {sent.producer for sent in self.sent if promised <= sent.first < log.local_start}
         self.strangers |= unseen - {None, *(sent.producer for sent in lasting if sent.first >= log.local_start)}
-        there = {sent.first for sent in lasting}  # of what is lost inside, a snapshot behind it may tell
-        inside = {sent.producer for sent in self.sent if sent.first < log.log_end and sent.first not in there}
+        lasting_offsets = {
+            sent.first for sent in lasting
+        }  # a later snapshot may still know the producer of a lost batch
+        inside = {sent.producer for sent in self.sent if sent.first < log.log_end and sent.first not in lasting_offsets}
         self.strangers |= inside - {None}
         self.sent = lasting
         self.end, self.doubtful = log.log_end, frozenset()

@@ -1,4 +1,4 @@
-"""Logs for tests: a data directory in a temporary folder, batches to put in, and golden topics with their settings."""
+"""Builds logs for tests: a temporary data directory, batches to append, and the recorded topics with their settings."""
 
 import json
 import os
@@ -43,7 +43,7 @@ _KEYS = {
 
 @cache
 def golden_settings(topic: str) -> TopicSettings:
-    """What the topic of the recordings was created with."""
+    """Return the settings with which a recorded topic was created."""
     rows = json.loads((golden("kafka") / "topics.json").read_text())
     given = dict(rows.pop("common"))
     for names, config in rows.items():
@@ -90,7 +90,7 @@ class Place:
         on_progress: OnProgress = no_progress,
         topic_id: Uuid | None = None,
     ) -> LogDirectory:
-        """*settings*: of every topic that is there; *topic_id*: of topics whose own directory does not say it."""
+        """*settings* apply to every topic. *topic_id* is used for partitions without a partition.metadata file."""
         return LogDirectory.open(
             self.data,
             self.disk,
@@ -123,14 +123,14 @@ class Place:
 
 @dataclass
 class Opened:
-    """An open place with one log."""
+    """An open data directory with one log."""
 
     place: Place
     directory: LogDirectory
     log: Log
 
     def again(self, *, clean: bool = True) -> Log:
-        """Close and open it."""
+        """Close the directory and reopen it."""
         self.directory.close(clean=clean)
         self.directory = self.place.open()
         self.log = self.directory.logs[TP]
@@ -180,7 +180,7 @@ def batch(
 
 
 def fill(log: Log, batches: int, *, size: int = 100) -> None:
-    """*batches* of two records."""
+    """Append *batches* batches of two records each."""
     for i in range(batches):
         log.append(batch(2, size=size), now_ms=T0 + i)
 
@@ -194,7 +194,7 @@ def golden_batches(directory: Path) -> Iterator[memoryview]:
 
 
 def slice_bytes(log: Log, offset: int, max_bytes: int = 1 << 20, *, committed: bool = False) -> bytes:
-    """What a read would send."""
+    """Return the bytes that a fetch would send."""
     found = log.read(offset, max_bytes, committed=committed)
     try:
         return b"".join(os.pread(span.fd, span.length, span.position) for span in found.spans)
@@ -203,7 +203,7 @@ def slice_bytes(log: Log, offset: int, max_bytes: int = 1 << 20, *, committed: b
 
 
 def log_bytes(log: Log) -> bytes:
-    """Everything in the local log, by reading on and on."""
+    """Return the whole local log, using consecutive reads."""
     out, offset = [], log.local_start
     while offset < log.log_end:
         piece = slice_bytes(log, offset, 3000)
@@ -215,7 +215,7 @@ def log_bytes(log: Log) -> bytes:
 
 
 def searched(search: Search[Result]) -> Result:
-    """What a search by time comes to, its scans run here."""
+    """Run a timestamp search to completion, executing its scans in this thread."""
     try:
         scan = next(search)
         while True:

@@ -1,4 +1,4 @@
-"""A recorded bucket in memory, and looks at it as an archive takes them."""
+"""A recorded bucket in memory, scanned as archive mode scans it."""
 
 import json
 from dataclasses import dataclass
@@ -39,7 +39,7 @@ class Seen:
 
 
 class Looking:
-    """A recorded bucket in memory, and a survey of it that can only read."""
+    """A recorded bucket in memory, with a read-only inventory of it."""
 
     def __init__(self, root: Path, variant: str = "plain") -> None:
         self.store = MemoryStore(FakeClock())
@@ -52,7 +52,7 @@ class Looking:
         self.store.before = lambda operation, key: self.gets.append(key) if operation.startswith("get") else None
 
     def anew(self) -> BucketInventory:
-        """As a tierer that has just been started; the catalog stays."""
+        """Return the inventory of a restarted tierer, which keeps its catalog."""
         return BucketInventory(Bucket(ReadOnlyStore(self.store), KEYS, "memory:"), self.catalog)
 
     def put(self, key: str, data: bytes) -> None:
@@ -70,7 +70,7 @@ class Looking:
         return self.topic().partitions[0]
 
     def keys(self, base: int) -> list[str]:
-        """Those of the segment at *base*: indexes, log, manifest."""
+        """Return the keys of the segment at *base*: indexes, log and manifest."""
         return sorted(info.key for info in self.store.list("tier/") if f"/{base:020d}-" in info.key)
 
     def take_away(self, *keys: str) -> dict[str, bytes]:
@@ -83,7 +83,7 @@ class Looking:
             self.put(key, data)
 
     def copy_as(self, topic_id: Uuid, *, written_ms: int) -> None:
-        """All of it once more, under another id of the same name."""
+        """Duplicate the topic's objects under another topic id with the same name."""
         for info in list(self.store.list("tier/plain-")):
             data = self.store.get(info.key)
             if info.key.endswith(".rsm-manifest"):
@@ -96,7 +96,7 @@ class Looking:
 
 
 def head_of(looking: Looking) -> Head:
-    """As tierd would write it, of the segments that were seen."""
+    """Return the head that tierd would write for the scanned segments."""
     entries = tuple(to_head_entry(row) for row in looking.catalog.segments(PART))
     return Head(
         topic="plain", topic_id=PLAIN, partition=0, epoch=3, incarnation=PLAIN, updated_ms=0, copied_to=END,

@@ -1,7 +1,7 @@
-"""One computer that runs a whole tierd, and its power switch; the bucket is a directory elsewhere, which stays on.
+"""A simulated machine that runs a complete tierd and can lose power. Its bucket is a directory that stays available.
 
-The broker's process runs in this one, over a ModelDisk; the tierer is a process of its own. What SQLite has committed
-survives every cut (both databases are outside the model), what was not fsynced below the machine's root does not.
+The broker runs in the test process on a PowerCutDisk, and the tierer is a child process. The SQLite databases are
+outside the model, so their commits survive every power cut. Other unsynced data under the machine's root does not.
 """
 
 import asyncio
@@ -39,13 +39,13 @@ Result = TypeVar("Result")
 
 _TIERER = mortal_tierer.__name__
 HANG_S = 600
-"""What takes longer never ends: no machine is so busy."""
+"""A timeout that indicates a hang even on a very busy machine."""
 nursery.instead_of({_TIERER: (_TIERER,)}, nursery.of_tests)
 
 
 @dataclass
 class Machine:
-    """What stays from boot to boot."""
+    """The state that persists across boots."""
 
     place: Path
     topics: dict[str, str]
@@ -58,7 +58,7 @@ class Machine:
         self.bucket = self.place / "bucket"
         self.data, self.state = self.root / "data", self.root / "data.tierd"
         self.dark = self.place / "dark"
-        """There while the power is off."""
+        """This file exists while the power is off."""
 
     @property
     def settings(self) -> Settings:
@@ -73,7 +73,7 @@ class Machine:
         )
 
     def not_ours(self, path: Path) -> bool:
-        """Databases and cache: not written through the broker's disk."""
+        """Whether *path* is a database or cache file. Those are not written through the broker's disk."""
         return self.state in path.parents and self.state / SET_ASIDE not in path.parents
 
     @property
@@ -81,7 +81,7 @@ class Machine:
         return self.state / CATALOG
 
     def spoil_cache(self, dice: Random) -> None:
-        """The tierer's read cache was not fsynced: sizes have survived, a part of the bytes has not."""
+        """Simulate the loss of unsynced data in the read cache: files keep their size but are partly zeroed."""
         for path in sorted((self.state / CACHE).rglob("*")):
             if path.is_file() and dice.random() < 0.5:
                 size = path.stat().st_size
@@ -90,7 +90,7 @@ class Machine:
                     file.truncate(size)
 
     def save_catalog(self, copy: Path) -> bool:
-        """A consistent copy, the tierer running or not; False when there is none yet."""
+        """Take a consistent backup, even while the tierer runs. Return False if there is no catalog yet."""
         if not self.catalog.exists():
             return False
         copy.unlink(missing_ok=True)
@@ -101,18 +101,18 @@ class Machine:
         return True
 
     def save_data(self, copy: Path) -> None:
-        """The machine is off."""
+        """Back up the data directory. The machine must be off."""
         shutil.rmtree(copy, ignore_errors=True)
         shutil.copytree(self.data, copy)
 
     def restore_data(self, copy: Path) -> None:
-        """The machine is off: an older content comes back into the same directory."""
+        """Restore a backup into the same data directory. The machine must be off."""
         for stale in self.data.iterdir():
             shutil.rmtree(stale) if stale.is_dir() else stale.unlink()
         shutil.copytree(copy, self.data, dirs_exist_ok=True)
 
     def restore_catalog(self, copy: Path | None) -> None:
-        """The machine is off: an older catalog comes back, or with None there is no catalog at all."""
+        """Restore an older catalog, or delete the catalog if *copy* is None. The machine must be off."""
         for stale in self.state.glob(f"{CATALOG}*"):
             stale.unlink()
         if copy is not None:
@@ -120,7 +120,7 @@ class Machine:
 
 
 class Life:
-    """tierd from boot until the power goes; `end` must follow. Calls raise PowerCut once it is gone."""
+    """One run of tierd, from boot to power cut. After the cut, calls raise PowerCut. Always call `end`."""
 
     def __init__(
         self,
@@ -131,10 +131,10 @@ class Life:
         disk: ModelDisk | None = None,
         recover: bool = False,
     ) -> None:
-        """*dies_after*: so many disk steps; *tierer_dies*: `before:N` or `after:N`, the bucket's N-th change.
+        """Cut the power after *dies_after* disk steps, or at *tierer_dies* (`before:N` or `after:N` bucket writes).
 
-        *disk*: that of the life before, when only its process was killed. *recover*: the machine is new, and somebody
-        says that the one before is lost.
+        *disk* is that of the previous run, if only the process was killed. *recover* starts a new machine that replaces
+        a lost one.
         """
         self.machine = machine
         self.disk = disk or ModelDisk(machine.root, foreign=machine.not_ours)
@@ -146,7 +146,7 @@ class Life:
         self._tierer_dies = tierer_dies is not None
         self._off: Future[None] = Future()
         self._going = threading.Event()
-        """Set before the first process dies: what others hear from then on is no answer of a whole machine."""
+        """Set before the first process dies. Responses received after that may come from a partly dead machine."""
         self._problems: list[BaseException | str] = []
         command = [sys.executable, "-m", _TIERER, "--unless", str(machine.dark)]
         command += ["--dies", tierer_dies] if tierer_dies else []
@@ -160,29 +160,29 @@ class Life:
     # -- the power --
 
     def cut(self) -> None:
-        """Now."""
+        """Cut the power now."""
         self.disk.cut()
 
     @property
     def off(self) -> bool:
-        """Whether it is gone; when it is just going, at the end of that. Not for the loop's thread."""
+        """Whether the power is off. Waits for a cut in progress to finish. Do not call it on the event loop."""
         if self._going.is_set() or self._has_lost_its_tierer():
             self._off.result(HANG_S)
         return self._off.done()
 
     def _has_lost_its_tierer(self) -> bool:
-        """The broker hears that the tierer's socket is closed before the kernel calls the process dead."""
+        """The broker sees the tierer's socket close before the kernel reports the process as dead."""
         return self._tierer_dies and self.link is not None and not self.link.ready
 
     def _cut(self) -> None:
-        """In the thread whose step was the last: nothing of this machine goes on."""
+        """Stop everything on the machine. Runs in the thread that performed the last step."""
         self._going.set()
         self.machine.dark.touch()
         for pid in _tierers():
             os.kill(pid, signal.SIGKILL)
         self._off.set_result(None)
-        for told in self.on_cut:
-            told()
+        for callback in self.on_cut:
+            callback()
 
     def _note(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self._problems.append(context.get("exception") or context["message"])
@@ -190,7 +190,7 @@ class Life:
     # -- from boot to the end --
 
     def start(self) -> tuple[str, int]:
-        """Boot to the ready line. Raises PowerCut; whatever else is raised is a bug."""
+        """Boot until tierd is ready. Raises PowerCut; any other exception is a bug."""
         self.machine.dark.unlink(missing_ok=True)
         self._thread.start()
         self._opened.open()
@@ -216,11 +216,11 @@ class Life:
         assert self._watched is not None
         self._loop.remove_reader(self._watched)
         if not self._tierer_dies and not self._going.is_set():
-            self._problems.append("the tierer ended, and nobody had asked for that")
+            self._problems.append("the tierer exited unexpectedly")
         self.cut()
 
     def run(self, work: Awaitable[Result]) -> Result:
-        """On the loop. Raises PowerCut when the power goes first, or TimeoutError."""
+        """Run *work* on the event loop. Raises PowerCut if the power is cut first, or TimeoutError."""
 
         async def done() -> Result:
             return await work
@@ -248,7 +248,7 @@ class Life:
         assert answer.exit == Exit.DONE, answer.result
 
     def end(self, *, clean: bool = False) -> None:
-        """Let go of everything in this process. *clean*: as SIGTERM does, the power is on."""
+        """Release all resources in this process. With *clean*, shut down as on SIGTERM, with the power on."""
         try:
             if self._thread.is_alive():
                 self._stopped_in_time(asyncio.run_coroutine_threadsafe(self._stop(), self._loop))
@@ -259,7 +259,7 @@ class Life:
             self._opened.close(clean=clean)
             if self._watched is not None:
                 os.close(self._watched)
-            self._loop.set_exception_handler(None)  # what the loop has left behind must not hold this life
+            self._loop.set_exception_handler(None)  # tasks left on the loop must not keep this object alive
             self.on_cut.clear()
         unexpected = [problem for problem in self._problems if not _is_cut(problem)]
         assert not unexpected, unexpected
@@ -274,7 +274,7 @@ class Life:
 
     async def _stop(self) -> None:
         if self._starting is not None:
-            await asyncio.wait({self._starting})  # it soon finds out that its tierer is gone
+            await asyncio.wait({self._starting})  # it soon notices that the tierer has exited
         if self._watched is not None:
             self._loop.remove_reader(self._watched)
         if self.broker is not None:
@@ -287,7 +287,7 @@ class Life:
             task.cancel()
         await asyncio.gather(*left, return_exceptions=True)
 
-    # -- looking at it, also when it is over --
+    # -- inspection, also after the run has ended --
 
     @property
     def epoch(self) -> int:
@@ -297,7 +297,11 @@ class Life:
     def logs(self) -> dict[tuple[str, int], Log]:
         if self.broker is None:
             return {}
-        return {(one.name.topic, one.name.partition): one.log for one in self.broker.partitions if not one.internal}
+        return {
+            (partition.name.topic, partition.name.partition): partition.log
+            for partition in self.broker.partitions
+            if not partition.internal
+        }
 
 
 def _any(*futures: Future[Any]) -> set[Future[Any]]:
@@ -316,7 +320,8 @@ def _tierers() -> list[int]:
     """Our own children that run a tierer."""
     found = []
     for task in Path("/proc/self/task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended; its children are another's
+        # the thread has exited, and another thread has inherited its children
+        with suppress(FileNotFoundError, ProcessLookupError):
             for pid in (task / "children").read_text().split():
                 if _TIERER.encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
                     found.append(int(pid))
@@ -324,7 +329,7 @@ def _tierers() -> list[int]:
 
 
 def hang_up(sock: socket.socket) -> None:
-    """Let whoever reads from *sock* in another thread find its end."""
+    """Shut *sock* down, so that a thread blocked in a read on it gets end of file."""
     try:
         sock.shutdown(socket.SHUT_RDWR)
     except OSError:

@@ -1,4 +1,4 @@
-"""Partitions of a few batches, cut into segments as a test wants them, in a bucket as Kafka's plugin lays it out."""
+"""Builds small partitions with chosen segment boundaries, in a bucket with the layout of Aiven's plugin."""
 
 import os
 from collections.abc import Iterable
@@ -46,7 +46,7 @@ class MadePartition:
     def data(
         self, timestamp_ms: int, records: int = 1, *, producer: tuple[int, int] | None = None, sequence: int = 0
     ) -> int:
-        """A batch, of a transaction of *producer* (id, epoch) if there is one; its base offset."""
+        """Append a batch and return its base offset. With *producer* (id, epoch), it is transactional."""
         base = self.end
         values = [Record(base + i, timestamp_ms, b"k%d" % i, b"v" * 50) for i in range(records)]
         producer_id, epoch = producer or (-1, -1)
@@ -78,7 +78,7 @@ class MadePartition:
         return base
 
     def copied(self, store: MemoryStore, *ranges: tuple[int, int]) -> None:
-        """Put these offsets there as segments; they may overlap."""
+        """Upload these offset ranges as segments. They may overlap."""
         for base, stop in ranges:
             self._put(store, base, stop)
 

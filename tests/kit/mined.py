@@ -1,8 +1,8 @@
-"""tierd as it is, with a mine in it: at one chosen durable step a SIGKILL hits the broker, the tierer or both.
+"""Runs tierd with a kill point: at one chosen durable step, the broker, the tierer or both receive SIGKILL.
 
-Run as a program instead of `tierd`: `python -m kit.mined serve ...`; the tierer that it starts is mined, too. A Mine is
-laid by writing its JSON to $TIERD_MINE. Each process looks for it at every step of Disk and DiskFile, every commit of
-registry and catalog, and every change of the bucket; whoever sets it off leaves `<file>.hit`, which names the step.
+Run this module instead of `tierd`, with the same arguments; the tierer that it starts is instrumented too. Arm a
+KillPoint by writing its JSON to $TIERD_MINE. Each process checks that file at every Disk and DiskFile operation,
+registry or catalog commit, and bucket write. The process that hits it writes the step to `<file>.hit`.
 """
 
 import functools
@@ -38,7 +38,7 @@ _CATALOG = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mine:
-    """Goes off at the *nth* step of the process *role* that *step* is found in, before or after it is done."""
+    """Kills *victims* before or after the *nth* step of process *role* that matches *step*."""
 
     role: str
     step: str
@@ -59,7 +59,7 @@ def hit_file(file: Path) -> Path:
 
 
 class Sapper:
-    """Watches the steps of this process. Any thread."""
+    """Intercepts the durable steps of this process. Thread-safe."""
 
     def __init__(self, role: str, file: Path) -> None:
         self._role = role
@@ -67,14 +67,15 @@ class Sapper:
         self._parent = os.getppid()
         self._lock = threading.Lock()
         self._seen = 0
-        self._mine: Mine | None = None
-        self._laid: tuple[int, int] | None = None
+        self._kill_point: Mine | None = None
+        self._file_version: tuple[int, int] | None = None
         self.nursery: int | None = None
-        """A child that does nothing durable and must live on."""
+        """The pid of the fork server, a child that does nothing durable and must not be killed."""
 
     def step(self, what: str, work: Callable[[], Any]) -> Any:
-        """Do *work*, the step *what*, unless it is the process's last. A step that fails is none."""
-        mine = self._mine_at(what)
+        """Run *work*, the step named *what*, unless the kill point comes first. A failed step does not count as
+        completed."""
+        mine = self._matching_kill_point(what)
         if mine is None:
             return work()
         if not mine.after:
@@ -84,37 +85,37 @@ class Sapper:
             self._count(mine, what)
         return result
 
-    def _mine_at(self, what: str) -> Mine | None:
+    def _matching_kill_point(self, what: str) -> Mine | None:
         try:
             with self._lock:
-                mine = self._look()
+                mine = self._load()
         except FileNotFoundError:
             return None
         return mine if mine.role == self._role and re.search(mine.step, what) is not None else None
 
-    def _look(self) -> Mine:
-        """The mine that is laid now. Raises FileNotFoundError."""
+    def _load(self) -> Mine:
+        """Return the currently armed kill point. Raises FileNotFoundError."""
         facts = self._file.stat()
-        if self._mine is None or self._laid != (facts.st_ino, facts.st_mtime_ns):
+        if self._kill_point is None or self._file_version != (facts.st_ino, facts.st_mtime_ns):
             raw = json.loads(self._file.read_text())
-            self._mine = Mine(**{**raw, "victims": tuple(raw["victims"])})
-            self._laid = facts.st_ino, facts.st_mtime_ns
+            self._kill_point = Mine(**{**raw, "victims": tuple(raw["victims"])})
+            self._file_version = facts.st_ino, facts.st_mtime_ns
             self._seen = 0
-        return self._mine
+        return self._kill_point
 
     def _count(self, mine: Mine, what: str) -> None:
         with self._lock:
             self._seen += 1
             if self._seen != mine.nth:
                 return
-        self._go_off(mine, what)
+        self._kill(mine, what)
 
-    def _go_off(self, mine: Mine, what: str) -> None:
+    def _kill(self, mine: Mine, what: str) -> None:
         fresh = self._file.with_suffix(".done")
         fresh.write_text(f"{self._role} {'after' if mine.after else 'before'} {what}")
         fresh.replace(hit_file(self._file))
         self._file.unlink(missing_ok=True)
-        for role in sorted(mine.victims, key=lambda role: role == self._role):  # oneself last
+        for role in sorted(mine.victims, key=lambda role: role == self._role):  # this process last
             for pid in self._pids(role):
                 os.kill(pid, signal.SIGKILL)
 
@@ -127,12 +128,12 @@ class Sapper:
 
 
 def children() -> set[int]:
-    """Processes that this one has started and not buried."""
+    """Return the pids of this process's children that have not been reaped."""
     tasks = Path("/proc/self/task").iterdir()
     return {int(pid) for task in tasks for pid in (task / "children").read_text().split()}
 
 
-def _mined(sapper: Sapper, owner: type, name: str, say: Callable[[Sequence[Any]], str]) -> None:
+def _instrument(sapper: Sapper, owner: type, name: str, say: Callable[[Sequence[Any]], str]) -> None:
     real = getattr(owner, name)
 
     @functools.wraps(real)
@@ -151,7 +152,7 @@ def _file(name: str) -> Callable[[Sequence[Any]], str]:
 
 
 def _key(name: str) -> Callable[[Sequence[Any]], str]:
-    """Of a store's method the key or keys, of an upload's the key that it is for."""
+    """Describe a store operation by its key or keys."""
     return lambda args: " ".join([f"bucket.{name}", *([args[1]] if isinstance(args[1], str) else args[1])])
 
 
@@ -164,7 +165,7 @@ def _named(text: str) -> Callable[[Sequence[Any]], str]:
 
 
 def lay_wires(sapper: Sapper) -> None:
-    """From now on every durable step of this process passes by *sapper*."""
+    """Route every durable step of this process through *sapper*."""
     from tierd.broker.partitions.registry import Registry
     from tierd.remote.file.multipart import FileUpload
     from tierd.remote.file.store import FileStore
@@ -173,23 +174,23 @@ def lay_wires(sapper: Sapper) -> None:
     from tierd.tiering.catalog.catalog import Catalog
 
     for name in _DISK:
-        _mined(sapper, PosixDisk, name, _paths(name))
+        _instrument(sapper, PosixDisk, name, _paths(name))
     for name in _FILE:
-        _mined(sapper, PosixFile, name, _file(name))
+        _instrument(sapper, PosixFile, name, _file(name))
     for name in _REGISTRY:
-        _mined(sapper, Registry, name, _named(f"registry.{name}"))
+        _instrument(sapper, Registry, name, _named(f"registry.{name}"))
     for name in _CATALOG:
-        _mined(sapper, Catalog, name, _named(f"catalog.{name}"))
+        _instrument(sapper, Catalog, name, _named(f"catalog.{name}"))
     for store in (FileStore, S3Store):
         for name in _STORE:
-            _mined(sapper, store, name, _key(name))
+            _instrument(sapper, store, name, _key(name))
     for upload in (FileUpload, S3Upload):
         for name in _UPLOAD:
-            _mined(sapper, upload, name, _upload_key(name))
+            _instrument(sapper, upload, name, _upload_key(name))
 
 
 def main() -> None:
-    """Of a broker: whatever tierer it starts is a mined one."""
+    """Run the broker, or the tierer that an instrumented broker starts."""
     file = Path(os.environ[MINE])
     if sys.argv[1] == TIERER:
         lay_wires(Sapper(TIERER, file))

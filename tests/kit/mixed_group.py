@@ -1,7 +1,6 @@
-"""Requests of both group protocols to one group, in a fixed order, and what came back: for any broker.
+"""Sends fixed sequences of classic and consumer protocol requests to one group, and records the responses.
 
-Of partitions only how many: which ones a broker picks is its own affair. Assignments, which classic members make
-themselves, are told in full.
+It works with any broker. Only partition counts are recorded, because the choice of partitions is up to the broker.
 """
 
 import datetime
@@ -25,7 +24,7 @@ def subscription(*topics: str, owned: Mapping[str, Iterable[int]]) -> bytes:
 
 
 class MixedGroup:
-    """One group and its members by name; the ids of classic members are the broker's."""
+    """A group whose members are addressed by name. The broker assigns the ids of classic members."""
 
     def __init__(self, client: Client, group: str, topic: str, partitions: int) -> None:
         self.said: list[tuple[Any, ...]] = []
@@ -35,15 +34,15 @@ class MixedGroup:
         self._generations: dict[str, int] = {}
         self._reads: dict[str, Reads] = {}
         self._epochs: dict[str, int] = {}
-        self._told: dict[str, Sequence[Any]] = {}
+        self._assignments: dict[str, Sequence[Any]] = {}
 
-    def _note(self, *facts: Any) -> None:
+    def _record(self, *facts: Any) -> None:
         self.said.append(facts)
 
     # the consumer protocol
 
     def beat(self, name: str, epoch: int | None = None, instance: str | None = None, *, again: bool = False) -> None:
-        """With what it was told to read, unless it begins *again*."""
+        """Send a heartbeat that acknowledges the last assignment, or that rejoins if *again* is set."""
         epoch = self._epochs.get(name, 0) if epoch is None else epoch
         starts = epoch == 0 or again
         asked = {
@@ -52,7 +51,7 @@ class MixedGroup:
             "subscribed_topic_names": (self._topic,) if starts else None, "subscribed_topic_regex": None,
             "server_assignor": None,
             "topic_partitions": [] if starts else [
-                {"topic_id": row.topic_id, "partitions": row.partitions} for row in self._told.get(name, ())
+                {"topic_id": row.topic_id, "partitions": row.partitions} for row in self._assignments.get(name, ())
             ],
         }  # fmt: skip
         answer = self._client.call(ApiKey.CONSUMER_GROUP_HEARTBEAT, 1, **asked)
@@ -60,31 +59,33 @@ class MixedGroup:
         if answer.error_code == 0 and epoch >= 0:
             self._epochs[name] = answer.member_epoch
             if answer.assignment is not None:
-                self._told[name] = answer.assignment.topic_partitions
+                self._assignments[name] = answer.assignment.topic_partitions
                 given = sum(len(row.partitions) for row in answer.assignment.topic_partitions)
-        self._note("beat", name, epoch, ErrorCode(answer.error_code).name, answer.member_epoch, given)
+        self._record("beat", name, epoch, ErrorCode(answer.error_code).name, answer.member_epoch, given)
 
     # the classic protocol
 
     def join(self, name: str, *, eager: bool = True, instance: str | None = None, **fields: Any) -> None:
-        """Until it has an answer other than that it needs an id."""
+        """Send JoinGroup, and repeat it after MEMBER_ID_REQUIRED."""
         if eager:
             self._reads[name] = {}
-        said = subscription(self._topic, owned=self._reads.get(name, {}))
-        asked = {
+        metadata = subscription(self._topic, owned=self._reads.get(name, {}))
+        request = {
             "group_id": self._group, "member_id": self._ids.get(name, ""), "group_instance_id": instance,
             "session_timeout": datetime.timedelta(seconds=30), "rebalance_timeout": datetime.timedelta(seconds=60),
-            "protocol_type": "consumer", "protocols": [{"name": "range", "metadata": said}], "reason": None,
+            "protocol_type": "consumer", "protocols": [{"name": "range", "metadata": metadata}], "reason": None,
         } | fields  # fmt: skip
-        answer = self._client.call(ApiKey.JOIN_GROUP, 9, **asked)
-        error = ErrorCode(answer.error_code)
-        leads = bool(answer.member_id) and answer.leader == answer.member_id
-        self._note("join", name, error.name, answer.generation_id, answer.protocol_name, leads, len(answer.members))
+        response = self._client.call(ApiKey.JOIN_GROUP, 9, **request)
+        error = ErrorCode(response.error_code)
+        leads = bool(response.member_id) and response.leader == response.member_id
+        self._record(
+            "join", name, error.name, response.generation_id, response.protocol_name, leads, len(response.members)
+        )
         if error is ErrorCode.MEMBER_ID_REQUIRED:
-            self._ids[name] = answer.member_id
+            self._ids[name] = response.member_id
             self.join(name, eager=eager, instance=instance, **fields)
         if error is ErrorCode.NONE:
-            self._ids[name], self._generations[name] = answer.member_id, answer.generation_id
+            self._ids[name], self._generations[name] = response.member_id, response.generation_id
 
     def sync(self, name: str, *, take_all: bool = False, later: int = 0, **fields: Any) -> None:
         everything = [(self._topic, n) for n in self._all] if take_all else []
@@ -97,19 +98,19 @@ class MixedGroup:
         if not answer.error_code:
             self._reads[name] = dict(read_assignment(answer.assignment))
         reads = {topic: len(parts) for topic, parts in self._reads.get(name, {}).items()}
-        self._note("sync", name, ErrorCode(answer.error_code).name, reads)
+        self._record("sync", name, ErrorCode(answer.error_code).name, reads)
 
     def heartbeat(self, name: str, *, later: int = 0, instance: str | None = None) -> None:
         answer = self._client.call(
             ApiKey.HEARTBEAT, 4, group_id=self._group, generation_id=self._generations[name] + later,
             member_id=self._ids[name], group_instance_id=instance,
         )  # fmt: skip
-        self._note("heartbeat", name, later, ErrorCode(answer.error_code).name)
+        self._record("heartbeat", name, later, ErrorCode(answer.error_code).name)
 
     def leave(self, name: str) -> None:
         members = [{"member_id": self._ids.get(name, name), "group_instance_id": None, "reason": None}]
         answer = self._client.call(ApiKey.LEAVE_GROUP, 5, group_id=self._group, members=members)
-        self._note("leave", name, answer.error_code, [member.error_code for member in answer.members])
+        self._record("leave", name, answer.error_code, [member.error_code for member in answer.members])
 
     # either
 
@@ -124,13 +125,13 @@ class MixedGroup:
             topics=[{"name": self._topic, "partitions": [partition]}],
         )  # fmt: skip
         error = ErrorCode(answer.topics[0].partitions[0].error_code)
-        self._note("commit", name, version, later, error.name)
+        self._record("commit", name, version, later, error.name)
 
     def look(self) -> None:
         asked = {"group_ids": [self._group], "include_authorized_operations": False}
         group = self._client.call(ApiKey.CONSUMER_GROUP_DESCRIBE, 1, **asked).groups[0]
         facts = [ErrorCode(group.error_code).name, group.group_state, group.group_epoch, group.assignment_epoch]
-        self._note("look", *facts, sorted(self._members(group)))
+        self._record("look", *facts, sorted(self._members(group)))
 
     def _members(self, group: Any) -> Iterator[tuple[Any, ...]]:
         names = {member_id: name for name, member_id in self._ids.items()}
@@ -142,7 +143,7 @@ class MixedGroup:
 
 
 def up_and_down(group: MixedGroup, *, eager: bool) -> None:
-    """One classic member is joined by consumers and another classic one, until it is alone again."""
+    """Members of both protocols join a classic member and leave again, which upgrades and downgrades the group."""
     group.join("c")
     group.sync("c", take_all=True)
     group.commit("c")
@@ -208,7 +209,7 @@ def static(group: MixedGroup) -> None:
 
 
 def strangers(group: MixedGroup) -> None:
-    """A group that is none of consumers is left alone."""
+    """A group whose protocol type is not "consumer" cannot be upgraded."""
     group.join("c", protocol_type="connect")
     group.beat("a")
     group.look()

@@ -1,11 +1,10 @@
-"""A disk whose power can be cut at any step, and that forgets what was not fsynced.
+"""A disk whose power can be cut at any step, and that then loses what was not fsynced. Thread-safe.
 
-The files are real ones below one folder, so readers need no seam. Beside them the model keeps what tells what would
-survive: of each file its size at its last fsync and the bytes below it that were overwritten since, and the names of
-each folder at its last fsync. Steps are counted from 1; step `dies_at` raises PowerCut (a write gets half done first),
-and so does every later one.
+The files are real files under one directory, so readers need no changes. The model tracks what would survive: for each
+file, its size at the last fsync and the durable bytes overwritten since; for each directory, its entries at the last
+fsync. Steps are counted from 1. Step `dies_at` and all later ones raise PowerCut; a write is half applied first.
 
-`kill -9` is a PowerCut without `lose_unsynced`; a power cut is one with it. Several threads may use one disk.
+`kill -9` is a PowerCut without `lose_unsynced`, and a power cut is one with it.
 """
 
 import errno
@@ -25,26 +24,26 @@ from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 
 class PowerCut(Exception):
-    """The machine is off; nothing after this happens."""
+    """The power is off, so no further step takes effect."""
 
 
 @dataclass(slots=True, eq=False)
 class Node:
-    """One file, whatever its name is now; a folder has `folder` set."""
+    """An inode: a file under any of its names, or a directory if `folder` is set."""
 
     folder: bool = False
     durable_bytes: int = 0
     """Its size at the last fsync; 0 when it was never fsynced."""
     overwritten: list[tuple[int, int, bytes]] = field(default_factory=list)
-    """(position, length, bytes up to the last that is not zero) that an fsync had made durable and that were written
-    over or cut off since, in this order. Zeros are room in an index, megabytes of it."""
+    """The durable ranges that were overwritten or truncated since the last fsync, in order, as (position, length, old
+    bytes). Trailing zeros are omitted, because preallocated indexes have megabytes of them."""
     paths: set[Path] = field(default_factory=set)
     """Its names now."""
     lost: bytes | None = None
-    """Its durable content, but for zeros at the end, once it has no name any more."""
+    """The durable content without trailing zeros, saved when the last name is removed."""
 
     def keep(self, fd: int, position: int, stop: int) -> None:
-        """Before [position, stop) changes: remember what of it is durable."""
+        """Save the durable bytes of [position, stop) before they change."""
         stop = min(stop, self.durable_bytes, os.fstat(fd).st_size)
         if position < stop:
             self.overwritten.append((position, stop - position, _up_to_zeros(fd, position, stop)))
@@ -64,7 +63,7 @@ class Node:
         os.ftruncate(fd, self.durable_bytes)
 
     def drop(self, path: Path) -> None:
-        """*path*, the last name, is about to go; readers may hold the file, so it stays as it is."""
+        """Save the durable content before *path*, the last name, is removed. The file is untouched for open readers."""
         with path.open("rb") as file:
             raw = bytearray(_up_to_zeros(file.fileno(), 0, self.durable_bytes))
         for position, length, old in reversed(self.overwritten):
@@ -76,7 +75,7 @@ class Node:
 
 
 def _up_to_zeros(fd: int, position: int, stop: int) -> bytes:
-    """What the file has in [position, stop), but for zeros at the end; holes there are not read."""
+    """Read [position, stop) without trailing zeros. Holes at the end are not read."""
     data_end = at = position
     while at < stop:
         try:
@@ -92,7 +91,7 @@ def _up_to_zeros(fd: int, position: int, stop: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """Names that change at once: what goes and what comes."""
+    """An atomic change of directory entries: the names removed and the names added."""
 
     gone: tuple[Path, ...]
     made: tuple[tuple[Path, Node], ...]
@@ -150,7 +149,7 @@ class ModelFile:
 
 @dataclass(eq=False)
 class ModelDisk:
-    """See the module. *room_bytes*: how much may still be written before DiskFull; None is without limit."""
+    """*room_bytes* is how much may still be written before DiskFull, or None for no limit."""
 
     root: Path
     dies_at: int | None = None
@@ -161,7 +160,7 @@ class ModelDisk:
     on_cut: Callable[[], None] | None = None
     """Called once, in the thread whose step was the last one."""
     foreign: Callable[[Path], bool] = lambda path: False
-    """Files that somebody else writes, and that no cut changes."""
+    """Selects files that are written by other means and that a power cut does not affect."""
 
     def __post_init__(self) -> None:
         self._real = PosixDisk()
@@ -176,35 +175,35 @@ class ModelDisk:
         self._journal: list[_Change] = []
 
     def step(self, what: str) -> None:
-        """Count one step; raise PowerCut when it is the last, or when the power is off already."""
+        """Count one step. Raise PowerCut if it is step `dies_at` or a later one."""
         with self.lock:
             self.dying = False
             self.steps += 1
             self.trace.append(what)
             if self.dies_at is not None and self.steps >= self.dies_at:
                 self.dying = self.steps == self.dies_at
-                self._tell()
+                self._notify_cut()
                 raise PowerCut(f"step {self.steps}: {what}")
 
     def power_on(self, dies_after: int | None = None, on_cut: Callable[[], None] | None = None) -> None:
-        """Steps count from 1 again; what was not fsynced may still be lost."""
+        """Restart the step count at 1. Unsynced data can still be lost later."""
         with self.lock:
             self.dies_at, self.on_cut = dies_after, on_cut
             self.steps, self.trace = 0, []
 
     def cut(self) -> None:
-        """The power goes now, between two steps."""
+        """Cut the power now, between two steps."""
         with self.lock:
             self.dies_at = min(self.dies_at or self.steps, self.steps)
-            self._tell()
+            self._notify_cut()
 
-    def _tell(self) -> None:
+    def _notify_cut(self) -> None:
         tell, self.on_cut = self.on_cut, None
         if tell is not None:
             tell()
 
     def use(self, size_bytes: int, partly: "object" = None) -> None:
-        """Take room, or do what fits with *partly* and raise DiskFull."""
+        """Consume free space. If there is too little, call *partly* with what is left and raise DiskFull."""
         if self.room_bytes is None:
             return
         if size_bytes > self.room_bytes:
@@ -249,14 +248,14 @@ class ModelDisk:
                 self._forget_folders()
 
     def _forget_folders(self) -> None:
-        """Drop what is known of folders that have gone for good: nothing in them can come back."""
+        """Drop the state of directories whose removal is durable, since nothing in them can reappear."""
         gone = {path.parent for path in self._durable if path != self.root} - self._durable.keys()
         gone -= self._names.keys()
         self._durable = {path: node for path, node in self._durable.items() if path.parent not in gone}
         self._journal = [change for change in self._journal if not change.folders <= gone]
 
     def _keep_all(self, path: Path) -> None:
-        """Before the file at *path* is written anew."""
+        """Save the durable content of *path* before it is rewritten."""
         fd = os.open(path, os.O_RDONLY)
         try:
             self._names[path].keep(fd, 0, self._names[path].durable_bytes)
@@ -264,7 +263,7 @@ class ModelDisk:
             os.close(fd)
 
     def _keep_last(self, path: Path) -> None:
-        """Before *path* goes as a name: when it is the last of its file, what is durable of that is read."""
+        """Before *path* is removed, save the file's durable content if this is its last name."""
         node = self._names.get(path)
         if node is not None and not node.folder and node.paths == {path}:
             node.drop(path)
@@ -325,18 +324,18 @@ class ModelDisk:
         self._journal.append(change)
 
     def lose_unsynced(self, chance: Random | None = None) -> None:
-        """Put the folder back to what survives a power cut; this disk is not for use any more.
+        """Revert the directory to what survives a power cut. This disk must not be used afterwards.
 
-        Without *chance* nothing that was not fsynced survives. With it a random part does: the first few changes of
-        names (file systems with a journal keep their order), and of each file a part of what was written, then zeros.
+        Without *chance*, nothing unsynced survives. With it, a random part does: a prefix of the directory changes
+        (journaling file systems keep their order), and for each file a prefix of the written data, followed by zeros.
         """
         names = dict(self._durable)
         if chance is not None:
             for change in self._journal[: chance.randint(0, len(self._journal))]:
                 _apply(change, names)
         names = {path: node for path, node in names.items() if self._reachable(path, names)}
-        with tempfile.TemporaryDirectory(dir=self.root.parent) as beside:
-            kept = self._surviving(names, Path(beside), chance)
+        with tempfile.TemporaryDirectory(dir=self.root.parent) as scratch:
+            kept = self._surviving(names, Path(scratch), chance)
             for path in sorted(self._names, reverse=True):
                 if path not in names or not self._names[path].folder:
                     _remove(path)
@@ -345,13 +344,13 @@ class ModelDisk:
             for path, copy in kept.items():
                 os.link(copy, path)
 
-    def _surviving(self, names: dict[Path, Node], beside: Path, chance: Random | None) -> dict[Path, Path]:
-        """Where each file of *names* lies now, with the content that it will have."""
+    def _surviving(self, names: dict[Path, Node], scratch: Path, chance: Random | None) -> dict[Path, Path]:
+        """Return, for each file in *names*, a temporary link to it with its surviving content."""
         copies: dict[int, Path] = {}
         for node in names.values():
             if node.folder or id(node) in copies:
                 continue
-            copy = copies[id(node)] = beside / str(len(copies))
+            copy = copies[id(node)] = scratch / str(len(copies))
             if node.paths:
                 os.link(min(node.paths), copy)
                 _cut(node, copy, chance)
@@ -379,7 +378,7 @@ def _apply(change: _Change, names: dict[Path, Node]) -> None:
 
 
 def _cut(node: Node, path: Path, chance: Random | None) -> None:
-    """Leave in the file what survives."""
+    """Reduce the file to its surviving content."""
     with path.open("r+b") as file:
         size = os.fstat(file.fileno()).st_size
         if chance is None or (size <= node.durable_bytes and chance.random() < 0.5):

@@ -1,7 +1,7 @@
-"""The tierer's process as it is, but it kills itself at its n-th change of the bucket, before or after it.
+"""The real tierer process, modified to kill itself before or after its n-th write to the bucket.
 
-Run as a program: `python -m kit.mortal_tierer [--dies before:3] --unless FILE --fd N`. It ends at once when FILE is
-there: a machine without power starts nothing.
+Run it with `python -m` and `[--dies before:3] --unless FILE --fd N`. It exits at once if FILE exists, which models a
+machine without power.
 """
 
 import argparse
@@ -22,7 +22,7 @@ Result = TypeVar("Result")
 
 
 class MortalStore:
-    """An ObjectStore whose process ends at change number *last*; before it, or when it is done but nobody knows."""
+    """An ObjectStore that kills the process at write number *last*: before it, or after it but before it returns."""
 
     def __init__(self, store: ObjectStore, last: int, *, after: bool) -> None:
         self._store = store
@@ -57,12 +57,12 @@ def main() -> None:
     parser.add_argument("--unless", type=Path, required=True)
     parser.add_argument("--dies")
     parser.add_argument("--log-level", default="INFO")
-    told = parser.parse_args()
-    if told.unless.exists():
+    arguments = parser.parse_args()
+    if arguments.unless.exists():
         sys.exit(0)
-    logging.basicConfig(level=told.log_level.upper(), stream=sys.stderr)
-    if told.dies is not None:
-        when, _, last = told.dies.partition(":")
+    logging.basicConfig(level=arguments.log_level.upper(), stream=sys.stderr)
+    if arguments.dies is not None:
+        when, _, last = arguments.dies.partition(":")
 
         def mortal(*of: Any, **how: Any) -> Bucket:
             bucket = open_store(*of, **how)
@@ -70,7 +70,7 @@ def main() -> None:
             return Bucket(store, bucket.keys, bucket.url)
 
         vars(resources)["open_store"] = mortal
-    process.main(told.fd, modes.assemble_own_mode)
+    process.main(arguments.fd, modes.assemble_own_mode)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Real small disks for tests: one that gets full, and one that fails with EIO when it is told to.
+"""Small real file systems for tests: one that fills up, and one that fails with EIO on demand.
 
-Both need to mount (root); where that is not possible the test is skipped, and with CI=true that is a failure.
+Both need root to mount. Without it the test is skipped, or fails if CI=true.
 """
 
 import fcntl
@@ -37,7 +37,7 @@ def small_disk(path: Path, size_bytes: int) -> Iterator[Path]:
 
 @dataclass
 class Ext4:
-    """ext4 in a file; `mount` and `unmount` as often as wanted."""
+    """An ext4 image file that can be mounted and unmounted repeatedly."""
 
     image: Path
     path: Path
@@ -50,7 +50,7 @@ class Ext4:
         _unmount(self.path)
 
     def fail(self) -> None:
-        """As if the disk had gone: every read and write from now on gives EIO, also of open files."""
+        """Simulate a failed disk: all further reads and writes return EIO, also on open files."""
         fd = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, _SHUTDOWN, struct.pack("I", _NO_FLUSH))
@@ -60,7 +60,7 @@ class Ext4:
 
 @contextmanager
 def ext4(path: Path, size_bytes: int = 48 << 20) -> Iterator[Ext4]:
-    """Mounted at *path*; the file beside it."""
+    """Mount a new file system at *path*. Its image file is next to *path*."""
     image = path.with_name(path.name + ".ext4")
     image.parent.mkdir(parents=True, exist_ok=True)
     with image.open("wb") as file:
@@ -76,7 +76,7 @@ def ext4(path: Path, size_bytes: int = 48 << 20) -> Iterator[Ext4]:
 
 
 def fill(disk: Path) -> Path:
-    """Not one byte is left; the file that has them all."""
+    """Use up all free space, and return the file that occupies it."""
     filler = disk / "filler"
     with filler.open("ab", buffering=0) as file:
         for size in (1 << 20, 65536, 4096, 1):

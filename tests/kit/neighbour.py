@@ -1,4 +1,4 @@
-"""The tierer beside a Kafka broker, without its process: a test says when it looks."""
+"""A watch mode tierer without its process. The test triggers each scan."""
 
 import asyncio
 from collections.abc import Mapping
@@ -27,7 +27,7 @@ KEYS = Keys("p/")
 
 
 class Neighbour:
-    """It archives one topic, and fills in what it can without waiting for others."""
+    """Archives one topic, and fills gaps at once instead of waiting for other nodes."""
 
     def __init__(self, root: Path, store: MemoryStore, log_dir: Path, node: int, bootstrap: str, topic: str) -> None:
         state = root / f"state-{node}"
@@ -56,19 +56,19 @@ class Neighbour:
             Catalog.open(state / "copies.sqlite"),
             open_broker_access(watch, node, disk, clock),
             disk=disk,
-            survey=self.survey,
-            forget=lambda _: None,
+            inventory=self.survey,
+            drop_cached=lambda _: None,
         )
 
         self.tierer.pipeline.gap_filler.random_between = lambda least, most: 0
 
     async def pin(self) -> None:
-        """All that it does while the bucket is away."""
+        """Do only the work that does not need the bucket."""
         await self.tierer.pipeline.update_pins()
         await self.tierer.pipeline.poll_cluster()
 
     async def round(self) -> None:
-        """Look, copy all that may be copied, and let go of what the bucket has."""
+        """Scan, upload all eligible segments, and release the pins of uploaded ones."""
         tierer = self.tierer
         await tierer.pipeline.run_once()
         copied = await tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
@@ -82,7 +82,7 @@ class Neighbour:
         self.shown.close()
 
     def records(self, part: PartitionId) -> Mapping[int, bytes]:
-        """Those that count, by offset, out of the bucket; the segments follow each other without a gap."""
+        """Return the values of the authoritative segments in the bucket, by offset. Asserts that there is no gap."""
         rows = [row.remote for row in self.shown.segments(part, CopyState.COPY_FINISHED)]
         assert all(one.next_base == two.base for one, two in pairwise(rows))
         found: dict[int, bytes] = {}

@@ -1,8 +1,7 @@
-"""Processes that are born with tierd in their memory: a start costs a tenth of the CPU that the imports take.
+"""A fork server that starts tierd processes for a tenth of the CPU time, because it has already imported tierd.
 
-A nursery has imported everything and forks for each order. What it bears becomes a child of whoever ordered it, with a
-command line of its own, so that signals, exit codes and /proc say what they say of every child. It is for tests that
-start tierd hundreds of times; all others start it from nothing, as users do.
+Each new process becomes a child of the requester and has its own command line, so signals, exit codes and /proc behave
+as for any child. It is for tests that start tierd hundreds of times; all others start it normally.
 """
 
 import asyncio
@@ -32,7 +31,7 @@ from kio.schema.index import api_key_map, schema_name_map
 
 from kit.paths import KIT, REPOSITORY, TESTS
 
-_KNOWN = (
+_PRELOADED_MODULES = (
     "kio.static.primitive",
     "tierd.cli.main",
     "tierd.cli.commands.serve",
@@ -40,19 +39,19 @@ _KNOWN = (
     "tierd.remote.s3.store",
     "tierd.tiering.service.modes",
 )
-_ASKED = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22)
-"""APIs that clients ask for at every start; the classes of their messages are made on first use."""
+_PRELOADED_APIS = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22)
+"""The APIs that clients use after every start. Their message classes are otherwise created on first use."""
 _SUBREAPER = 36
 """PR_SET_CHILD_SUBREAPER of prctl(2)."""
 _LINE_BYTES = 8_000
-"""Room for the command line of what is born."""
+"""Space reserved for the command line of a forked process."""
 _ORDER_BYTES = 100_000
 _HIGH = 100
-"""Above all descriptors that a nursery has."""
+"""A descriptor number above all that the fork server uses."""
 
 
 class Nursery:
-    """The caller's end. Any thread."""
+    """The client of a fork server. Thread-safe."""
 
     def __init__(self, sock: socket.socket, pid: int) -> None:
         self.pid = pid
@@ -60,7 +59,10 @@ class Nursery:
         self._lock = threading.Lock()
 
     def bear(self, program: Sequence[str], env: Mapping[str, str], fds: Mapping[int, int]) -> int:
-        """Run *program*, a module and its words, as `python -m` does; give its pid. *fds*: its descriptors and ours."""
+        """Run *program*, a module and its arguments, like `python -m`, and return its pid.
+
+        *fds* maps the new process's descriptor numbers to ours.
+        """
         order = json.dumps([list(program), dict(env), list(fds)]).encode()
         with self._lock, _adopting():
             socket.send_fds(self._sock, [order], list(fds.values()))
@@ -69,7 +71,7 @@ class Nursery:
 
 @contextmanager
 def _adopting() -> Iterator[None]:
-    """Orphans among the descendants become children of this process."""
+    """Make this process a subreaper, so that orphaned descendants become its children."""
     prctl = ctypes.CDLL(None).prctl
     prctl(_SUBREAPER, 1, 0, 0, 0)
     try:
@@ -80,7 +82,7 @@ def _adopting() -> Iterator[None]:
 
 @functools.cache
 def of_tests() -> Nursery:
-    """That of this process, which lives as long."""
+    """Return this process's fork server, which runs until this process exits."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     paths = os.pathsep.join(map(str, (KIT / "lean", TESTS, REPOSITORY)))
     command = [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), " " * _LINE_BYTES]
@@ -98,7 +100,8 @@ def of_tests() -> Nursery:
 
 
 def forked() -> Nursery:
-    """One with all that this process has imported, before it has threads, files or a loop."""
+    """Fork a server with everything that this process has imported. Call it before creating threads, files or a
+    loop."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     pid = os.fork()
     if pid == 0:
@@ -108,9 +111,9 @@ def forked() -> Nursery:
     return Nursery(ours, pid)
 
 
-# --- what is born, as others see it ---------------------------------------------------------------------------------
+# --- handles for forked processes - ---------------------------------------------------------------------------------
 class Born:
-    """A child, as far as a subprocess.Popen is asked for it."""
+    """The subset of subprocess.Popen that tests use."""
 
     def __init__(self, pid: int, stdout: IO[str] | None = None) -> None:
         self.pid = pid
@@ -124,11 +127,11 @@ class Born:
             look.register(self._ended, select.POLLIN)
             if not look.poll(None if timeout is None else timeout * 1000):
                 raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
-            self._bury()
+            self._reap()
         assert self.returncode is not None
         return self.returncode
 
-    def _bury(self) -> None:
+    def _reap(self) -> None:
         self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         os.close(self._ended)
 
@@ -141,7 +144,7 @@ class Born:
 
 
 class BornAsync(Born):
-    """The same of an asyncio.subprocess.Process."""
+    """The subset of asyncio.subprocess.Process that tierd uses."""
 
     async def wait(self) -> int:  # type: ignore[override]
         if self.returncode is None:
@@ -151,13 +154,13 @@ class BornAsync(Born):
                 await ended.wait()
             finally:
                 loop.remove_reader(self._ended)
-            self._bury()
+            self._reap()
         assert self.returncode is not None
         return self.returncode
 
 
 def popen(command: Sequence[str], *, stderr: IO[str], env: Mapping[str, str]) -> Born:
-    """Of `PYTHON -m MODULE WORDS...`, with a pipe for what it prints."""
+    """Start `PYTHON -m MODULE ARGS...` through the fork server, with its stdout in a pipe."""
     module = command.index("-m") + 1
     reading, writing = os.pipe()
     with open(os.devnull) as nothing, open(writing, "w") as out:
@@ -167,8 +170,8 @@ def popen(command: Sequence[str], *, stderr: IO[str], env: Mapping[str, str]) ->
 
 
 def instead_of(started: Mapping[str, Sequence[str]], nursery: Callable[[], Nursery]) -> None:
-    """From now on asyncio in this process starts nothing anew for `PYTHON -m MODULE --fd N ...` with a MODULE that is
-    in *started*: the *nursery* bears the program that stands there."""
+    """Patch asyncio so that `PYTHON -m MODULE --fd N ...` runs the program `started[MODULE]` through the fork
+    server."""
     real = asyncio.create_subprocess_exec
 
     async def start(*command: str, pass_fds: Sequence[int] = (), env: Mapping[str, str], **how: Any) -> Any:
@@ -183,9 +186,10 @@ def instead_of(started: Mapping[str, Sequence[str]], nursery: Callable[[], Nurse
     vars(asyncio)["create_subprocess_exec"] = start
 
 
-# --- in the nursery ---------------------------------------------------------------------------------------------------
+# --- in the fork server -----------------------------------------------------------------------------------------------
 def _serve(sock: socket.socket) -> NoReturn:
-    """Until the caller has gone. Here it ends for each child, too: as a program that has run."""
+    """Serve requests until the client disconnects. Each forked child also exits from here, after running its
+    program."""
     gc.freeze()
     while True:
         raw, received, _, _ = socket.recv_fds(sock, _ORDER_BYTES, 8)
@@ -200,9 +204,9 @@ def _serve(sock: socket.socket) -> NoReturn:
                 os.write(write_pid, b"%d" % pid)
                 os._exit(0)
             os.close(tell)
-            os.read(adopted, 1)  # nothing ever comes: it ends when the caller is our parent
+            os.read(adopted, 1)  # returns at end of file, once the requester has become our parent
             sock.detach()
-            _take(dict(zip(numbers, received, strict=True)))
+            _install_fds(dict(zip(numbers, received, strict=True)))
             _run(program, env)
         os.waitpid(between, 0)
         sock.send(os.read(read_pid, 20))
@@ -210,8 +214,8 @@ def _serve(sock: socket.socket) -> NoReturn:
             os.close(fd)
 
 
-def _take(fds: Mapping[int, int]) -> None:
-    """Have these descriptors under their numbers, and no others."""
+def _install_fds(fds: Mapping[int, int]) -> None:
+    """Move these descriptors to the given numbers and close all others."""
     high = {number: fcntl.fcntl(fd, fcntl.F_DUPFD, _HIGH) for number, fd in fds.items()}
     os.closerange(0, _HIGH)
     for number, fd in high.items():
@@ -222,25 +226,25 @@ def _take(fds: Mapping[int, int]) -> None:
 def _run(program: Sequence[str], env: Mapping[str, str]) -> NoReturn:
     os.environ.clear()
     os.environ.update(env)
-    _name([sys.executable, "-m", *program])
+    _set_command_line([sys.executable, "-m", *program])
     sys.argv = list(program)
     runpy.run_module(program[0], run_name="__main__", alter_sys=True)
     sys.exit()
 
 
-def _name(words: Sequence[str]) -> None:
-    """Write them over our command line."""
+def _set_command_line(words: Sequence[str]) -> None:
+    """Overwrite this process's command line."""
     facts = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     start, stop = int(facts[45]), int(facts[46])
     line = b"".join(word.encode() + b"\0" for word in words)
-    assert len(line) < stop - start, "a command line is too long for the nursery's"
+    assert len(line) < stop - start, "a command line is too long for the fork server's"
     ctypes.memmove(start, line.ljust(stop - start, b"\0"), stop - start)
 
 
 if __name__ == "__main__":
-    for known in _KNOWN:
+    for known in _PRELOADED_MODULES:
         importlib.import_module(known)
-    for asked in _ASKED:
+    for asked in _PRELOADED_APIS:
         for version in schema_name_map[api_key_map[asked]]:
             load_request_schema(asked, version)
             load_response_schema(asked, version)

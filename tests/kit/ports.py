@@ -1,6 +1,6 @@
-"""Ports for servers that cannot choose theirs, or must find it again: below those that the kernel hands out.
+"""Allocates ports below the ephemeral range, for servers that cannot pick their own or must keep it across restarts.
 
-Each process has a block of its own, whoever else runs tests on this machine: it holds the block's first port.
+Each process reserves its own block by binding the block's first port, so concurrent test runs do not collide.
 """
 
 import atexit
@@ -14,7 +14,8 @@ FIRST, LAST, EACH = 12_000, 22_000, 200
 
 
 def free_ports(count: int, *, twin: int = 0) -> list[int]:
-    """*twin*: the port so far above each must be free, too. A port comes again only after all others of the block."""
+    """Return free ports. With *twin*, each port plus *twin* is free too. A port is reused only after the whole
+    block."""
     found: list[int] = []
     for port in itertools.islice(_own(), EACH):
         if _is_free(port) and _is_free(port + twin):
@@ -26,7 +27,7 @@ def free_ports(count: int, *, twin: int = 0) -> list[int]:
 
 @functools.cache
 def _own() -> Iterator[int]:
-    """The ports of this process, round and round."""
+    """Reserve a block and return an endless cycle of its ports."""
     for first in SystemRandom().sample(range(FIRST, LAST, EACH), (LAST - FIRST) // EACH):
         held = socket.socket()
         try:
@@ -36,7 +37,7 @@ def _own() -> Iterator[int]:
         else:
             atexit.register(held.close)
             return itertools.cycle(range(first + 1, first + EACH))
-    raise AssertionError("each block of ports has its process")
+    raise AssertionError("all blocks of ports are reserved by other processes")
 
 
 def _is_free(port: int) -> bool:

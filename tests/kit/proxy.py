@@ -1,4 +1,4 @@
-"""A TCP proxy between tierd and a server, with a switch: cut it, and every connection through it ends at once."""
+"""A TCP proxy between tierd and a server. Cutting it resets all connections at once."""
 
 import socket
 import threading
@@ -9,7 +9,7 @@ _CHUNK_BYTES = 65_536
 
 
 class Proxy:
-    """Listens on a free port of the loopback. While it is cut, connections are accepted and reset."""
+    """Listens on a free loopback port. While it is cut, connections are accepted and reset."""
 
     def __init__(self, host: str, port: int) -> None:
         self._target = (host, port)
@@ -26,7 +26,7 @@ class Proxy:
         return f"http://127.0.0.1:{self.port}"
 
     def cut(self) -> None:
-        """Now, and until `join`."""
+        """Reset all connections, and reject new ones until `join`."""
         with self._lock:
             self._cut, self._left = True, None
             for one in self._open:
@@ -34,7 +34,7 @@ class Proxy:
             self._open.clear()
 
     def cut_after(self, sent_bytes: int) -> None:
-        """As soon as so many more bytes have gone to the server."""
+        """Cut the proxy once this many more bytes have been sent to the server."""
         with self._lock:
             self._left = sent_bytes
 
@@ -99,18 +99,18 @@ class Proxy:
             return self._left < 0
 
 
-def _reset(one: socket.socket) -> None:
-    """The other end gets an error, not an end of file; a thread that waits on it here wakes up."""
+def _reset(sock: socket.socket) -> None:
+    """Close with a TCP reset instead of an end of file, and wake any thread that is blocked on the socket."""
     with suppress(OSError):
-        one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     with suppress(OSError):
-        one.shutdown(socket.SHUT_RDWR)
-    one.close()
+        sock.shutdown(socket.SHUT_RDWR)
+    sock.close()
 
 
 @contextmanager
 def through(endpoint: str) -> Iterator[Proxy]:
-    """A proxy before an `http://HOST:PORT`."""
+    """Run a proxy in front of `http://HOST:PORT`."""
     host, _, port = endpoint.removeprefix("http://").rpartition(":")
     proxy = Proxy(host, int(port))
     try:

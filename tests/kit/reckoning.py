@@ -1,5 +1,5 @@
-"""The reckoning after kills: what clients were promised is there, once and in order, and nothing is there that is not
-owned."""
+"""The invariants after a fault test: acknowledged records exist exactly once and in order, and no object is
+orphaned."""
 
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -13,10 +13,10 @@ from kit.streams import Ledger
 from tierd.base.exit_codes import Exit
 
 QUIET_S = 60.0
-"""So long what is left of a cut deed may stay: its retry, and the delay after which a request cannot land any more."""
+"""How long leftovers of an interrupted operation may remain: its retry, plus the wait for delayed requests."""
 
 BACKLOG_S = 1_800
-"""What takes longer to copy never will be; how much there is depends on how long the faults took."""
+"""The timeout for uploading the backlog, whose size depends on how long the faults lasted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +29,14 @@ class Reckoning:
         return self.daemon.data.with_name(self.daemon.data.name + ".tierd")
 
     def all_is_there(self, ledgers: Iterable[Ledger], *, kept_bytes: Mapping[str, int]) -> None:
-        """Every acknowledged record, read back from the bucket; topics in *kept_bytes* may have lost their oldest."""
-        self._to_the_bucket()
+        """Read every acknowledged record back from the bucket. Topics in *kept_bytes* may have lost their oldest
+        records."""
+        self._upload_and_evict_all()
         for ledger in ledgers:
             self.log(ledger, kept_bytes.get(ledger.topic))
 
-    def _to_the_bucket(self) -> None:
-        for _ in range(int(QUIET_S)):  # the last kill may have been the tierer's, which is started again
+    def _upload_and_evict_all(self) -> None:
+        for _ in range(int(QUIET_S)):  # the tierer may still be restarting after the last kill
             copied = self.daemon.verb("copy", "--wait", "--roll", expect=None, timeout_s=BACKLOG_S)
             if copied.returncode != Exit.BUCKET_SILENT:
                 break
@@ -44,7 +45,8 @@ class Reckoning:
         self.daemon.verb("evict", timeout_s=BACKLOG_S)
 
     def log(self, ledger: Ledger, kept_bytes: int | None = None) -> None:
-        """Each record once, in order, where its producer was told that it is; in the bucket without gap or double."""
+        """Check that each record exists once, in order, at its acknowledged offset, with no gap or overlap in the
+        bucket."""
         topic, row = ledger.topic, self.daemon.partition(ledger.topic)
         start, end = row["log_start"], row["log_end"]
         got = traffic.consume_confluent(self.daemon.address, topic, start, end)
@@ -70,24 +72,24 @@ class Reckoning:
         covered = start
         for base, next_base in bucket.ranges(self.state, topic):
             if next_base <= start:
-                continue  # released, on its way out
+                continue  # expired and about to be deleted
             assert base <= covered, f"{topic}: the bucket has nothing of [{covered}, {base})"
             assert base == covered or base < start, f"{topic}: [{base}, {next_base}) is there twice"
             covered = next_base
 
     def nothing_else_is_there(self, deleted: str) -> None:
-        """Of topics whose names begin with *deleted* nothing is left anywhere, and every object has an owner."""
+        """Check that nothing remains of topics whose names start with *deleted*, and that no object is orphaned."""
         data = self.daemon.data
         self._await("left of deleted topics", lambda: bucket.left_of(deleted, self.remotely, data, self.state))
         self.all_is_owned()
 
     def all_is_owned(self) -> None:
-        self._await("owned by nobody", lambda: bucket.unowned(self.remotely, self.state))
+        self._await("orphaned", lambda: bucket.unowned(self.remotely, self.state))
 
-    def _await(self, what: str, look: Callable[[], list[str]]) -> None:
+    def _await(self, what: str, check: Callable[[], list[str]]) -> None:
         found: list[str] = []
         for _ in range(int(QUIET_S * 4)):
-            found = look()
+            found = check()
             if not found:
                 return
             threading.Event().wait(0.25)

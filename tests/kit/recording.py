@@ -1,6 +1,6 @@
-"""Ask a broker about its partitions and write its answers down, so that `answers.check` can hold another one to them.
+"""Records a broker's ListOffsets and Fetch responses, so that another broker can be compared with them.
 
-The questions follow from what is there: every batch's edges, every kind of time, limits on both sides of a batch.
+The requests are derived from the data: batch boundaries, each kind of timestamp, and limits around a batch's size.
 """
 
 import hashlib
@@ -16,13 +16,13 @@ from tierd.storage.format.txn_index import parse_txn_index
 ALL = 50 * 1024 * 1024
 SPECIAL_TIMES = (-1, -2, -3, -4, -5, 0, 2**62)
 _PIECES = 14
-"""About how many places of a log are asked about."""
+"""The approximate number of positions sampled in each log."""
 
 
 def record(address: str, topics: Iterable[str], data: Path, into: Path) -> Path:
-    """Ask about partition 0 of each topic; give the file with the answers, in the form of `final.answers.jsonl`.
+    """Query partition 0 of each topic, and write the responses to *into* in the format of `final.answers.jsonl`.
 
-    *data* is the broker's data directory: what it knows of aborted transactions is noted, too.
+    The aborted transactions are also recorded, from the broker's data directory *data*.
     """
     with Asker(address) as asker, into.open("w") as out:
         for topic in topics:
@@ -34,7 +34,7 @@ def record(address: str, topics: Iterable[str], data: Path, into: Path) -> Path:
 
 
 def _headers(asker: Asker, topic: str) -> list[BatchHeader]:
-    """Every batch that the broker gives out, from log start on."""
+    """Return the headers of all batches that the broker serves."""
     offset, found = asker.list_offsets(topic, -2).offset, []
     while batches := _batches(asker.fetch(topic, offset, ALL).records):
         found += batches
@@ -49,7 +49,7 @@ def _aborted(data: Path, topic: str) -> list[tuple[int, int]]:
 
 
 def _batches(records: bytes) -> list[BatchHeader]:
-    """The whole ones."""
+    """Return the headers of the complete batches."""
     at, found = 0, []
     while at + 61 <= len(records):
         header = parse_header(records, at)
@@ -61,7 +61,7 @@ def _batches(records: bytes) -> list[BatchHeader]:
 
 
 def _some(headers: list[BatchHeader]) -> list[BatchHeader]:
-    """First and last, and some in between."""
+    """Return a sample that includes the first and the last batch."""
     step = max(1, len(headers) // _PIECES)
     return [*headers[::step], *headers[-2:]]
 

@@ -1,4 +1,4 @@
-"""Partitions that lie wholly in a MemoryStore, rows that name their segments, and a plain list to hold reads to."""
+"""Builds a partition in a MemoryStore, with its segment rows and a list of its batches to compare reads with."""
 
 import asyncio
 import hashlib
@@ -30,7 +30,7 @@ FAR = 1 << 60
 
 
 def bare_segment(base: int, next_base: int, segment_id: Uuid, *epochs: tuple[int, int]) -> RemoteSegment:
-    """A copy of [base, next_base) without objects, for those who look at offsets, ids and (epoch, start) only."""
+    """Return a segment [base, next_base) without objects, for code that uses only offsets, ids and (epoch, start)."""
     return RemoteSegment(
         part=PART, topic="t", base=base, next_base=next_base, segment_id=segment_id, stem="",
         size_bytes=1, indexes_bytes=1, log_etag=None, indexes_etag=None, log_crc=None, indexes_crc=None,
@@ -73,7 +73,7 @@ class RemoteLog:
     def add(
         self, log: bytes, base: int, next_base: int, indexes: IndexFiles, *, knows_largest: bool = False
     ) -> RemoteSegment:
-        """Commit a segment behind the ones that are there."""
+        """Commit a segment after the existing ones."""
         raw, layout = join_indexes(indexes)
         id = Uuid(hashlib.sha256(f"{base}".encode()).digest()[:16])
         stem = f"tier/t-{PART.topic_id}/0/{base:020d}-{id}"
@@ -105,7 +105,7 @@ class RemoteLog:
         return self.rows.segments[-1].next_base
 
     def expected(self, offset: int, max_bytes: int, stop: int = FAR) -> bytes:
-        """What a reader that is not held up by downloads would give."""
+        """Return what a read would return if all data were already downloaded."""
         out = b""
         for header, raw in self.batches:
             if header.next_offset <= offset:
@@ -195,7 +195,7 @@ def content(slice: LogSlice) -> bytes:
 
 
 async def read_all(reader: RemoteReader, offset: int, max_bytes: int, stop: int = FAR) -> bytes:
-    """A consumer that goes on until nothing comes."""
+    """Read like a consumer until a read returns nothing."""
     out = b""
     while True:
         slice = await reader.read(PART, offset, max_bytes=max_bytes, stop=stop, committed=False)

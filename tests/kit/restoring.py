@@ -1,4 +1,4 @@
-"""Restores buckets in memory into directories, with `tierd restore`'s own engine."""
+"""Runs the engine of `tierd restore` on in-memory buckets."""
 
 import errno
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,7 +24,7 @@ from tierd.tiering.restore.restorer import RestoreProgress, Restorer
 
 @dataclass
 class Restoring:
-    """One restore, in as many runs as it takes."""
+    """One restore, which may take several runs."""
 
     bucket: Bucket
     root: Path
@@ -70,7 +70,7 @@ class Restoring:
     def run(
         self, plan: RestorePlan, beside: Mapping[TopicPartition, int] = MappingProxyType({})
     ) -> Sequence[RestoredPartition]:
-        """*beside*: ends of partitions that the test has made there."""
+        """*beside* has the end offsets of partitions that the test has created in the target."""
         self.journal = self.journal.with_ids(one.topic.topic_id for one in plan.topics)
         self.seen.clear()
         return Restorer(self.bucket, self.disk, self.to, plan, self.journal, 3, self.seen.append, beside).run()
@@ -82,7 +82,7 @@ def files(folder: Path) -> dict[str, bytes]:
 
 
 class Dying(FailingDisk):
-    """Fails for good after so many steps."""
+    """A disk that fails permanently after the given number of steps."""
 
     def __init__(self, steps: int) -> None:
         super().__init__()

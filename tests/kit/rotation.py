@@ -1,4 +1,4 @@
-"""A user of a SeaweedFS server whose access key is rotated, and the AWS credentials file that names it."""
+"""A SeaweedFS user whose access key can be rotated, with an AWS credentials file that holds the current key."""
 
 import json
 from collections.abc import Mapping
@@ -14,12 +14,12 @@ from kit.tiers import until
 from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
 
 SERVER = ("-s3.iam.readOnly=false",)
-"""What the server has to be started with."""
+"""The options with which the server must be started."""
 _USER = "rotated"
 
 
 class Rotation:
-    """*folder* gets the file `credentials`."""
+    """Writes the file `credentials` in *folder*."""
 
     def __init__(self, server: Weed, folder: Path) -> None:
         self.file = folder / "credentials"
@@ -39,24 +39,24 @@ class Rotation:
         self.key = self._create()
 
     def _create(self) -> str:
-        """A new key, in the file once the server knows it; by renaming, as tools replace it."""
-        made = self._iam.create_access_key(UserName=_USER)["AccessKey"]
-        until("the new key works", lambda: self._works(made))
+        """Create a key and wait until it works. Then replace the credentials file by renaming, as real tools do."""
+        created = self._iam.create_access_key(UserName=_USER)["AccessKey"]
+        until("the new key works", lambda: self._works(created))
         new = self.file.with_suffix(".new")
         new.write_text(
-            f"[default]\naws_access_key_id = {made['AccessKeyId']}\naws_secret_access_key = {made['SecretAccessKey']}\n"
+            f"[default]\naws_access_key_id = {created['AccessKeyId']}\naws_secret_access_key = {created['SecretAccessKey']}\n"
         )
         new.replace(self.file)
-        key: str = made["AccessKeyId"]
+        key: str = created["AccessKeyId"]
         return key
 
-    def _works(self, made: Mapping[str, str]) -> bool:
+    def _works(self, created: Mapping[str, str]) -> bool:
         client = boto3.client(
             "s3",
             endpoint_url=self._endpoint,
             region_name="us-east-1",
-            aws_access_key_id=made["AccessKeyId"],
-            aws_secret_access_key=made["SecretAccessKey"],
+            aws_access_key_id=created["AccessKeyId"],
+            aws_secret_access_key=created["SecretAccessKey"],
             config=Config(s3={"addressing_style": "path"}, retries={"total_max_attempts": 1, "mode": "standard"}),
         )
         try:
@@ -75,7 +75,7 @@ class Rotation:
         self._iam.put_user_policy(UserName=_USER, PolicyName="all", PolicyDocument=document)
 
     def rotate(self) -> None:
-        """From now on the server refuses the old key."""
+        """Replace the key. The server then rejects the old one."""
         old, self.key = self.key, self._create()
         self._iam.delete_access_key(UserName=_USER, AccessKeyId=old)
 

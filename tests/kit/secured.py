@@ -1,4 +1,4 @@
-"""A daemon with a listener of each kind, users and keys; and how real clients are told to connect."""
+"""Runs a daemon with every kind of listener, with users and keys, and provides the settings for real clients."""
 
 import json
 import time
@@ -45,19 +45,19 @@ security.protocol = "SASL_SSL"
 
 @dataclass
 class Secured:
-    """What runs, and who may connect how."""
+    """The running daemon and the clients' credentials."""
 
     daemon: Daemon
     folder: Path
     authority: Authority
     shown: Signed
-    """Of client alice."""
+    """The client certificate of alice."""
     key: Any
 
     def address(self, listener: str) -> str:
-        """As its log says."""
-        told = f": listening listener={listener} "
-        lines = [line for line in self.daemon.log.read_text().splitlines() if told in line]
+        """Return a listener's address from the daemon's log."""
+        marker = f": listening listener={listener} "
+        lines = [line for line in self.daemon.log.read_text().splitlines() if marker in line]
         return next(word for word in lines[-1].split() if word.startswith("listening=")).removeprefix("listening=")
 
     def token(self, seconds: int = 300, **claims: Any) -> str:
@@ -111,7 +111,7 @@ _PROTOCOL = {"TLS": "SSL", "MUTUAL": "SSL", "SASL": "SASL_PLAINTEXT", "BOTH": "S
 
 @contextmanager
 def running(root: Path, more: str = "", *words: str) -> Iterator[Secured]:
-    """Started, with user alice; *more* goes into `[listener]`, *words* to its command line."""
+    """Run the daemon with the user alice. *more* is added to `[listener]`, and *words* to the command line."""
     folder = root / "security"
     authority = Authority(folder)
     authority.sign("server")

@@ -1,4 +1,4 @@
-"""A disk that takes its time, or stands still."""
+"""A disk whose fsync is slow or blocks."""
 
 import os
 import threading
@@ -19,10 +19,11 @@ class _SlowFile(PosixFile):
 
 
 class SlowDisk(PosixDisk):
-    """Every fsync of a name or a file takes `delay_s` longer, and as long as `go` is cleared."""
+    """Every fsync of a path takes `delay_s` longer, and blocks while `go` is cleared."""
 
     def __init__(self, whose: str = "", *, open_files: bool = False) -> None:
-        """*whose*: how the names of the threads begin that `stands` is about. *open_files*: an fsync of these, too."""
+        """*whose* is the name prefix of the threads that set `stands`. With *open_files*, DiskFile.fsync is affected
+        too."""
         self._open_files = open_files
         self.delay_s = 0.0
         self.whose = whose
@@ -31,7 +32,7 @@ class SlowDisk(PosixDisk):
         self.stands = threading.Event()
         """Set as soon as one of those threads waits for `go`."""
         self.threads: set[int] = set()
-        """Those that have waited."""
+        """The threads that have called fsync."""
 
     def _wait(self) -> None:
         self.threads.add(threading.get_ident())

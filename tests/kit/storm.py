@@ -1,4 +1,4 @@
-"""What befalls a Kafka cluster, its tierds and their bucket while clients write; after each deed all are back."""
+"""Random faults in a Kafka cluster, its tierds and their bucket while clients write. All recover after each fault."""
 
 import random
 from collections import Counter
@@ -12,10 +12,10 @@ from kit.tiers import until
 from kit.trial import KEPT_MS, WAIT_S, Trial
 from kit.witness import offsets
 
-_A_WHILE = 600
-"""Records: each partition closes a segment meanwhile."""
-_BRIEF_MS = 10_000
-"""Kafka's retention when it is to forget; the reader that reads along must not be later."""
+_RECORDS_PER_STEP = 600
+"""Enough records for each partition to roll a segment."""
+_SHORT_RETENTION_MS = 10_000
+"""The retention that makes Kafka delete old segments. The live consumer must not lag by more than this."""
 _SKEWS_S = (0, 200, -200, 7_200, -7_200)
 
 
@@ -24,7 +24,7 @@ class Storm:
     fleet: Fleet
     clients: Trial
     line: Proxy
-    """Between the tierds and their bucket."""
+    """The proxy between the tierds and their bucket."""
     dice: random.Random
     done: Counter[str] = field(default_factory=Counter)
 
@@ -35,10 +35,11 @@ class Storm:
         self.fleet.kafka.lead(*self.dice.choice(self.clients.parts), self._node())
 
     def reassigned(self) -> None:
-        """One broker loses its replica, gets a new one without what Kafka has deleted, and leads."""
+        """Remove a broker's replica, add it again without the segments that Kafka has deleted, and make it the
+        leader."""
         kafka, part, node = self.fleet.kafka, self.dice.choice(self.clients.parts), self._node()
         kafka.reassign(*part, [other for other in kafka.nodes if other != node])
-        self.clients.more(_A_WHILE)
+        self.clients.more(_RECORDS_PER_STEP)
         kafka.reassign(*part, list(kafka.nodes))
         kafka.lead(*part, node)
 
@@ -54,15 +55,15 @@ class Storm:
 
     def tierd_killed(self) -> None:
         with self._without_tierd(self._node()):
-            self.clients.more(_A_WHILE)
+            self.clients.more(_RECORDS_PER_STEP)
 
     def tierd_away(self) -> None:
-        """That of a leader, for longer than Kafka's retention: only its followers' have what it has missed."""
+        """Stop a leader's tierd for longer than Kafka's retention, so that only the followers' tierds have the data."""
         with self._without_tierd(self._leader()):
             self._outlast_retention()
 
     def bucket_away(self) -> None:
-        """For longer than Kafka's retention, and more happens before it is back."""
+        """Cut off the bucket for longer than Kafka's retention, with further faults before it returns."""
         with self._without_bucket():
             self._outlast_retention()
             for _ in range(self.dice.randrange(3)):
@@ -76,12 +77,12 @@ class Storm:
     def _small(self) -> tuple[Callable[[], None], ...]:
         return self.leader_moved, self.reassigned, self.broker_killed, self.broker_stopped, self.tierd_killed
 
-    def _one_of(self, *deeds: Callable[[], None]) -> None:
-        deed = self.dice.choice(deeds)
-        print(f"{self.clients.ledger.count} records: {deed.__name__}", flush=True)
-        deed()
-        self.done[deed.__name__.replace("_", " ")] += 1
-        self.clients.more(self.dice.randrange(2 * _A_WHILE))
+    def _one_of(self, *faults: Callable[[], None]) -> None:
+        fault = self.dice.choice(faults)
+        print(f"{self.clients.ledger.count} records: {fault.__name__}", flush=True)
+        fault()
+        self.done[fault.__name__.replace("_", " ")] += 1
+        self.clients.more(self.dice.randrange(2 * _RECORDS_PER_STEP))
 
     def _node(self) -> int:
         return self.dice.choice(list(self.fleet.tierds))
@@ -92,14 +93,14 @@ class Storm:
 
     def _broker_back(self, node: int) -> None:
         kafka = self.fleet.kafka
-        self.clients.more(_A_WHILE)
+        self.clients.more(_RECORDS_PER_STEP)
         kafka.nodes[node].start()
         topics = [*self.clients.ids, "__transaction_state"]
         until("all replicas are in sync", lambda: all(map(kafka.is_whole, topics)), timeout_s=WAIT_S)
 
     @contextmanager
     def _without_tierd(self, node: int) -> Iterator[None]:
-        """It comes back with another clock."""
+        """Kill a tierd for the duration of the block, and restart it with a random clock skew."""
         tierd = self.fleet.tierds[node]
         tierd.kill()
         yield
@@ -113,7 +114,7 @@ class Storm:
         self.line.join()
 
     def _outlast_retention(self) -> None:
-        """Until no broker has a file any more with what is written now."""
+        """Wait until every broker has deleted the segments that exist now."""
         kafka = self.fleet.kafka
         ends = {part: end for part, (_, end) in offsets(kafka.bootstrap, self.clients.parts).items()}
 
@@ -127,7 +128,7 @@ class Storm:
 
         self.clients.read_along_to(ends)
         for topic in self.clients.ids:
-            kafka.alter(topic, retention_ms=_BRIEF_MS)
+            kafka.alter(topic, retention_ms=_SHORT_RETENTION_MS)
         until("Kafka has deleted it", forgotten, timeout_s=WAIT_S)
         for topic in self.clients.ids:
             kafka.alter(topic, retention_ms=KEPT_MS)

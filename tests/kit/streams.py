@@ -1,4 +1,4 @@
-"""Clients that live through kills: a writer, a consumer in a group, and the ledger of what they were told."""
+"""A producer and a group consumer that survive broker kills, and a ledger of what was acknowledged to them."""
 
 import threading
 from collections.abc import Callable
@@ -9,12 +9,12 @@ import confluent_kafka
 from kit import traffic
 
 WAIT_S = 90
-_RESTING_S, _A_REST, _IN_WORK = 0.01, 12, 500
+_RESTING_S, _RECORDS_PER_BURST, _MAX_IN_FLIGHT = 0.01, 12, 500
 
 
 @dataclass
 class Ledger:
-    """One topic's promises: record number -> offset, and the end that a group was told to have committed."""
+    """What was acknowledged for one topic: the offset of each record number, and the group's committed offset."""
 
     topic: str
     size_bytes: int
@@ -28,13 +28,13 @@ class Ledger:
 
 
 class Writer:
-    """One idempotent producer, at a steady pace over its topics, until `finish`."""
+    """An idempotent producer that writes to its topics at a steady rate until `finish`."""
 
     def __init__(self, address: str, ledgers: list[Ledger], rest_s: float = _RESTING_S) -> None:
         self._ledgers = ledgers
         self._rest_s = rest_s
-        self._enough = threading.Event()
-        self._told = threading.Event()
+        self._stop = threading.Event()
+        self._acknowledged = threading.Event()
         self._producer = confluent_kafka.Producer(
             {
                 "bootstrap.servers": address,
@@ -53,13 +53,13 @@ class Writer:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._enough.is_set():
+        while not self._stop.is_set():
             for ledger in self._ledgers:
-                for _ in range(_A_REST):
+                for _ in range(_RECORDS_PER_BURST):
                     self._send(ledger)
             self._producer.poll(0)
-            self._enough.wait(self._rest_s)
-            while len(self._producer) > _IN_WORK and not self._enough.is_set():
+            self._stop.wait(self._rest_s)
+            while len(self._producer) > _MAX_IN_FLIGHT and not self._stop.is_set():
                 self._producer.poll(0.05)
         if left := self._producer.flush(WAIT_S):
             self._ledgers[0].failed.append(f"{left} records without an answer")
@@ -80,28 +80,28 @@ class Writer:
             offset = m.offset()
             assert offset is not None
             ledger.acknowledged[number] = offset
-            self._told.set()
+            self._acknowledged.set()
 
         return report
 
     def await_answer(self) -> None:
-        """Until one more record is acknowledged."""
-        self._told.clear()
-        assert self._told.wait(WAIT_S), "no record was acknowledged"
+        """Wait until one more record is acknowledged."""
+        self._acknowledged.clear()
+        assert self._acknowledged.wait(WAIT_S), "no record was acknowledged"
 
     def finish(self) -> None:
-        self._enough.set()
+        self._stop.set()
         self._thread.join(WAIT_S + 10)
         assert not self._thread.is_alive(), "the producer did not end"
 
 
 class Follower:
-    """A consumer in a group that commits what it has read, and sees whether the group is ever sent back or on."""
+    """A group consumer that commits what it reads, and records a failure if its position ever skips or goes back."""
 
     def __init__(self, address: str, ledger: Ledger, group: str) -> None:
         self.group = group
         self._ledger = ledger
-        self._enough = threading.Event()
+        self._stop = threading.Event()
         self._next: int | None = None
         self._consumer = confluent_kafka.Consumer(
             {
@@ -123,32 +123,32 @@ class Follower:
     def _run(self) -> None:
         self._consumer.subscribe([self._ledger.topic], on_assign=self._assigned)
         try:
-            while not self._enough.is_set() and not self._ledger.failed:
+            while not self._stop.is_set() and not self._ledger.failed:
                 for m in self._consumer.consume(300, timeout=0.2):
-                    self._take(m)
+                    self._check_record(m)
                 self._commit()
         finally:
             self._consumer.close()
 
     def _assigned(self, consumer: confluent_kafka.Consumer, parts: list[confluent_kafka.TopicPartition]) -> None:
-        """Reading begins where the group stands: not before what it was told to be committed."""
+        """Start at the group's committed offset, which must not be below the last acknowledged commit."""
         self._next = None
         if not parts:
             return
         try:
-            (stands,) = consumer.committed(parts, timeout=WAIT_S)
+            (committed,) = consumer.committed(parts, timeout=WAIT_S)
         except confluent_kafka.KafkaException as error:
             self._ledger.failed.append(f"committed offsets of {self.group}: {error}")
             return
-        self._next = max(stands.offset, 0)
+        self._next = max(committed.offset, 0)
         if self._next < self._ledger.committed:
             self._ledger.failed.append(f"{self.group} went back from {self._ledger.committed} to {self._next}")
         consumer.assign([confluent_kafka.TopicPartition(self._ledger.topic, 0, self._next)])
 
-    def _take(self, m: confluent_kafka.Message) -> None:
+    def _check_record(self, m: confluent_kafka.Message) -> None:
         error, offset = m.error(), m.offset()
         if error is not None:
-            if not error.retriable() and error.code() not in _PASSING:
+            if not error.retriable() and error.code() not in _TRANSIENT_ERRORS:
                 self._ledger.failed.append(f"{self.group}: {error}")
             return
         if offset != self._next:
@@ -160,21 +160,21 @@ class Follower:
         if self._next is None or self._next <= self._ledger.committed:
             return
         upto = self._next
-        place = confluent_kafka.TopicPartition(self._ledger.topic, 0, upto)
+        position = confluent_kafka.TopicPartition(self._ledger.topic, 0, upto)
         try:
-            told = self._consumer.commit(offsets=[place], asynchronous=False) or []
+            results = self._consumer.commit(offsets=[position], asynchronous=False) or []
         except confluent_kafka.KafkaException:
-            return  # not told: it may have been stored or not
-        if [part.error for part in told] == [None]:
+            return  # not acknowledged: the commit may or may not be stored
+        if [part.error for part in results] == [None]:
             self._ledger.committed = max(self._ledger.committed, upto)
 
     def finish(self) -> None:
-        self._enough.set()
+        self._stop.set()
         self._thread.join(WAIT_S + 10)
         assert not self._thread.is_alive(), "the consumer did not end"
 
 
-_PASSING = frozenset(
+_TRANSIENT_ERRORS = frozenset(
     {
         confluent_kafka.KafkaError._ALL_BROKERS_DOWN,
         confluent_kafka.KafkaError._TRANSPORT,
@@ -183,4 +183,4 @@ _PASSING = frozenset(
         confluent_kafka.KafkaError.UNKNOWN_TOPIC_OR_PART,
     }
 )
-"""What a consumer says while its broker is away, or the topic not yet made."""
+"""Errors that a consumer reports while its broker is down or the topic does not exist yet."""

@@ -1,4 +1,4 @@
-"""A systemd of our own, PID 1 of new namespaces that cannot write to the machine. Needs root; ended by its pid."""
+"""A private systemd, as PID 1 of new namespaces that cannot write to the host. Needs root; stopped by process id."""
 
 import os
 import shutil
@@ -15,8 +15,8 @@ from kit.paths import REPOSITORY
 SYSTEMD = "/lib/systemd/systemd"
 NAMESPACES = ("--fork", "--kill-child", "--pid", "--mount", "--cgroup", "--uts", "--ipc")
 
-# It must not touch the machine: everything is read-only but layers on a tmpfs, and of the units of the machine it
-# knows none. A host's own sysinit.target would empty its /tmp.
+# To protect the host, everything is read-only except overlays on a tmpfs, and none of the host's units are visible. The
+# host's sysinit.target would empty /tmp.
 TARGETS = ("basic", "network-online", "nothing", "shutdown", "sysinit")
 UNITS = "/run/units"
 BEGIN = f"""set -eu
@@ -37,7 +37,7 @@ exec env -i container=other PATH="$PATH" SYSTEMD_UNIT_PATH={UNITS} {SYSTEMD} \\
 
 @dataclass(frozen=True)
 class Systemd:
-    """One that runs; *root* is how this process sees its file system."""
+    """A running instance. `root` is its file system as seen from this process."""
 
     pid: int
 
@@ -46,7 +46,7 @@ class Systemd:
         return Path(f"/proc/{self.pid}/root")
 
     def call(self, *command: str, expect: int | None = 0) -> str:
-        """Run a command inside; what it printed."""
+        """Run a command in its namespaces and return the output."""
         done = subprocess.run(
             ["nsenter", "--target", str(self.pid), "--mount", "--pid", "--cgroup", "--uts", "--ipc", *command],
             capture_output=True,
@@ -63,7 +63,7 @@ class Systemd:
 
 
 def missing() -> str | None:
-    """Why none can be started here, or None."""
+    """Return the reason why systemd cannot be started here, or None."""
     if os.geteuid() != 0:
         return "needs root"
     if not all(shutil.which(name) for name in ("unshare", "nsenter", "systemctl")) or not Path(SYSTEMD).exists():
@@ -86,6 +86,6 @@ def running() -> Iterator[Systemd]:
 
 
 def seen_by_services() -> str:
-    """Settings of a unit that show it what this Python is made of, although that may lie in somebody's home."""
+    """Return unit settings that expose this Python installation and the repository, even if they are under /home."""
     paths = dict.fromkeys([sys.prefix, sys.base_prefix, str(REPOSITORY)])
     return "ProtectHome=tmpfs\nBindReadOnlyPaths=" + " ".join(paths)

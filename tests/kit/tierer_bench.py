@@ -1,4 +1,4 @@
-"""The tierer without its process, over a store in memory; its broker is a FolderTier, and time is told."""
+"""An own mode tierer without its process, with an in-memory store, a fake broker and a fake clock."""
 
 import asyncio
 import os
@@ -34,11 +34,11 @@ def who(directory_id: str = "d", incarnation: bytes = b"") -> RunIdentity:
 
 
 def no_report(progress: CommandProgress) -> None:
-    """Nobody looks."""
+    """Ignore the progress."""
 
 
 class Bench:
-    """A tierer whose broker is a FolderTier."""
+    """A tierer with its catalog and its fake broker."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Bench:
         return await self.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
 
     async def copy_only(self) -> None:
-        """Segments alone: heads and topic files are behind."""
+        """Upload the segments, without writing heads or topic files."""
         self.tierer.scheduler.retry_now()
         await self.local.until(lambda: not any(self.tierer.scheduler.uncopied(part) for part in self.local.views))
 
@@ -101,7 +101,7 @@ class Bench:
 
 
 async def copied(root: Path, store: MemoryStore, clock: FakeClock) -> tuple[Bench, PartitionView]:
-    """One that owns the archive and has copied all of a recorded partition, of which no head knows."""
+    """Return a tierer that holds the claim and has uploaded a recorded partition, but has not written its head."""
     bench = Bench(root, store, clock)
     view = bench.adopt("codec-none-0")
     await bench.open(who())

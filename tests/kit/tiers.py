@@ -1,4 +1,4 @@
-"""Questions about both tiers of a running tierd, asked often and cheaply, and waiting for their answers."""
+"""Cheap operations and queries on a running tierd and its bucket, and `until` to poll for a condition."""
 
 import json
 import re
@@ -34,14 +34,14 @@ class Broker(Protocol):
 
 
 def until(what: str, look: Callable[[], Answer | None], *, timeout_s: float = _WAIT_S) -> Answer:
-    """The first answer of *look* that is not None or False."""
+    """Poll *look* and return its first result that is neither None nor False."""
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:
         answer = look()
         if answer is not None and answer is not False:
             return answer
         Event().wait(_PAUSE_S)
-    raise AssertionError(f"in {timeout_s} s not: {what}")
+    raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}")
 
 
 def state_of(daemon: Daemon) -> Path:
@@ -49,7 +49,7 @@ def state_of(daemon: Daemon) -> Path:
 
 
 def http(daemon: Daemon, path: str) -> str:
-    """`GET path`; the address stands in the log, since the port was free to choose."""
+    """Return the body of `GET path`. The port is chosen by the kernel, so the address is read from the log."""
     found = re.findall(r"health and metrics listening=(\S+)", daemon.log.read_text())
     with urllib.request.urlopen(f"http://{found[-1]}{path}", timeout=10) as answer:
         text: str = answer.read().decode()
@@ -63,21 +63,21 @@ def reason(daemon: Daemon, topic: str) -> str | None:
 
 
 def copy(daemon: Daemon, *, roll: bool = False) -> None:
-    """`tierd copy --wait`, without a process for it."""
-    _done(daemon, "copy", wait=True, roll=roll)
+    """Run `tierd copy --wait` directly over the control socket."""
+    _run_command(daemon, "copy", wait=True, roll=roll)
 
 
 def evict(daemon: Daemon) -> None:
-    _done(daemon, "evict")
+    _run_command(daemon, "evict")
 
 
-def _done(daemon: Daemon, verb: str, **how: bool) -> None:
-    reply = send_request(daemon.control, verb, **how)
-    assert reply.exit == 0, (verb, reply)
+def _run_command(daemon: Daemon, command: str, **how: bool) -> None:
+    reply = send_request(daemon.control, command, **how)
+    assert reply.exit == 0, (command, reply)
 
 
 def refused(daemon: Daemon) -> str:
-    """What it says when its start is refused."""
+    """Assert that startup is refused, and return the log output."""
     with pytest.raises(DidNotStart) as caught:
         daemon.start()
     assert caught.value.exit_code == 4, caught.value.said
@@ -85,7 +85,7 @@ def refused(daemon: Daemon) -> str:
 
 
 def create(daemon: Broker, topic: str, **config: str) -> None:
-    """With one partition; names of settings with _ for each dot."""
+    """Create a topic with one partition. Setting names have `_` for each dot."""
     new = NewTopic(topic, 1, 1, config={name.replace("_", "."): value for name, value in config.items()})
     admin = _admin(daemon)
     admin.create_topics([new])[topic].result(60)
@@ -111,14 +111,14 @@ def topics(daemon: Daemon) -> set[str]:
 
 
 def _admin(daemon: Broker) -> AdminClient:
-    """To be held until the answer is there."""
+    """Keep a reference to the client until its response has arrived."""
     return AdminClient({"bootstrap.servers": daemon.address})
 
 
 def fill(
     daemon: Daemon, topic: str, mib: int, *, start: int = 0, timestamp_ms: int | None = None
 ) -> list[traffic.Message]:
-    """*mib* MiB more, from record number *start*, in batches of 64 KiB; with one timestamp or those of `traffic`."""
+    """Produce *mib* MiB in 64 KiB batches, starting at record number *start*, optionally all with one timestamp."""
     sent = list(traffic.stream(topic, start, start + mib * PER_MIB, RECORD_BYTES))
     if timestamp_ms is not None:
         sent = [replace(one, timestamp_ms=timestamp_ms) for one in sent]
@@ -127,7 +127,7 @@ def fill(
 
 
 def read_back(daemon: Daemon, topic: str, sent: Iterable[traffic.Message]) -> None:
-    """Every one of *sent*, at its offset, byte for byte."""
+    """Assert that every record of *sent* is read back unchanged at its offset."""
     expected = list(sent)
     got = traffic.consume_confluent(daemon.address, topic, expected[0].offset, expected[-1].offset + 1)
     assert traffic.digest(got) == traffic.digest(expected)
@@ -142,5 +142,5 @@ def head(folder: Path, topic: str) -> dict[str, Any]:
 
 
 def bases(folder: Path, topic: str, kind: str = ".rsm-manifest") -> list[int]:
-    """Where the segments begin that a directory bucket has, by the objects of one kind."""
+    """Return the base offsets of the topic's objects of one kind in a directory bucket."""
     return sorted(int(path.name[:20]) for path in folder.glob(f"{topic}-*/0/*{kind}"))

@@ -1,4 +1,4 @@
-"""What administrators do with Kafka's tools, in an order in which each finds what it needs. A real Kafka passes all."""
+"""Typical commands of Kafka's admin tools, ordered so that each has its prerequisites. A real Kafka passes them all."""
 
 from typing import Final
 
@@ -72,7 +72,7 @@ OFFSETS: Final = (
     Use(_OFFSETS, "--topic jt --time earliest", "^jt:0:3$"),
 )
 DELETE_RECORDS: Final = '{"version": 1, "partitions": [{"topic": "jt", "partition": 0, "offset": 3}]}'
-"""The file `delete-records.json` that one of the uses names."""
+"""The content of `delete-records.json`, which one of the commands uses."""
 GROUPS: Final = (
     Use(_GROUPS, "--list", "^pc$"),
     Use(_GROUPS, "--list --state", r"^pc\s.*Empty"),

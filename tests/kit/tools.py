@@ -1,4 +1,4 @@
-"""Kafka's own command-line tools in one JVM (java/Tools.java): starting it costs more than all they do."""
+"""Runs Kafka's command-line tools in one JVM (java/Tools.java), because JVM startup dominates their run time."""
 
 import re
 import subprocess
@@ -11,10 +11,10 @@ from typing import NamedTuple
 from kit import kafka
 
 _LIMIT_S = 60
-"""For one use of a tool."""
+"""The timeout of one command."""
 _PACKAGE = "org.apache.kafka.tools."
 _NEEDS_NO_ADDRESS = frozenset({"ProducerPerformance"})
-_VERB_FIRST = frozenset({"ClusterTool"})
+_SUBCOMMAND_FIRST = frozenset({"ClusterTool"})
 
 
 class Said(NamedTuple):
@@ -24,25 +24,25 @@ class Said(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Use:
-    """A tool, what it is asked, and what its answer must contain."""
+    """A tool, its arguments, and the expected result."""
 
     tool: str
     words: str
-    """Separated by blanks; `{at}` is the broker's address, `{folder}` where files for tools are."""
+    """Separated by spaces. `{at}` is the broker's address, and `{folder}` the directory of input files."""
     expect: str = ""
-    """Found in the output as a regular expression, `^` and `$` at lines, `.` over lines."""
+    """A regular expression to search for in the output, with MULTILINE and DOTALL."""
     refuses: bool = False
-    """The tool is to end with another status than 0."""
+    """The tool is expected to exit with a non-zero status."""
 
-    def shortfall(self, said: Said) -> str | None:
-        """What is wrong with the answer; None: nothing."""
-        if (said.status == 0) is not self.refuses and re.search(self.expect, said.text, re.MULTILINE | re.DOTALL):
+    def shortfall(self, result: Said) -> str | None:
+        """Return a description of how the result differs from the expectation, or None."""
+        if (result.status == 0) is not self.refuses and re.search(self.expect, result.text, re.MULTILINE | re.DOTALL):
             return None
-        return f"{self.tool} {self.words}: status {said.status}, said {said.text[-1500:]!r}"
+        return f"{self.tool} {self.words}: status {result.status}, said {result.text[-1500:]!r}"
 
 
 class Tools:
-    """Runs uses against the broker at *address*, one after the other."""
+    """Runs commands against the broker at *address*, one at a time."""
 
     def __init__(self, jvm: "subprocess.Popen[bytes]", address: str, folder: Path) -> None:
         self._jvm = jvm
@@ -55,7 +55,7 @@ class Tools:
         assert self._jvm.stdout is not None
         name = tool if tool.startswith("kafka.") else _PACKAGE + tool
         at = () if tool in _NEEDS_NO_ADDRESS else ("--bootstrap-server", self.address)
-        first, rest = (words[:1], words[1:]) if tool in _VERB_FIRST else ((), words)
+        first, rest = (words[:1], words[1:]) if tool in _SUBCOMMAND_FIRST else ((), words)
         self._jvm.stdin.write("\t".join([name, *first, *at, *rest]).encode() + b"\n")
         self._jvm.stdin.flush()
         head = self._jvm.stdout.readline().split()
@@ -63,7 +63,7 @@ class Tools:
         return Said(int(head[0]), self._jvm.stdout.read(int(head[1])).decode(errors="replace"))
 
     def use(self, use: Use) -> str | None:
-        """Run it; what is wrong with the answer."""
+        """Run a command, and return a description of an unexpected result, or None."""
         words = use.words
         for name, place in self._places.items():
             words = words.replace(name, place)

@@ -1,4 +1,4 @@
-"""Deterministic records and two real clients that write and read them; what came out is compared with what went in."""
+"""Deterministic records, and functions that produce and consume them with confluent-kafka and kafka-python."""
 
 import hashlib
 from collections.abc import Iterable, Iterator
@@ -22,7 +22,7 @@ class Message:
 
 
 def message(seed: str, number: int, size_bytes: int) -> Message:
-    """Record *number* of a stream; incompressible enough that sizes stay what they look like."""
+    """Return record *number* of a stream. Its value is derived from a hash of its key."""
     key = f"{seed}-{number}".encode()
     block = hashlib.sha256(key).digest()
     value = (block * (size_bytes // len(block) + 1))[:size_bytes]
@@ -34,7 +34,7 @@ def stream(seed: str, start: int, stop: int, size_bytes: int) -> Iterator[Messag
 
 
 def digest(messages: Iterable[Message]) -> tuple[int, str]:
-    """How many, and a checksum over offsets, keys, values and timestamps in order."""
+    """Return the count, and a checksum of the offsets, keys, values and timestamps in order."""
     total, sha = 0, hashlib.sha256()
     for m in messages:
         total += 1
@@ -67,7 +67,7 @@ def produce_confluent(address: str, topic: str, messages: Iterable[Message], **c
 
 
 def error_of_one(address: str, topic: str) -> int | None:
-    """The error of one record whose producer does not try again; None when it was taken."""
+    """Produce one record without retries, and return its error code, or None on success."""
     errors: list[confluent_kafka.KafkaError | None] = []
     producer = confluent_kafka.Producer({"bootstrap.servers": address, "retries": 0, "log_level": 0})
     producer.produce(topic, b"x", partition=0, on_delivery=lambda error, _: errors.append(error))

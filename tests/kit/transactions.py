@@ -1,4 +1,4 @@
-"""Transactions by real clients: copied exactly once with their offsets, read as read_committed shows them."""
+"""Transactional workloads with real clients: writes, read_committed reads, and an exactly-once copy."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ import confluent_kafka
 from tierd.wire.errors import ErrorCode
 
 SMALL = ("--set", "offsets.topic.num.partitions=3", "--set", "transaction.state.log.num.partitions=3")
-"""Topics that are made fast."""
+"""Settings that make the internal topics quick to create."""
 WAIT_S = 60.0
 AGAIN = (
     ErrorCode.CONCURRENT_TRANSACTIONS,
@@ -17,31 +17,31 @@ AGAIN = (
     ErrorCode.NOT_COORDINATOR,
     ErrorCode.NOT_ENOUGH_REPLICAS,
 )
-"""The broker begins, or the markers of the last transaction are on their way."""
+"""Retriable errors: the broker is starting, or the markers of the previous transaction are being written."""
 
 
 def producer(address: str, transactional_id: str, **config: object) -> confluent_kafka.Producer:
     """Ready for its first transaction."""
-    made = confluent_kafka.Producer(
+    created = confluent_kafka.Producer(
         {"bootstrap.servers": address, "transactional.id": transactional_id, "linger.ms": 1, **config}
     )
-    made.init_transactions(WAIT_S)
-    return made
+    created.init_transactions(WAIT_S)
+    return created
 
 
 def write(
-    made: confluent_kafka.Producer, topic: str, values: Iterable[bytes], *, commit: bool, partitions: int = 1
+    client: confluent_kafka.Producer, topic: str, values: Iterable[bytes], *, commit: bool, partitions: int = 1
 ) -> None:
     """One transaction."""
-    made.begin_transaction()
+    client.begin_transaction()
     for number, value in enumerate(values):
-        made.produce(topic, value, partition=number % partitions)
-    made.flush(WAIT_S)  # what is aborted is to be in the log, too
-    (made.commit_transaction if commit else made.abort_transaction)(WAIT_S)
+        client.produce(topic, value, partition=number % partitions)
+    client.flush(WAIT_S)  # aborted records must reach the log too
+    (client.commit_transaction if commit else client.abort_transaction)(WAIT_S)
 
 
 def read(address: str, topic: str, *, committed: bool = True, partitions: int = 1) -> list[tuple[int, int, bytes]]:
-    """(partition, offset, value) of all that a reader of that isolation gets to see now, in order."""
+    """Return (partition, offset, value) of all records that are now visible at that isolation level, in order."""
     consumer = confluent_kafka.Consumer(
         {
             "bootstrap.servers": address,
@@ -75,7 +75,7 @@ def values(address: str, topic: str, *, committed: bool = True, partitions: int 
 
 @dataclass(slots=True, kw_only=True)
 class Copier:
-    """Reads, changes and writes in transactions that hold its offsets: each record comes out once, whatever happens."""
+    """A consume-transform-produce loop that commits its offsets in the transaction, so each record is copied once."""
 
     address: str
     source: str
@@ -98,33 +98,33 @@ class Copier:
             }
         )
         consumer.subscribe([self.source])
-        made = producer(self.address, self.transactional_id)
+        client = producer(self.address, self.transactional_id)
         number = done = 0
         try:
             while done < count:
                 batch = consumer.consume(min(self.a_transaction, count - done), timeout=WAIT_S)
                 assert batch, f"nothing for {WAIT_S} s after {done} records"
-                made.begin_transaction()
+                client.begin_transaction()
                 for message in batch:
                     assert message.error() is None, message.error()
-                    made.produce(self.target, b"copied " + message.value(), message.key())
-                made.send_offsets_to_transaction(
+                    client.produce(self.target, b"copied " + message.value(), message.key())
+                client.send_offsets_to_transaction(
                     consumer.position(consumer.assignment()), consumer.consumer_group_metadata(), WAIT_S
                 )
                 number += 1
                 if self.aborts(number):
-                    made.flush(WAIT_S)
-                    made.abort_transaction(WAIT_S)
+                    client.flush(WAIT_S)
+                    client.abort_transaction(WAIT_S)
                     _rewind(consumer)
                 else:
-                    made.commit_transaction(WAIT_S)
+                    client.commit_transaction(WAIT_S)
                     done += len(batch)
         finally:
             consumer.close()
 
 
 def _rewind(consumer: confluent_kafka.Consumer) -> None:
-    """Back to what is committed."""
+    """Seek back to the committed offsets."""
     for place in consumer.committed(consumer.assignment(), WAIT_S):
         start = confluent_kafka.OFFSET_BEGINNING if place.offset < 0 else place.offset
         consumer.seek(confluent_kafka.TopicPartition(place.topic, place.partition, start))

@@ -1,4 +1,4 @@
-"""Clients of a Kafka cluster whose tierds archive it, and the reckoning: it has every record once, in order."""
+"""A workload on a Kafka cluster with watch mode tierds, and checks that the archive has every record once, in order."""
 
 import json
 import subprocess
@@ -25,12 +25,11 @@ KEPT_MS = 300_000
 SMALL = {"internal_segment_bytes": 100_000, "file_delete_delay_ms": 3_000, "retention_ms": KEPT_MS}
 WAIT_S = 300
 _AGAIN_S = 3
-"""Until a broker has heard that segments are to be closed earlier."""
+"""The retry interval, because brokers take a moment to apply the shorter `segment.ms`."""
 
 
 class Trial:
-    """An idempotent and a transactional producer, each with a topic, and consumers that read along: at the
-    cluster, and at one of its tierds."""
+    """An idempotent and a transactional producer, each with a topic, and live consumers on Kafka and on one tierd."""
 
     def __init__(self, fleet: Fleet, partitions: int = 2, **config: object) -> None:
         self._fleet = fleet
@@ -57,34 +56,38 @@ class Trial:
             thread.enough.set()
 
     def read_along_to(self, ends: Mapping[Part, int]) -> None:
-        """Until the cluster's consumer is there."""
+        """Wait until the live consumer on Kafka has reached *ends*."""
         at = self._along.reader.next
         until("it is read", lambda: all(at[part] >= end for part, end in ends.items()), timeout_s=WAIT_S)
 
     def more(self, records: int) -> None:
-        """Until so many more are acknowledged, its share in each partition."""
+        """Wait until this many more records are acknowledged, spread evenly over the partitions."""
         self._along.check()
         self._at_tierd.check()
-        told = self.ledger.acknowledged
-        wanted = {part: len(told[part]) + records // len(self.parts) for part in self.parts}
-        until(f"{records} more records", lambda: all(len(told[one]) >= wanted[one] for one in wanted), timeout_s=WAIT_S)
+        acknowledged = self.ledger.acknowledged
+        wanted = {part: len(acknowledged[part]) + records // len(self.parts) for part in self.parts}
+        until(
+            f"{records} more records",
+            lambda: all(len(acknowledged[one]) >= wanted[one] for one in wanted),
+            timeout_s=WAIT_S,
+        )
 
     def finish(self) -> None:
         """End the producers, and wait until the bucket has all that was written."""
         for writer in self._writers:
             writer.finish()
         self.ends = {part: end for part, (_, end) in offsets(self._fleet.kafka.bootstrap, self.parts).items()}
-        for part in self.parts:  # the marker of the last transaction follows its answer
+        for part in self.parts:  # the last transaction's marker is written after the commit is acknowledged
             self.ends[part] = max(self.ends[part], self.ledger.end(part) + (part[0] == PAID))
         self.seen = self._along.finish(self.ends)
         compare(self._at_tierd.finish(self.ends), self.seen, self.ledger)
         self._close_segments()
 
     def _close_segments(self) -> None:
-        """Records behind the last ones do that."""
+        """Produce further records until the segments with the workload's records have been rolled and uploaded."""
         for topic in {topic for topic, _ in self.ends}:
             self._fleet.kafka.alter(topic, segment_ms=100)
-        behind = confluent_kafka.Producer({"bootstrap.servers": self._fleet.kafka.bootstrap, "log_level": 0})
+        producer = confluent_kafka.Producer({"bootstrap.servers": self._fleet.kafka.bootstrap, "log_level": 0})
         due_s = 0.0
 
         def archived() -> bool:
@@ -92,21 +95,21 @@ class Trial:
             missing = [part for part, end in self.ends.items() if self._fleet.copied_to(self.ids, part) < end]
             if missing and time.monotonic() > due_s:
                 for topic, partition in missing:
-                    behind.produce(topic, b"behind", b"behind", partition=partition)
-                behind.flush(WAIT_S)
+                    producer.produce(topic, b"behind", b"behind", partition=partition)
+                producer.flush(WAIT_S)
                 due_s = time.monotonic() + _AGAIN_S
             return not missing
 
         until("the bucket has all", archived, timeout_s=WAIT_S)
 
     def compare(self, address: str) -> int:
-        """Read all again there, from offset 0 on, and hold it against what was told and seen; how many records."""
+        """Read everything from *address*, compare it with what was acknowledged and consumed, and return the count."""
         return compare(read_all(address, self.ends), self.seen, self.ledger)
 
 
 @contextmanager
 def archive(place: Path, remotely: Remotely) -> Iterator[ArchiveDaemon]:
-    """A tierd that has nothing but the bucket."""
+    """Run an archive mode tierd on the bucket."""
     daemon = ArchiveDaemon(place / "archive", remotely.url, place / "archive.state", remotely.sets, remotely.env)
     try:
         yield daemon.start(timeout_s=WAIT_S)
@@ -116,20 +119,20 @@ def archive(place: Path, remotely: Remotely) -> Iterator[ArchiveDaemon]:
 
 @contextmanager
 def restored(place: Path, remotely: Remotely) -> Iterator[Kafka]:
-    """A fresh Kafka that was given all that the bucket has."""
+    """Run a new Kafka on a full restore of the bucket."""
     with kafka.formatted(place / "restored") as broker:
         verb(remotely, "restore", "--to", str(broker.data), "--kafka")
         yield broker.start()
 
 
 def verify(remotely: Remotely) -> dict[str, Any]:
-    """Every byte in the bucket; fails unless all is well."""
+    """Run `tierd verify --deep`, assert success, and return its report."""
     report: dict[str, Any] = json.loads(verb(remotely, "verify", "--deep", "--json"))
     return report
 
 
 def verb(remotely: Remotely, *words: str) -> str:
-    """A verb that needs no daemon; what it printed."""
+    """Run a command that needs no daemon, and return its output."""
     command = [sys.executable, "-m", "tierd", *words, "--remote", remotely.url, *remotely.sets]
     env = Daemon(Path(), env=remotely.env).environment
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False, env=env)

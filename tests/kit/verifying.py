@@ -1,4 +1,4 @@
-"""Looks at buckets with `tierd verify`'s own engine, and damages them."""
+"""Runs the engine of `tierd verify` on buckets, and corrupts objects for it."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -23,7 +23,7 @@ DEEP = replace(FRESH, deep=True)
 
 @dataclass
 class Looked:
-    """Runs verify, one after the other, as the verb does."""
+    """Each call is one run of verify. The checkpoint is kept between runs, as the command does."""
 
     bucket: Bucket
     kept: VerifyCheckpoint | None = None
@@ -32,8 +32,8 @@ class Looked:
     def __call__(
         self, fresh: VerifyCheckpoint = DEEP, *, budget: Budget | None = None, anew: bool = False, threads: int = 3
     ) -> VerifyReport:
-        def keep_it(standing: VerifyCheckpoint) -> None:
-            self.kept = standing
+        def keep_it(checkpoint: VerifyCheckpoint) -> None:
+            self.kept = checkpoint
 
         return Verifier(
             self.bucket,
@@ -47,16 +47,18 @@ class Looked:
 
 
 def told(report: VerifyReport) -> list[tuple[Verdict, int, int]]:
-    (one,) = report.checkpoint.reports
-    return [(found.verdict, found.start, found.stop) for found in one.ranges]
+    (partition,) = report.checkpoint.reports
+    return [(found.verdict, found.start, found.stop) for found in partition.ranges]
 
 
 def reasons(report: VerifyReport) -> str:
-    return "\n".join(text for one in report.checkpoint.reports for found in one.ranges for text in found.reasons)
+    return "\n".join(
+        text for partition in report.checkpoint.reports for found in partition.ranges for text in found.reasons
+    )
 
 
 def topic_of(view: PartitionView, *, adopted: bool = True, **config: str) -> TopicState:
-    """The topic of *view*, for `Bench.open`. Without it the bench writes no topic file."""
+    """Return the topic of *view* for `TiererHarness.open`. Without it, no topic file is written."""
     settings = {name.replace("_", "."): value for name, value in config.items()}
     return TopicState(
         topic=view.name.topic,
@@ -69,7 +71,7 @@ def topic_of(view: PartitionView, *, adopted: bool = True, **config: str) -> Top
 
 
 def with_copy(tmp_path: Path, work: Callable[[Bench, Looked, list[RemoteSegment]], None]) -> None:
-    """A partition of several segments, all copied, its head written."""
+    """Run *work* on a partition of several segments that is fully uploaded and has a head."""
 
     async def run(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
@@ -84,7 +86,7 @@ def with_copy(tmp_path: Path, work: Callable[[Bench, Looked, list[RemoteSegment]
 
 
 def replaced(store: ObjectStore, key: str, change: Callable[[bytes], bytes]) -> None:
-    """Other bytes under the same key; user metadata stays, as a bit that rots leaves it."""
+    """Replace an object's content but keep its user metadata, as silent corruption would."""
     info, raw = store.get_with_info(key)
     new = change(raw)
     store.put(key, new, crc32c=crc.crc32c(new), metadata=info.metadata)

@@ -1,4 +1,4 @@
-"""A Kafka broker's log directory as a test needs it: a real log, and what Kafka does to its files afterwards."""
+"""A simulated Kafka log directory: a real log, and the file operations of Kafka's retention."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +19,7 @@ FAR_MS = 2**45
 
 @dataclass
 class Watched:
-    """`write` it, `look` at it, pin it with `pins`."""
+    """Use `write` to append, `look` to scan, and `pins` to pin segments."""
 
     root: Path
     settings: TopicSettings = SMALL
@@ -38,7 +38,7 @@ class Watched:
         return self.root / "data.tierd-pins"
 
     def write(self, batches: int, *, size: int = 100) -> None:
-        """Go on with the log, or begin it."""
+        """Append to the log, creating it if necessary."""
         place = Place(self.root, self.settings)
         directory = place.open()
         log = directory.logs.get(TP) or directory.create(TP, TOPIC_ID, self.settings)
@@ -52,19 +52,19 @@ class Watched:
         return replica
 
     def pins(self, disk: Disk | None = None, holder: PinHolder | None = None) -> PinStore:
-        """As a start has them."""
+        """Return a pin store as loaded at startup."""
         disk = disk or PosixDisk()
         pins = PinStore(disk, holder or HardLinkHolder(disk))
         pins.load(self.log_dir, self.pin_dir)
         return pins
 
     def rename(self, *bases: int) -> None:
-        """The first step of retention."""
+        """Rename the segments' files to `.deleted`, the first step of Kafka's retention."""
         for path in self._files(*bases):
             path.rename(f"{path}.deleted")
 
     def delete(self, *bases: int) -> None:
-        """Both steps."""
+        """Rename the segments' files and then delete them."""
         self.rename(*bases)
         for path in self.directory.glob("*.deleted"):
             path.unlink()

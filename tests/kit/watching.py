@@ -1,4 +1,4 @@
-"""`tierd serve --mode watch` beside one broker of a real Kafka."""
+"""Runs `tierd serve --mode watch` for one broker of a real Kafka."""
 
 import sys
 from collections.abc import Iterator, Sequence
@@ -11,16 +11,16 @@ from kit.kafka import Kafka
 from kit.ports import free_ports
 
 START_S = 180
-"""Beside several brokers each process waits for its turn."""
+"""Generous, because several brokers and tierds compete for the CPU."""
 
 
 @dataclass
 class Watcher(Daemon):
-    """`data` only says where its log of lines lies; `state` must be given."""
+    """A watch mode process. `data` only determines where its log is written; `state` is required."""
 
     kafka_config: Path = field(default_factory=Path)
     launcher: Sequence[str] = ()
-    """Words before `python`."""
+    """A command prefix, placed before `python`."""
 
     def start(self, *, timeout_s: float = START_S) -> "Watcher":
         super().start(timeout_s=timeout_s)
@@ -39,14 +39,17 @@ class Watcher(Daemon):
 
 
 def as_another_user(*capabilities: str) -> list[str]:
-    """A launcher for root. That user may read everything, as Python may lie anywhere, and write nothing of others."""
+    """Return a launcher with which root runs tierd as an unprivileged user.
+
+    That user can read everything, because Python may be installed anywhere, but cannot write to other users' files.
+    """
     kept = ",".join(f"+{name}" for name in ("dac_read_search", *capabilities))
     return ["setpriv", "--reuid=4242", "--regid=4242", "--clear-groups", f"--inh-caps={kept}", f"--ambient-caps={kept}"]
 
 
 @contextmanager
 def watching(kafka: Kafka, home: Path, *sets: str, launcher: Sequence[str] = ()) -> Iterator[Watcher]:
-    """With a directory as its bucket; *sets* are KEY=VALUE."""
+    """Run watch mode with a directory bucket. *sets* are KEY=VALUE settings."""
     (home / "bucket").mkdir(parents=True, exist_ok=True)
     extra = [f"--set={one}" for one in ("remote.refresh.interval.ms=1s", "remote.head.interval.ms=1s", *sets)]
     started = Watcher(

@@ -29,12 +29,12 @@ SECRET_KEY = "weed-secret"
 START_S = 60
 _PORT_OPTIONS = ("s3.port", "master.port", "volume.port", "filer.port", "metricsPort")
 _TO_GRPC = 10_000
-"""So far above each port weed takes another one."""
+"""SeaweedFS also listens on each port plus this offset."""
 _REQUESTS = re.compile(r'^SeaweedFS_s3_request_total\{bucket="([^"]*)",.*\} (\d+)$', re.MULTILINE)
 
 
 def options(endpoint: str, **changes: Any) -> S3Options:
-    """How it, or a server that takes any key, is reached."""
+    """Return the client options for SeaweedFS, or for any server that accepts the test credentials."""
     usual: dict[str, Any] = {
         "region": "us-east-1",
         "path_style": True,
@@ -55,7 +55,7 @@ class Weed:
     metrics_port: int
 
     def bucket(self, name: str) -> str:
-        """Make a bucket; gives its name."""
+        """Create a bucket and return its name."""
         client = self._client()
         client.create_bucket(Bucket=name)
         client.close()
@@ -86,8 +86,8 @@ class Weed:
 
 def command() -> str | None:
     """The `weed` of this environment; None when it is not installed."""
-    beside = Path(sys.executable).with_name("weed")
-    return str(beside) if beside.exists() else shutil.which("weed")
+    in_venv = Path(sys.executable).with_name("weed")
+    return str(in_venv) if in_venv.exists() else shutil.which("weed")
 
 
 @contextmanager
@@ -115,7 +115,7 @@ def running(*more: str) -> Iterator[Weed]:
 
 
 def _wait_ready(process: subprocess.Popen[bytes], port: int, folder: Path) -> None:
-    """Until the bucket that weed makes at its start answers."""
+    """Wait until the bucket that SeaweedFS creates at startup accepts a write."""
     config = Config(
         s3={"addressing_style": "path"}, retries={"total_max_attempts": 1, "mode": "standard"}, connect_timeout=1
     )

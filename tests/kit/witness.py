@@ -1,6 +1,6 @@
-"""What a Kafka cluster was given and gave: producers that know what was acknowledged, and a consumer that reads along.
+"""Clients of a Kafka cluster that record what was acknowledged and what was consumed.
 
-What they have seen is held against any other place that says it has the same records.
+`compare` checks any other source of the same records against them.
 """
 
 import threading
@@ -15,9 +15,9 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 WAIT_S = 120
 VALUE_BYTES = 500
-_REST_S, _A_REST, _IN_WORK = 0.25, 25, 500
-_IN_ONE = 70
-"""Records of a transaction."""
+_REST_S, _RECORDS_PER_BURST, _MAX_IN_FLIGHT = 0.25, 25, 500
+_TRANSACTION_RECORDS = 70
+"""The number of records in a transaction."""
 _CLIENT = {
     "log_level": 0,
     "reconnect.backoff.max.ms": 500,
@@ -34,7 +34,7 @@ Row = tuple[int, bytes, int]
 
 @dataclass
 class Ledger:
-    """What producers were told, by partition: offset -> key. Only what is certain."""
+    """For each partition, the key at each acknowledged offset. Uncertain outcomes are not recorded."""
 
     acknowledged: dict[Part, dict[int, bytes]] = field(default_factory=lambda: defaultdict(dict))
     failed: list[str] = field(default_factory=list)
@@ -50,12 +50,12 @@ class Ledger:
         return sum(map(len, self.acknowledged.values()))
 
     def end(self, part: Part) -> int:
-        """After the last record that was acknowledged."""
+        """Return the offset after the last acknowledged record."""
         return max(self.acknowledged[part], default=-1) + 1
 
 
-class _Writing(threading.Thread):
-    """Writes until `finish`, one partition after the other."""
+class _ProducerThread(threading.Thread):
+    """Writes to the partitions in turn until `finish`."""
 
     def __init__(self, name: str, ledger: Ledger, parts: list[Part]) -> None:
         super().__init__(name=name, daemon=True)
@@ -65,7 +65,7 @@ class _Writing(threading.Thread):
         self.number = 0
 
     def record(self) -> tuple[Part, bytes, bytes]:
-        """The next one: partition, key, value."""
+        """Return the partition, key and value of the next record."""
         self.number += 1
         key = b"%s-%d" % (self.name.encode(), self.number)
         return self.parts[self.number % len(self.parts)], key, (key + b"|") * (VALUE_BYTES // len(key))
@@ -76,8 +76,8 @@ class _Writing(threading.Thread):
         assert not self.is_alive(), f"{self.name} did not end"
 
 
-class Steady(_Writing):
-    """An idempotent producer that waits for all replicas in sync."""
+class Steady(_ProducerThread):
+    """An idempotent producer with acks=all."""
 
     def __init__(self, bootstrap: str, ledger: Ledger, parts: list[Part]) -> None:
         super().__init__("steady", ledger, parts)
@@ -87,11 +87,11 @@ class Steady(_Writing):
 
     def run(self) -> None:
         while not self.enough.wait(_REST_S):
-            for _ in range(_A_REST):
+            for _ in range(_RECORDS_PER_BURST):
                 (topic, partition), key, value = self.record()
                 self._producer.produce(topic, value, key, partition=partition, on_delivery=self._told)
             self._producer.poll(0)
-            while len(self._producer) > _IN_WORK and not self.enough.is_set():
+            while len(self._producer) > _MAX_IN_FLIGHT and not self.enough.is_set():
                 self._producer.poll(0.05)
         if left := self._producer.flush(WAIT_S):
             self.ledger.failed.append(f"{left} records without an answer")
@@ -103,8 +103,8 @@ class Steady(_Writing):
             self.ledger.failed.append(f"{m.key()!r}: {error}")
 
 
-class Transactions(_Writing):
-    """Every third transaction is aborted. One of which it is not known how it ended is not counted."""
+class Transactions(_ProducerThread):
+    """A transactional producer that aborts every third transaction. Those with an unknown outcome are not recorded."""
 
     def __init__(self, bootstrap: str, ledger: Ledger, parts: list[Part]) -> None:
         super().__init__("transactions", ledger, parts)
@@ -118,11 +118,11 @@ class Transactions(_Writing):
         while not self.enough.wait(_REST_S):
             turn += 1
             try:
-                self._one(commit=turn % 3 != 0)
+                self._run_transaction(commit=turn % 3 != 0)
             except KafkaException as error:
                 self._recover(error)
 
-    def _one(self, *, commit: bool) -> None:
+    def _run_transaction(self, *, commit: bool) -> None:
         """Raises KafkaException."""
         if self._producer is None:
             config = {"bootstrap.servers": self._cluster, "transactional.id": self.name}
@@ -130,7 +130,7 @@ class Transactions(_Writing):
             self._producer.init_transactions(WAIT_S)
         self._written.clear()
         self._producer.begin_transaction()
-        for _ in range(_IN_ONE):
+        for _ in range(_TRANSACTION_RECORDS):
             (topic, partition), key, value = self.record()
             self._producer.produce(topic, value, key, partition=partition, on_delivery=self._told)
         self._producer.flush(WAIT_S)
@@ -141,7 +141,7 @@ class Transactions(_Writing):
         self.ledger.take(self._written)
 
     def _recover(self, error: KafkaException) -> None:
-        """Abort, or begin as a new producer of the same id, which aborts what the old one left."""
+        """Abort, or create a new producer with the same transactional id, which aborts the old one's transaction."""
         producer, self._producer = self._producer, None
         if producer is not None and error.args[0].txn_requires_abort():
             with suppress(KafkaException):
@@ -153,7 +153,7 @@ class Transactions(_Writing):
             self._written += _acknowledged(m)
 
 
-def _place(m: confluent_kafka.Message) -> tuple[Part, int]:
+def _position(m: confluent_kafka.Message) -> tuple[Part, int]:
     topic, partition, offset = m.topic(), m.partition(), m.offset()
     assert topic is not None
     assert partition is not None
@@ -164,21 +164,21 @@ def _place(m: confluent_kafka.Message) -> tuple[Part, int]:
 def _told(m: confluent_kafka.Message) -> tuple[Part, int, bytes]:
     key = m.key()
     assert isinstance(key, bytes)
-    return (*_place(m), key)
+    return (*_position(m), key)
 
 
 def _acknowledged(m: confluent_kafka.Message) -> list[tuple[Part, int, bytes]]:
-    """The answer to a batch that was sent twice may have no offset; the reader sees that record all the same."""
+    """The response to a duplicate batch may have no offset. The consumer still sees that record."""
     return [] if m.offset() is None else [_told(m)]
 
 
 class Reader:
-    """Reads partitions from their beginning, committed records only, and remembers what it got."""
+    """Reads the committed records of partitions from their start, and keeps them."""
 
     def __init__(self, bootstrap: str, parts: Iterable[Part]) -> None:
         self.rows: dict[Part, list[Row]] = {part: [] for part in parts}
         self.next: dict[Part, int] = dict.fromkeys(self.rows, 0)
-        """Where it goes on: behind what no client gets to see, too."""
+        """The next offset of each partition, which also advances over markers and aborted records."""
         self._consumer = confluent_kafka.Consumer(
             {
                 "bootstrap.servers": bootstrap,
@@ -194,7 +194,7 @@ class Reader:
         self._consumer.assign([TopicPartition(topic, partition, 0) for topic, partition in self.rows])
 
     def read(self, timeout_s: float = 0.5) -> int:
-        """Take what there is now; how many records."""
+        """Consume the available records and return their number."""
         taken = 0
         for m in self._consumer.consume(1000, timeout_s):
             error = m.error()
@@ -202,10 +202,10 @@ class Reader:
                 self._take(*_told(m), m.value() or b"")
                 taken += 1
             elif error.code() == KafkaError._PARTITION_EOF:
-                part, end = _place(m)
+                part, end = _position(m)
                 self.next[part] = end
             else:
-                assert error.retriable() or error.code() in _PASSING, error
+                assert error.retriable() or error.code() in _TRANSIENT_ERRORS, error
         return taken
 
     def _take(self, part: Part, offset: int, key: bytes, value: bytes) -> None:
@@ -215,7 +215,7 @@ class Reader:
         self.next[part] = offset + 1
 
     def read_to(self, ends: Mapping[Part, int]) -> None:
-        """Until it stands at or behind each of *ends*."""
+        """Read until each partition has reached its offset in *ends*."""
         silent_s = 0.0
         while any(self.next[part] < end for part, end in ends.items()):
             silent_s = 0.0 if self.read(1) else silent_s + 1
@@ -226,11 +226,11 @@ class Reader:
         self._consumer.close()
 
 
-_PASSING = frozenset({KafkaError._ALL_BROKERS_DOWN, KafkaError._TRANSPORT, KafkaError._RESOLVE})
+_TRANSIENT_ERRORS = frozenset({KafkaError._ALL_BROKERS_DOWN, KafkaError._TRANSPORT, KafkaError._RESOLVE})
 
 
 class ReadingAlong(threading.Thread):
-    """A reader beside the producers, until `finish` at the ends."""
+    """A Reader in a thread that runs concurrently with the producers."""
 
     def __init__(self, bootstrap: str, parts: Iterable[Part]) -> None:
         super().__init__(daemon=True)
@@ -247,12 +247,12 @@ class ReadingAlong(threading.Thread):
             self._failed = error
 
     def check(self) -> None:
-        """Raises what has ended it."""
+        """Raise the exception that ended the thread, if any."""
         if self._failed is not None:
             raise self._failed
 
     def finish(self, ends: Mapping[Part, int]) -> dict[Part, list[Row]]:
-        """All that it has read of each partition, at least up to *ends*."""
+        """Stop, read on to at least *ends*, and return the records of each partition."""
         self.enough.set()
         self.join(WAIT_S)
         self.check()
@@ -262,7 +262,7 @@ class ReadingAlong(threading.Thread):
 
 
 def offsets(bootstrap: str, parts: Iterable[Part]) -> dict[Part, tuple[int, int]]:
-    """The first one that there still is of each, and the end."""
+    """Return the log start offset and the high watermark of each partition."""
     consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap, "group.id": "offsets", **_CLIENT})
     try:
         return {part: consumer.get_watermark_offsets(TopicPartition(*part), timeout=WAIT_S) for part in parts}
@@ -271,7 +271,7 @@ def offsets(bootstrap: str, parts: Iterable[Part]) -> dict[Part, tuple[int, int]
 
 
 def read_all(bootstrap: str, ends: Mapping[Part, int]) -> dict[Part, list[Row]]:
-    """What a place has of each partition below its end."""
+    """Return the records that *bootstrap* serves below each partition's end."""
     reader = Reader(bootstrap, ends)
     try:
         reader.read_to(ends)
@@ -281,7 +281,8 @@ def read_all(bootstrap: str, ends: Mapping[Part, int]) -> dict[Part, list[Row]]:
 
 
 def compare(found: Mapping[Part, list[Row]], seen: Mapping[Part, list[Row]], ledger: Ledger) -> int:
-    """Each record of *found* is as the reader has seen it, none is missing, twice or from elsewhere; how many."""
+    """Assert that *found* equals what was consumed live and includes every acknowledged record once. Returns the
+    count."""
     assert not ledger.failed, ledger.failed[:3]
     total = 0
     for part, rows in found.items():
@@ -289,9 +290,9 @@ def compare(found: Mapping[Part, list[Row]], seen: Mapping[Part, list[Row]], led
         if rows != wanted:
             odd = sorted(set(rows) ^ set(wanted))[:5]
             raise AssertionError(f"{part}: {len(rows)} records, {len(wanted)} were read along; the first other: {odd}")
-        there = {offset: key for offset, key, _ in rows}
-        assert len(set(there.values())) == len(rows), f"{part}: a record is there twice"
-        lost = {offset for offset, key in ledger.acknowledged[part].items() if there.get(offset) != key}
+        keys = {offset: key for offset, key, _ in rows}
+        assert len(set(keys.values())) == len(rows), f"{part}: a record is there twice"
+        lost = {offset for offset, key in ledger.acknowledged[part].items() if keys.get(offset) != key}
         assert not lost, f"{part}: acknowledged and not there: {sorted(lost)[:5]} of {len(lost)}"
         total += len(rows)
     return total

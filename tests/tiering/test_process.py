@@ -51,7 +51,7 @@ class Daemon:
         root: Path,
         state: str = "state",
         remote: RemoteSettings | None = None,
-        patience: HeartbeatTimeouts | None = None,
+        timeouts: HeartbeatTimeouts | None = None,
     ) -> None:
         self.root = root
         self.local = FolderTier()
@@ -61,7 +61,7 @@ class Daemon:
             startup_timeout_ms=2_000,
             lock_wait_ms=1_000,
         )
-        self.link = TiererClient(options, SystemClock(), patience=patience)
+        self.link = TiererClient(options, SystemClock(), timeouts=timeouts)
         self.local.changed = self.link.partition_changed
 
     async def open(self, who: RunIdentity, *, recover: bool = False):
@@ -160,7 +160,7 @@ def test_a_killed_tierer_is_started_again_and_goes_on(tmp_path: Path) -> None:
 def test_a_tierer_that_hangs_is_ended_and_another_goes_on(tmp_path: Path) -> None:
     async def run() -> None:
         hasty = HeartbeatTimeouts(interval_ms=50, tick_ms=50, report_after_ms=200, kill_after_ms=10_000)
-        daemon = Daemon(tmp_path, patience=hasty)
+        daemon = Daemon(tmp_path, timeouts=hasty)
         view = daemon.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         report = await daemon.open(identity())
         hanging = daemon.link.pid

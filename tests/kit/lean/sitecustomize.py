@@ -1,7 +1,6 @@
-"""A daemon of a test starts as an installed one does, without hypothesis.
+"""Makes a daemon under test start like an installed one, without hypothesis, and skews its wall clock by CLOCK_SKEW_S.
 
-kio imports it where it finds it, for a third of a second, and leaves a `.hypothesis/` in the current directory.
-Its wall clock is wrong by CLOCK_SKEW_S seconds.
+kio imports hypothesis if it is available, which takes a third of a second and creates `.hypothesis/`.
 """
 
 import os

@@ -76,47 +76,47 @@ def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
 
 
 def forecast_costs(
-    prices: Prices, remote: RemoteSettings, found: Iterable[PartitionSizes], assumed: Assumptions
+    prices: Prices, remote: RemoteSettings, sizes: Iterable[PartitionSizes], assumptions: Assumptions
 ) -> dict[str, Any]:
     """Return the JSON document of `tierd plan`."""
-    partitions = list(found)
-    rates = _write_rates(partitions, assumed)
+    partitions = list(sizes)
+    rates = _write_rates(partitions, assumptions)
     by_topic: dict[str, list[int]] = {}
     for index, partition in enumerate(partitions):
         by_topic.setdefault(partition.topic, []).append(index)
     topics = [
-        _estimate_topic(prices, remote, [(partitions[index], rates[index]) for index in indexes], assumed)
+        _estimate_topic(prices, remote, [(partitions[index], rates[index]) for index in indexes], assumptions)
         for _, indexes in sorted(by_topic.items())
     ]
     fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_CHECK_INTERVAL_MS)
-    reads = Counter(GetObject=-(-assumed.read_per_day * 30 // remote.range_bytes))
+    reads = Counter(GetObject=-(-assumptions.read_per_day * 30 // remote.range_bytes))
     return {
         "currency": prices.currency,
         "prices": prices.model_dump(exclude={"currency"}),
         "storage_class": remote.s3.storage_class.log or STANDARD,
-        "rate_bytes_s": assumed.rate_bytes_s,
+        "rate_bytes_s": assumptions.rate_bytes_s,
         "topics": topics,
         "upload": _sum_topics(topics, "upload"),
         "beside": _price_requests(prices, fixed),
-        "reads": {**_price_requests(prices, reads), "egress_cost": _egress_cost(prices, assumed)},
-        "months": [_estimate_month(prices, remote, topics, assumed, fixed + reads, after) for after in _MONTHS],
+        "reads": {**_price_requests(prices, reads), "egress_cost": _egress_cost(prices, assumptions)},
+        "months": [_estimate_month(prices, remote, topics, assumptions, fixed + reads, months) for months in _MONTHS],
     }
 
 
-def _write_rates(partitions: Sequence[PartitionSizes], assumed: Assumptions) -> list[float | None]:
+def _write_rates(partitions: Sequence[PartitionSizes], assumptions: Assumptions) -> list[float | None]:
     """Return the write rate of each partition in bytes per day."""
-    if assumed.bytes_per_day is None:
+    if assumptions.bytes_per_day is None:
         return [partition.bytes_per_day for partition in partitions]
     sizes = [partition.closed_bytes + partition.active_bytes for partition in partitions]
     total_bytes = sum(sizes)
-    return [assumed.bytes_per_day * (size / total_bytes if total_bytes else 1 / len(sizes)) for size in sizes]
+    return [assumptions.bytes_per_day * (size / total_bytes if total_bytes else 1 / len(sizes)) for size in sizes]
 
 
 def _estimate_topic(
     prices: Prices,
     remote: RemoteSettings,
     partitions: Sequence[tuple[PartitionSizes, float | None]],
-    assumed: Assumptions,
+    assumptions: Assumptions,
 ) -> dict[str, Any]:
     segments = [size for partition, _ in partitions for size, _ in partition.closed]
     size_bytes = sum(segments)
@@ -140,7 +140,7 @@ def _estimate_topic(
         "segments_per_month": None if not rates else sum(count for count, _ in monthly),
         "retention_ms": settings.retention_ms if settings.deletes else None,
         "retention_bytes": settings.retention_bytes if settings.deletes else None,
-        "upload": {**_price_requests(prices, upload), "seconds": round(stored / assumed.rate_bytes_s)},
+        "upload": {**_price_requests(prices, upload), "seconds": round(stored / assumptions.rate_bytes_s)},
         "per_month": _price_requests(prices, sum((requests for _, requests in monthly), Counter())),
     }
 
@@ -171,7 +171,7 @@ def _estimate_month(
     prices: Prices,
     remote: RemoteSettings,
     topics: Sequence[Mapping[str, Any]],
-    assumed: Assumptions,
+    assumptions: Assumptions,
     other_requests: Counter[str],
     months: int,
 ) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def _estimate_month(
     requests = other_requests + Counter(ListObjectsV2=listings)
     cost = _price_requests(prices, requests)["cost"] + sum(topic["per_month"]["cost"] for topic in topics)
     storage = storage_price(prices, stored, remote.s3.storage_class.log)
-    egress = _egress_cost(prices, assumed)
+    egress = _egress_cost(prices, assumptions)
     return {
         "month": months,
         "stored_bytes": stored,
@@ -204,8 +204,8 @@ def _stored_bytes_after(topic: Mapping[str, Any], months: int) -> int:
     return stored
 
 
-def _egress_cost(prices: Prices, assumed: Assumptions) -> float:
-    return assumed.read_per_day * 30 / 2**30 * prices.egress
+def _egress_cost(prices: Prices, assumptions: Assumptions) -> float:
+    return assumptions.read_per_day * 30 / 2**30 * prices.egress
 
 
 def _price_requests(prices: Prices, requests: Mapping[str, int]) -> dict[str, Any]:

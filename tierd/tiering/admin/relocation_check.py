@@ -45,7 +45,7 @@ def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *,
     with ThreadPoolExecutor(_THREADS, "relocate") as pool:
         for catalog in catalogs:
             check = partial(_partition_problems, bucket, catalog, LostSegments(catalog), is_owner=is_owner)
-            problems += [problem for found in pool.map(check, catalog.partitions()) for problem in found]
+            problems += [problem for batch in pool.map(check, catalog.partitions()) for problem in batch]
             topics = [topic for topic in catalog.topics() if not catalog.is_topic_dirty(topic.topic_id)]
             problems += filter(None, pool.map(partial(_topic_problem, bucket, is_owner=is_owner), topics))
     live = [row for row in catalogs[0].in_state(CopyState.COPY_FINISHED) if row.released_ms is None]
@@ -86,9 +86,9 @@ def _partition_problems(
     ]
     if not is_owner and head is None and rows:
         problems.append(f"{name}: the partition head is missing")
-    found = fetch_faults(bucket.store, bucket.keys, rows)
-    for remote in (row.remote for row in rows if row.remote.segment_id in found):
-        problems.append(f"{name}: offsets {remote.base} to {remote.next_base - 1}: {found[remote.segment_id]}")
+    faults = fetch_faults(bucket.store, bucket.keys, rows)
+    for remote in (row.remote for row in rows if row.remote.segment_id in faults):
+        problems.append(f"{name}: offsets {remote.base} to {remote.next_base - 1}: {faults[remote.segment_id]}")
     return problems
 
 

@@ -61,7 +61,7 @@ class BaseTierer:
         local: LocalTier,
         *,
         disk: Disk | None = None,
-        forget: Callable[[Uuid], None] = lambda _: None,
+        drop_cached: Callable[[Uuid], None] = lambda _: None,
         fatal: Callable[[BaseException], None] | None = None,
         ownership: Callable[[TiererContext], Ownership] = BucketClaimOwnership,
     ) -> None:
@@ -77,7 +77,7 @@ class BaseTierer:
             clock_guard=ClockGuard(clock, options.clock_limit_ms, server_has_clock=bucket.url.startswith("s3:")),
             losses=LostSegments(catalog),
             create_ownership=ownership,
-            drop_cached=forget,
+            drop_cached=drop_cached,
         )
         self._jobs = PeriodicJobs(lambda: self.context.stopping, fatal, self.context.failures)
         self._disk = disk or PosixDisk()
@@ -167,10 +167,10 @@ class BaseTierer:
 
         Returns the number of segments. The check runs in the background.
         """
-        found = self.integrity.suspect_range(part, start, stop)
-        if found:
+        count = self.integrity.suspect_range(part, start, stop)
+        if count:
             self._spawn(self.retention.apply_now(part))
-        return found
+        return count
 
     def _retention_failures(self) -> Iterator[Failure]:
         if self.context.held and (suspended := self.retention.blocking_reason()) is not None:
@@ -185,9 +185,8 @@ class BaseTierer:
         tiered = [part for part, view in context.views.items() if view.settings.remote_storage_enable]
         waiting = [segment for part in tiered for segment in self.scheduler.uncopied(part)]
         size_bytes, in_progress = sum(segment.size_bytes for segment in waiting), self.scheduler.in_progress
-        async with (
-            self._pause_lock
-        ):  # keeps the pause file and the in-memory state consistent under concurrent requests
+        # The lock keeps the pause file and the in-memory state consistent under concurrent requests.
+        async with self._pause_lock:
             before = context.paused
             after = before if before is not None and pause is not None else pause
             if not dry and after != before:

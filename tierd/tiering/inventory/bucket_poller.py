@@ -35,10 +35,10 @@ class PendingTopicChanges:
         renamed = [topic_id for topic_id in self.changed if topic_id in self.renamed]
         others = [topic_id for topic_id in self.changed if topic_id not in self.renamed]
         topics = tuple(self.changed.pop(topic_id) for topic_id in (*renamed, *others[:_MAX_TOPICS_PER_REPLY]))
-        gone = tuple(self.removed)
+        removed = tuple(self.removed)
         self.renamed.clear()
         self.removed.clear()
-        return topics, gone
+        return topics, removed
 
 
 class BucketPoller:
@@ -46,7 +46,7 @@ class BucketPoller:
 
     def __init__(
         self,
-        survey: BucketInventory,
+        inventory: BucketInventory,
         interval_ms: int,
         *,
         forget: Callable[[Uuid], None],
@@ -54,7 +54,7 @@ class BucketPoller:
     ) -> None:
         """*forget* receives each segment that is no longer readable, *rearranged* each partition whose segments
         changed."""
-        self._inventory = survey
+        self._inventory = inventory
         self._interval_s = interval_ms / 1000
         self._forget = forget
         self._rearranged = rearranged
@@ -133,10 +133,10 @@ class BucketPoller:
         """Wait for a change. Return the changed topics, the ids of removed topics, and the current error, if any."""
         await self._has_changes.wait()
         self._reported_error = self._error
-        topics, gone = self._pending.pop_batch()
+        topics, removed = self._pending.pop_batch()
         if not self._pending.changed:
             self._has_changes.clear()
-        return topics, gone, self._error
+        return topics, removed, self._error
 
     async def _scan(self, *, by_heads: bool = False) -> None:
         try:

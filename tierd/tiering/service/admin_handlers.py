@@ -106,11 +106,9 @@ def _add_dropped_note(dropped: str | None, why: Explanation | None) -> Explanati
     """Add the description of segments that were dropped before upload to the explanation of the next upload."""
     if dropped is None:
         return why
-    return (
-        Explanation(reason="dropped", detail=dropped)
-        if why is None
-        else replace(why, detail=f"{why.detail}; {dropped}")
-    )
+    if why is None:
+        return Explanation(reason="dropped", detail=dropped)
+    return replace(why, detail=f"{why.detail}; {dropped}")
 
 
 def _retention_blocker(tierer: BaseTierer) -> Waiting | None:

@@ -51,14 +51,14 @@ class TiererClient:
         clock: Clock,
         *,
         command: Sequence[str] = COMMAND,
-        patience: HeartbeatTimeouts | None = None,
+        timeouts: HeartbeatTimeouts | None = None,
     ) -> None:
         self._options = options
         self.running = asyncio.Event()
         """Set while a tierer is open."""
         self._child = ChildProcess("the tierer", command, clock, RemoteUnavailable, self.running.clear)
         self.rpc = self._child.rpc
-        self.heartbeat = Heartbeat(lambda: self.rpc.call(m.Ping()), self._child.kill, patience or HeartbeatTimeouts())
+        self.heartbeat = Heartbeat(lambda: self.rpc.call(m.Ping()), self._child.kill, timeouts or HeartbeatTimeouts())
         self.restarts = 0
         self.claim = Claim(state=ClaimState.NONE, epoch=0, detail="this mode does not claim the bucket")
         self.remotes: dict[PartitionId, RemotePartition] = {}

@@ -38,7 +38,14 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     process.cleanup.push_async_callback(reader.close)
     broker = BrokerProxy(process.rpc)
     tierer = OwnTierer(
-        options, clock, resources.bucket, catalog, broker, disk=process.disk, forget=reader.forget, fatal=process.fatal
+        options,
+        clock,
+        resources.bucket,
+        catalog,
+        broker,
+        disk=process.disk,
+        drop_cached=reader.forget,
+        fatal=process.fatal,
     )
     process.cleanup.push_async_callback(tierer.close)
     ReadHandlers(reader, on_corrupt=tierer.recheck_object).register(process.rpc)
@@ -54,12 +61,12 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     clock, catalog, cache = process.clock, resources.catalog, options.state_dir / CACHE
     process.cleanup.callback(catalog.close)
     read_only = Bucket(ReadOnlyStore(resources.store), resources.bucket.keys, resources.bucket.url, ring)
-    survey = BucketInventory(read_only, catalog)
-    reading = replace(reader_options(options), pass_gaps=True)
-    reader = RemoteReader(read_only.store, catalog, cache, clock, reading, ring, survey.is_uploaded_past)
+    inventory = BucketInventory(read_only, catalog)
+    read_options = replace(reader_options(options), pass_gaps=True)
+    reader = RemoteReader(read_only.store, catalog, cache, clock, read_options, ring, inventory.is_uploaded_past)
     process.cleanup.push_async_callback(reader.close)
     poller = BucketPoller(
-        survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
+        inventory, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
     )
     tierer = WatchTierer(
         options,
@@ -68,8 +75,8 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
         open_catalog(options.state_dir / COPIES),
         await asyncio.to_thread(open_broker_access, options.watch, options.node_id, process.disk, clock),
         disk=process.disk,
-        survey=survey,
-        forget=reader.forget,
+        inventory=inventory,
+        drop_cached=reader.forget,
         fatal=process.fatal,
     )
     process.cleanup.push_async_callback(tierer.close)
@@ -84,13 +91,15 @@ async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) 
     ring = load_key_ring(options.remote.encryption.key_files)
     resources = await process.open_resources(options, ring, read_only=True)
     process.cleanup.callback(resources.catalog.close)
-    reading = replace(reader_options(options), pass_gaps=True)
-    reader = RemoteReader(resources.store, resources.catalog, options.state_dir / CACHE, process.clock, reading, ring)
+    read_options = replace(reader_options(options), pass_gaps=True)
+    reader = RemoteReader(
+        resources.store, resources.catalog, options.state_dir / CACHE, process.clock, read_options, ring
+    )
     process.cleanup.push_async_callback(reader.close)
     process.cleanup.callback(resources.store.close)
-    survey = BucketInventory(resources.bucket, resources.catalog)
+    inventory = BucketInventory(resources.bucket, resources.catalog)
     poller = BucketPoller(
-        survey, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
+        inventory, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
     )
     ReadHandlers(reader).register(process.rpc)
     register_poller_handlers(process, poller)

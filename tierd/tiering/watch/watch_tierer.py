@@ -63,14 +63,14 @@ class WatchTierer(BaseTierer):
         clock: Clock,
         bucket: Bucket,
         catalog: Catalog,
-        beside: BrokerAccess,
+        access: BrokerAccess,
         *,
         disk: Disk,
-        survey: BucketInventory,
-        forget: Callable[[Uuid], None],
+        inventory: BucketInventory,
+        drop_cached: Callable[[Uuid], None],
         fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
-        """*survey* describes all partitions in the bucket. The caller keeps it up to date."""
+        """*inventory* describes all partitions in the bucket. The caller keeps it up to date."""
         super().__init__(
             options,
             clock,
@@ -78,7 +78,7 @@ class WatchTierer(BaseTierer):
             catalog,
             ExternalLocalTier(),
             disk=disk,
-            forget=forget,
+            drop_cached=drop_cached,
             fatal=fatal,
             ownership=LeaderOwnership,
         )
@@ -90,15 +90,15 @@ class WatchTierer(BaseTierer):
             DroppedPins(catalog),
         )
         broker.assigned_ids = load_assigned_ids(catalog)
-        ids = TopicIdResolver(self.context, broker, beside.log_dirs, survey)
-        poller = ClusterPoller(broker, beside.cluster, self._watch_threads)
+        ids = TopicIdResolver(self.context, broker, access.log_dirs, inventory)
+        poller = ClusterPoller(broker, access.cluster, self._watch_threads)
         self.pin_manager = PinManager(
             self.context,
             broker,
-            beside.log_dirs,
+            access.log_dirs,
             dropped,
             options.watch.pin_max_bytes,
-            survey.durable_ranges,
+            inventory.durable_ranges,
             options.watch.is_vouched_for,
         )
         assert isinstance(self.context.ownership, LeaderOwnership)
@@ -109,7 +109,7 @@ class WatchTierer(BaseTierer):
             poller.end_offsets.by_partition,
             self.pin_manager.pins,
             self.pin_manager.is_checked,
-            survey,
+            inventory,
             self.publisher,
             self.scheduler,
             ids.is_confirmed,
@@ -117,10 +117,10 @@ class WatchTierer(BaseTierer):
         unarchived = UnarchivedPartitions(clock, broker, self.pin_manager, poller, ids, self.leadership)
         self.context.failures.add_source(unarchived.list_failures)
         gap_filler = GapFillScheduler(
-            self.context, broker, self.pin_manager.pins, dropped, survey, self._create_gap_filler
+            self.context, broker, self.pin_manager.pins, dropped, inventory, self._create_gap_filler
         )
         self.pipeline = WatchPipeline(broker, self.pin_manager, poller, self.leadership, gap_filler, ids, unarchived)
-        self.gaps = ClusterGaps(self.context, self.scheduler, self.publisher, survey, self._create_gap_filler)
+        self.gaps = ClusterGaps(self.context, self.scheduler, self.publisher, inventory, self._create_gap_filler)
         for row in catalog.partitions():  # other brokers may have led these partitions since the last run
             catalog.reset_partition(row.part)
         self._last_report: tuple[int, object] = (0, None)

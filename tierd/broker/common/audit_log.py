@@ -39,7 +39,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Denial:
-    """An operation that the authorizer denied. *by* is the DENY ACL, or None if no ACL allowed the operation."""
+    """An operation that the authorizer denied. *acl* is the DENY ACL, or None if no ACL allowed the operation."""
 
     header: RequestHeader
     operation: Operation
@@ -101,19 +101,19 @@ class LogRateLimiter:
         self._clock = clock
         self._window_start_ms: int | None = None
         self._spent = 0
-        self._left_out = 0
+        self._suppressed = 0
 
     def try_acquire(self) -> bool:
         now_ms = self._clock.monotonic_ms()
         if self._window_start_ms is None or now_ms - self._window_start_ms >= _WINDOW_MS:
             self._window_start_ms, self._spent = now_ms, 0
         self._spent += 1
-        self._left_out += self._spent > _MAX_LINES
+        self._suppressed += self._spent > _MAX_LINES
         return self._spent <= _MAX_LINES
 
     def take_suppressed(self) -> int:
         """Return the number of lines suppressed since the last call."""
-        count, self._left_out = self._left_out, 0
+        count, self._suppressed = self._suppressed, 0
         return count
 
 
@@ -124,71 +124,66 @@ class Auditor:
         self._sinks = sinks
         self._clock = clock
         self._denials = FailureLogThrottle()
-        self._budget = LogRateLimiter(clock)
-        self._ongoing = BackgroundTasks()
+        self._limiter = LogRateLimiter(clock)
+        self._tasks = BackgroundTasks()
 
     async def run_shielded(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Run an audited request to completion, so that it is recorded even if the client disconnects."""
-        return await self._ongoing.run_shielded(work)
+        return await self._tasks.run_shielded(work)
 
     def admin_request(
-        self, header: RequestHeader, act: str, details: Mapping[str, object], code: int, message: object
+        self, header: RequestHeader, event: str, details: Mapping[str, object], code: int, message: object
     ) -> None:
         """Record an administrative request and its outcome."""
-        if code and not self._budget.try_acquire():
+        if code and not self._limiter.try_acquire():
             return
-        fields = {"event": act, **_session_fields(header.session), "client_id": header.client_id, **details}
+        fields = {"event": event, **_session_fields(header.session), "client_id": header.client_id, **details}
         if not code:
             self._write({**fields, "outcome": OK})
             return
         reason = {"why": str(message)} if message else {}
         self._write({**_truncate(fields), "outcome": ErrorCode(code).name, **_truncate(reason)})
 
-    def control_command(self, act: str, details: Mapping[str, object]) -> None:
+    def control_command(self, event: str, details: Mapping[str, object]) -> None:
         """Record an action taken on the control socket, which is open to any user who can write the state directory."""
-        self._write({"event": act, "principal": None, "address": "control socket", **details, "outcome": OK})
+        self._write({"event": event, "principal": None, "address": "control socket", **details, "outcome": OK})
 
-    def denied(self, denied: Denial) -> None:
+    def denied(self, denial: Denial) -> None:
         """Record a denied operation. Repeats are recorded each time their count doubles."""
-        session = denied.header.session
-        key = session.principal, session.host, denied.operation, denied.kind, denied.name
+        session = denial.header.session
+        key = session.principal, session.host, denial.operation, denial.kind, denial.name
         times = self._denials.failed(key)
-        if times is None or not self._budget.try_acquire():
+        if times is None or not self._limiter.try_acquire():
             return
         fields = {
             "event": "denied",
             **_session_fields(session),
-            "client_id": denied.header.client_id,
-            "api": ApiKey(denied.header.api_key).name,
-            "operation": denied.operation.name,
-            "resource": f"{denied.kind.name}:{denied.name}",
-            "rule": None if denied.acl is None else str(denied.acl),
+            "client_id": denial.header.client_id,
+            "api": ApiKey(denial.header.api_key).name,
+            "operation": denial.operation.name,
+            "resource": f"{denial.kind.name}:{denial.name}",
+            "rule": None if denial.acl is None else str(denial.acl),
             "times": times,
         }
         self._write({**_truncate(fields), "outcome": "DENIED"})
 
     def authentication_failed(self, session: Session, user: str | None, reason: str, times: int) -> None:
         """Record a failed authentication. *user* is the name that the client claimed."""
-        if not self._budget.try_acquire():
+        if not self._limiter.try_acquire():
             return
-        fields = {
-            "event": "authentication",
-            **_session_fields(session),
-            "principal": None,
-            "user": user,
-            "times": times,
-        }
+        fields = {"event": "authentication", **_session_fields(session)}
+        fields |= {"principal": None, "user": user, "times": times}
         self._write({**_truncate(fields), "outcome": ErrorCode.SASL_AUTHENTICATION_FAILED.name, "why": reason})
 
     async def close(self) -> None:
         """Wait briefly for audited requests in progress, then close the files."""
-        await self._ongoing.drain(_CLOSE_TIMEOUT_S)
+        await self._tasks.drain(_CLOSE_TIMEOUT_S)
         for sink in self._sinks:
             if isinstance(sink, AuditFileSink):
                 sink.close()
 
     def _write(self, fields: Mapping[str, object]) -> None:
-        if left_out := self._budget.take_suppressed():
+        if left_out := self._limiter.take_suppressed():
             fields = {**fields, "left_out": left_out}
         now = datetime.fromtimestamp(self._clock.now_ms() / 1000, UTC).isoformat(timespec="milliseconds")
         line = json.dumps({"time": now.replace("+00:00", "Z"), **fields})

@@ -1,16 +1,28 @@
-"""Types and broker interfaces shared by the group coordinator and the transaction coordinator."""
+"""Types and broker interfaces shared by the coordinators and by the API handlers that build on them."""
 
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
+from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 OFFSETS_TOPIC: Final = "__consumer_offsets"
+NO_OFFSET: Final = {"committed_offset": -1, "committed_leader_epoch": -1, "metadata": ""}
 
 Fields = dict[str, object]
 """The fields of a response, for `wire.control.make_response`."""
 Handler = Callable[[RequestHeader, Any], Awaitable[Mapping[str, object]]]
+_Topic = TypeVar("_Topic", str, Uuid)
+
+
+class ApiError(TierdError):
+    """A request was rejected. *code* is returned to the client."""
+
+    def __init__(self, code: ErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class TopicLayout(NamedTuple):
@@ -18,6 +30,9 @@ class TopicLayout(NamedTuple):
 
     topic_id: Uuid
     partitions: int
+
+
+LayoutLookup = Callable[[str], TopicLayout | None]
 
 
 class TopicLookup(Protocol):
@@ -41,3 +56,11 @@ class CoordinatorLocator(Protocol):
 
     def coordinator(self, key_type: int, key: str, listener: str) -> tuple[int, str, int] | None:
         """Return the coordinator's (node id, host, port) as advertised on *listener*, or None if there is none."""
+
+
+def group_by_topic(pairs: Iterable[tuple[_Topic, int]]) -> dict[_Topic, list[int]]:
+    """Group (topic, partition) pairs by topic, in sorted order."""
+    topics: dict[_Topic, list[int]] = {}
+    for topic, partition in sorted(pairs):
+        topics.setdefault(topic, []).append(partition)
+    return topics

@@ -10,7 +10,7 @@ from tierd.broker.common.acl_operations import GROUP_OPERATIONS, OPERATIONS_OMIT
 from tierd.broker.common.coordinator_ports import Fields, Handler, TopicLookup
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.classic.consumer_protocol import CONSUMER
-from tierd.broker.groups.classic.group import ClassicGroup, is_subscribed
+from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.classic.model import Member, State
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable
@@ -28,7 +28,7 @@ _NOT_FOUND_VERSION: Final = 6
 
 
 class GroupAdminHandlers:
-    """Each method takes a decoded request and returns the fields of its response."""
+    """Lists, describes and deletes groups of both protocols, and deletes their offsets."""
 
     def __init__(self, coordinator: GroupCoordinator, topics: TopicLookup) -> None:
         self._coordinator = coordinator
@@ -56,9 +56,8 @@ class GroupAdminHandlers:
         return {"error_code": ErrorCode.NONE, "groups": matching}
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
-        operations = (
-            GROUP_OPERATIONS if getattr(request, "include_authorized_operations", False) else OPERATIONS_OMITTED
-        )
+        requested = getattr(request, "include_authorized_operations", False)
+        operations = GROUP_OPERATIONS if requested else OPERATIONS_OMITTED
         groups = [
             {**await self._describe(group_id, header.version), "authorized_operations": operations}
             async for group_id in iter_yielding(dict.fromkeys(request.groups), _YIELD_EVERY)
@@ -113,13 +112,8 @@ class GroupAdminHandlers:
         if group_error is not ErrorCode.NONE:
             return {"error_code": group_error}
         known = shard.offsets_of(request.group_id)
-        errors = {
-            (topic.name, part.partition_index): self._check_partition(
-                shard, request.group_id, topic.name, part.partition_index
-            )
-            for topic in request.topics
-            for part in topic.partitions
-        }
+        requested = [(topic.name, part.partition_index) for topic in request.topics for part in topic.partitions]
+        errors = {tp: self._check_partition(shard, request.group_id, *tp) for tp in requested}
         keys = [CommitKey(request.group_id, *tp) for tp, error in errors.items() if error is ErrorCode.NONE]
         try:
             self._coordinator.delete(shard, [key for key in keys if key in known])
@@ -130,13 +124,7 @@ class GroupAdminHandlers:
     def _check_partition(self, shard: Shard, group_id: str, topic: str, index: int) -> ErrorCode:
         if self._topics.topic_id(topic, index) is None:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        consumers = shard.consumers.get(group_id)
-        subscribed = (
-            consumers.is_subscribed(topic)
-            if consumers is not None
-            else is_subscribed(shard.groups.get(group_id), topic)
-        )
-        return ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC if subscribed else ErrorCode.NONE
+        return ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC if shard.is_subscribed(group_id, topic) else ErrorCode.NONE
 
 
 def _list_rows(shard: Shard) -> Iterator[dict[str, str]]:

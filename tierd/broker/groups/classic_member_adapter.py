@@ -6,17 +6,15 @@ changes, Heartbeat makes the member rejoin, and its subscription reports the par
 
 from collections.abc import Callable
 
-from tierd.broker.common.coordinator_ports import TopicLookup
+from tierd.broker.common.coordinator_ports import ApiError, TopicLookup
 from tierd.broker.groups.classic.consumer_protocol import CONSUMER, ConsumerProtocolError, read_subscription
 from tierd.broker.groups.classic.model import JoinRequest, JoinResult, State, SyncRequest, SyncResult
 from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.consumer.migration import classic_assignment, shared_protocols, to_partition_ids
 from tierd.broker.groups.consumer.model import (
     JOINING,
-    NO_PARTITIONS,
     STATIC_LEAVE,
     ClassicMetadata,
-    ConsumerGroupError,
     ConsumerMember,
     ConsumerState,
     Heartbeat,
@@ -55,19 +53,16 @@ class ClassicMemberAdapter:
                 id_error = ErrorCode.UNKNOWN_MEMBER_ID if static is None else ErrorCode.FENCED_INSTANCE_ID
                 return JoinResult(error=id_error, member_id=request.member_id)
         try:
-            result = self._groups.apply_heartbeat(
-                shard, group, self._to_heartbeat(group.state, request, member_id), is_visible
-            )
-        except (ConsumerGroupError, ConsumerProtocolError) as error:
-            code = error.code if isinstance(error, ConsumerGroupError) else ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+            beat = self._to_heartbeat(group.state, request, member_id)
+            member = self._groups.apply_heartbeat(shard, group, beat, is_visible).member
+        except (ApiError, ConsumerProtocolError) as error:
+            code = error.code if isinstance(error, ApiError) else ErrorCode.INCONSISTENT_GROUP_PROTOCOL
             return JoinResult(error=code, member_id=request.member_id)
         classic = shard.groups.get(group_id)
         if classic is not None and classic.state is not State.STABLE:
             return None
         protocol = request.protocols[0][0] if classic is None else classic.protocol
-        return JoinResult(
-            generation=result.member.epoch, protocol_type=CONSUMER, protocol=protocol, member_id=result.member.id
-        )
+        return JoinResult(generation=member.epoch, protocol_type=CONSUMER, protocol=protocol, member_id=member.id)
 
     def _to_heartbeat(self, state: ConsumerState, request: JoinRequest, member_id: str) -> Heartbeat:
         """Convert JoinGroup to a heartbeat. It has no generation, so a known member keeps its current epoch."""
@@ -135,7 +130,7 @@ def _must_rejoin(state: ConsumerState, member: ConsumerMember) -> bool:
         return True
     if member.state is not MemberState.UNRELEASED:
         return False
-    missing = state.target.get(member.id, NO_PARTITIONS) - member.assigned
+    missing = state.target_of(member.id) - member.assigned
     return not still_owned(missing, (other for other in state.members.values() if other.id != member.id))
 
 

@@ -7,20 +7,11 @@ from typing import Any, Final
 
 from tierd.base.ids import Uuid
 from tierd.broker.common.acl_operations import GROUP_OPERATIONS, OPERATIONS_OMITTED
-from tierd.broker.common.coordinator_ports import Fields, Handler, TopicLookup
+from tierd.broker.common.coordinator_ports import ApiError, Fields, Handler, TopicLookup, group_by_topic
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.consumer.assignors import select_assignor
 from tierd.broker.groups.consumer.group import ConsumerGroup
-from tierd.broker.groups.consumer.model import (
-    JOINING,
-    LEAVING,
-    NO_PARTITIONS,
-    STATIC_LEAVE,
-    ConsumerGroupError,
-    ConsumerMember,
-    Heartbeat,
-    PartitionSet,
-)
+from tierd.broker.groups.consumer.model import JOINING, LEAVING, STATIC_LEAVE, ConsumerMember, Heartbeat, PartitionSet
 from tierd.broker.groups.consumer.regex_subscriptions import check_pattern
 from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
 from tierd.broker.groups.coordinator import GroupCoordinator
@@ -32,7 +23,7 @@ from tierd.wire.header import RequestHeader
 log = logging.getLogger(__name__)
 
 
-_CLIENT_ID_VERSION: Final = 1
+_MEMBER_ID_VERSION: Final = 1
 """From this version, the client generates its member id. Before it, the coordinator does."""
 _CLASSIC_MEMBER, _CONSUMER_MEMBER = 0, 1
 _YIELD_EVERY: Final = 50
@@ -40,8 +31,6 @@ _YIELD_EVERY: Final = 50
 
 
 class ConsumerGroupHandlers:
-    """Each method takes a decoded request of any supported version and returns the fields of its response."""
-
     def __init__(
         self,
         coordinator: GroupCoordinator,
@@ -66,10 +55,9 @@ class ConsumerGroupHandlers:
         try:
             _validate(request, header.version)
             member_id = request.member_id or self._new_id()
-            result = await self._groups.heartbeat(
-                request.group_id, _to_heartbeat(header, request, member_id), self._topic_filter(header)
-            )
-        except ConsumerGroupError as error:
+            beat = _to_heartbeat(header, request, member_id)
+            result = await self._groups.heartbeat(request.group_id, beat, self._topic_filter(header))
+        except ApiError as error:
             log.debug("heartbeat rejected", extra={"group": request.group_id, "why": str(error)})
             return {"error_code": error.code, "error_message": str(error)}
         if result is None:
@@ -85,13 +73,10 @@ class ConsumerGroupHandlers:
 
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
         operations = GROUP_OPERATIONS if request.include_authorized_operations else OPERATIONS_OMITTED
-        rows = [
-            await self._describe_group(name)
-            async for name in iter_yielding(dict.fromkeys(request.group_ids), _YIELD_EVERY)
-        ]
-        groups = [
-            {**row, "authorized_operations": OPERATIONS_OMITTED if row["error_code"] else operations} for row in rows
-        ]
+        groups = []
+        async for group_id in iter_yielding(dict.fromkeys(request.group_ids), _YIELD_EVERY):
+            row = await self._describe_group(group_id)
+            groups.append({**row, "authorized_operations": OPERATIONS_OMITTED if row["error_code"] else operations})
         return {"groups": groups}
 
     async def _describe_group(self, group_id: str) -> Fields:
@@ -116,10 +101,7 @@ class ConsumerGroupHandlers:
             "group_epoch": state.epoch,
             "assignment_epoch": state.assignment_epoch,
             "assignor_name": select_assignor(state.members),
-            "members": [
-                self._member_row(member, state.target.get(member.id, NO_PARTITIONS))
-                for member in state.members.values()
-            ],
+            "members": [self._member_row(member, state.target_of(member.id)) for member in state.members.values()],
         }
 
     def _member_row(self, member: ConsumerMember, target: PartitionSet) -> Fields:
@@ -144,13 +126,13 @@ class ConsumerGroupHandlers:
 
 
 def _validate(request: Any, version: int) -> None:
-    """Raise ConsumerGroupError if the request is invalid regardless of the group's state."""
+    """Raise ApiError if the request is invalid regardless of the group's state."""
     epoch: int = request.member_epoch
     checks = [
         (not request.group_id, "GroupId can't be empty."),
         (request.instance_id == "", "InstanceId can't be empty."),
         (request.rack_id == "", "RackId can't be empty."),
-        (not request.member_id and (version >= _CLIENT_ID_VERSION or epoch != JOINING), "MemberId can't be empty."),
+        (not request.member_id and (version >= _MEMBER_ID_VERSION or epoch != JOINING), "MemberId can't be empty."),
         (epoch == JOINING and _timeout_ms(request) is None, "RebalanceTimeoutMs must be provided in first request."),
         (epoch == JOINING and request.topic_partitions != (), "TopicPartitions must be empty when (re-)joining."),
         (epoch == JOINING and not _has_subscription(request), "SubscribedTopicNames must be set in first request."),
@@ -159,7 +141,7 @@ def _validate(request: Any, version: int) -> None:
     ]
     for failed, message in checks:
         if failed:
-            raise ConsumerGroupError(ErrorCode.INVALID_REQUEST, message)
+            raise ApiError(ErrorCode.INVALID_REQUEST, message)
     pattern = _pattern(request)
     if pattern and epoch > LEAVING:
         check_pattern(pattern)
@@ -167,8 +149,7 @@ def _validate(request: Any, version: int) -> None:
 
 def _pattern(request: Any) -> str | None:
     """Return the subscription regex, or None if it is unchanged or this version has no such field."""
-    pattern: str | None = getattr(request, "subscribed_topic_regex", None)
-    return pattern
+    return getattr(request, "subscribed_topic_regex", None)
 
 
 def _has_subscription(request: Any) -> bool:
@@ -208,10 +189,7 @@ def _partition_ids(rows: Any) -> list[tuple[Uuid, int]]:
 
 
 def _by_topic(tps: PartitionSet) -> list[dict[str, Any]]:
-    topics: dict[Uuid, list[int]] = {}
-    for topic_id, partition in sorted(tps):
-        topics.setdefault(topic_id, []).append(partition)
-    return [{"topic_id": uuid.UUID(bytes=key.raw), "partitions": partitions} for key, partitions in topics.items()]
+    return [{"topic_id": uuid.UUID(bytes=key.raw), "partitions": rows} for key, rows in group_by_topic(tps).items()]
 
 
 def _error_row(group_id: str, error: ErrorCode, message: str) -> Fields:

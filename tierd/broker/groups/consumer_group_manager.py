@@ -4,10 +4,10 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tierd.broker.common.coordinator_ports import TopicLookup
+from tierd.broker.common.coordinator_ports import ApiError, TopicLookup
 from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.consumer.migration import downgrade_group, upgrade_group
-from tierd.broker.groups.consumer.model import JOINING, ConsumerGroupError, ConsumerMember, ConsumerState, Heartbeat
+from tierd.broker.groups.consumer.model import JOINING, ConsumerMember, ConsumerState, Heartbeat
 from tierd.broker.groups.consumer.records import Row, diff_records
 from tierd.broker.groups.consumer.regex_subscriptions import RegexMatchCache
 from tierd.broker.groups.consumer.state_machine import apply_heartbeat, apply_leave, remove_members
@@ -27,8 +27,6 @@ _RETRY_MS = 1_000
 
 
 class HeartbeatResult(NamedTuple):
-    """The result of a heartbeat."""
-
     member: ConsumerMember
     reassigned: bool
     """Whether the member's assignment changed."""
@@ -51,13 +49,14 @@ class ConsumerGroupManager:
         try:
             shard = await self._coordinator.shard(group_id)
             if beat.epoch >= JOINING:
-                return self._process_heartbeat(shard, group_id, beat, is_visible)
+                get_group = self._get_or_create_group if beat.epoch == JOINING else self._get_group
+                return self.apply_heartbeat(shard, get_group(shard, group_id), beat, is_visible)
             group = self._get_group(shard, group_id)
             self._apply(shard, group, apply_leave(group.state, beat))
         except CoordinatorNotAvailable as error:
-            raise ConsumerGroupError(ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) from error
+            raise ApiError(ErrorCode.COORDINATOR_NOT_AVAILABLE, str(error)) from error
         except GroupMemoryFull as error:
-            raise ConsumerGroupError(ErrorCode.POLICY_VIOLATION, str(error)) from error
+            raise ApiError(ErrorCode.POLICY_VIOLATION, str(error)) from error
         return None
 
     def remove_member(self, shard: Shard, group_id: str, member_id: str, instance_id: str | None) -> ErrorCode:
@@ -73,24 +72,16 @@ class ConsumerGroupManager:
             self._apply(shard, group, remove_members(group.state, {member.id}))
         except CoordinatorNotAvailable:
             return ErrorCode.COORDINATOR_NOT_AVAILABLE
-        except ConsumerGroupError as error:
+        except ApiError as error:
             return error.code
         return ErrorCode.NONE
-
-    def _process_heartbeat(
-        self, shard: Shard, group_id: str, beat: Heartbeat, is_visible: Callable[[str], bool]
-    ) -> HeartbeatResult:
-        group = (
-            self._get_or_create_group(shard, group_id) if beat.epoch == JOINING else self._get_group(shard, group_id)
-        )
-        return self.apply_heartbeat(shard, group, beat, is_visible)
 
     def apply_heartbeat(
         self, shard: Shard, group: ConsumerGroup, beat: Heartbeat, is_visible: Callable[[str], bool]
     ) -> HeartbeatResult:
         """Process a heartbeat for *group*. If only classic members remain, downgrade it to a classic group.
 
-        Raise ConsumerGroupError, CoordinatorNotAvailable or GroupMemoryFull on failure.
+        Raise ApiError, CoordinatorNotAvailable or GroupMemoryFull on failure.
         """
         now_ms = self._coordinator.now_ms()
         refresh = group.refreshed_ms is None or now_ms - group.refreshed_ms >= _REFRESH_INTERVAL_MS
@@ -107,16 +98,16 @@ class ConsumerGroupManager:
         return HeartbeatResult(member, before is None or before.assigned != member.assigned)
 
     def _get_group(self, shard: Shard, group_id: str) -> ConsumerGroup:
-        """Return the group, or raise ConsumerGroupError. UNKNOWN_MEMBER_ID makes the client rejoin."""
+        """Return the group, or raise ApiError. UNKNOWN_MEMBER_ID makes the client rejoin."""
         group = shard.consumers.get(group_id)
         if group is None and group_id in shard.groups:
-            raise ConsumerGroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group_id} is not a consumer group.")
+            raise ApiError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group_id} is not a consumer group.")
         if group is None:
-            raise ConsumerGroupError(ErrorCode.UNKNOWN_MEMBER_ID, f"Group {group_id} does not exist.")
+            raise ApiError(ErrorCode.UNKNOWN_MEMBER_ID, f"Group {group_id} does not exist.")
         return group
 
     def _get_or_create_group(self, shard: Shard, group_id: str) -> ConsumerGroup:
-        """Return the group or an unpersisted new one, upgrading a classic group. May raise ConsumerGroupError."""
+        """Return the group or an unpersisted new one, upgrading a classic group. May raise ApiError."""
         classic = shard.groups.get(group_id)
         if classic is not None and classic.members:
             return self._coordinator.consumer_group(group_id, upgrade_group(classic, self._topics.layout))
@@ -163,7 +154,7 @@ class ConsumerGroupManager:
             return
         largest, max_bytes = max(len(value or b"") for _, value in rows), self._coordinator.max_batch_bytes
         if largest > max_bytes:
-            raise ConsumerGroupError(
+            raise ApiError(
                 ErrorCode.POLICY_VIOLATION, f"record of {largest} bytes exceeds the limit of {max_bytes} bytes"
             )
         self._coordinator.write(shard, rows)
@@ -185,7 +176,7 @@ class ConsumerGroupManager:
             return
         try:
             self._apply(shard, group, remove_members(group.state, expired), sender=None)
-        except (CoordinatorNotAvailable, ConsumerGroupError) as error:
+        except (CoordinatorNotAvailable, ApiError) as error:
             log.warning("cannot remove expired members", extra={"group": group.id, "why": str(error)})
             self.schedule(shard, group, now_ms + _RETRY_MS)
             return

@@ -16,29 +16,13 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.classic.group import ClassicGroup
-from tierd.broker.groups.classic.model import (
-    Action,
-    GroupLimits,
-    GroupRecord,
-    JoinRequest,
-    JoinResult,
-    Persist,
-    SyncResult,
-)
+from tierd.broker.groups.classic.model import Action, GroupLimits, GroupRecord, JoinRequest, Persist
 from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.consumer.model import ConsumerState
 from tierd.broker.groups.consumer.records import Row, diff_records
 from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupRecordTooLarge
 from tierd.broker.groups.log_replay import GroupReplay
-from tierd.broker.groups.memory_limit import (
-    Commits,
-    GroupMemory,
-    commit_bytes,
-    commits_bytes,
-    min_records_bytes,
-    offsets_bytes,
-    offsets_growth_bytes,
-)
+from tierd.broker.groups.memory_limit import Commits, GroupMemory, commit_bytes, offsets_bytes, offsets_growth_bytes
 from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key, encode_group, encode_group_key
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.timer_queue import TimerQueue
@@ -55,8 +39,8 @@ log = logging.getLogger(__name__)
 _IDLE_SWEEP_INTERVAL_MS = 1_000
 _IDLE_SWEEP_MAX_GROUPS = 500
 """Maximum number of idle groups deleted from one shard in one pass."""
-
-Answer = JoinResult | SyncResult
+_MIN_RECORD_BYTES = 41
+"""Minimum size of an offset commit record, excluding the group id."""
 
 
 class OffsetsLog(ReplayableLog, Protocol):
@@ -99,7 +83,6 @@ class GroupCoordinator:
 
     @property
     def max_batch_bytes(self) -> int:
-        """The maximum size of a batch written for one group."""
         return self._log.max_batch_bytes
 
     def now_ms(self) -> int:
@@ -148,9 +131,9 @@ class GroupCoordinator:
         for key, commit in replay.commits.items():
             shard.commits.setdefault(key.group, {})[key.topic, key.partition] = commit
         for group_id, commits in shard.commits.items():
-            self.memory.held_bytes += offsets_bytes(group_id) + commits_bytes(commits, commits)
-        for group_id, stored in replay.groups.items():
-            self.schedule(shard, self._restore_group(shard, group_id, stored))
+            self.memory.held_bytes += offsets_growth_bytes(group_id, None, commits)
+        for group_id, record in replay.groups.items():
+            self.schedule(shard, self._restore_group(shard, group_id, record))
         for group_id, state in replay.consumers.groups.items():
             consumers = shard.consumers[group_id] = self.consumer_group(group_id, state)
             self.memory.recount(consumers)
@@ -160,17 +143,17 @@ class GroupCoordinator:
             log.info("groups loaded", extra=log_fields)
         return shard
 
-    def _restore_group(self, shard: Shard, group_id: str, stored: GroupRecord) -> ClassicGroup:
+    def _restore_group(self, shard: Shard, group_id: str, record: GroupRecord) -> ClassicGroup:
         group = shard.groups[group_id] = ClassicGroup(group_id, self.limits)
-        group.load(stored, self.now_ms())
+        group.load(record, self.now_ms())
         self.memory.recount(group)
         return group
 
     # groups
 
-    def install_downgraded(self, shard: Shard, group_id: str, stored: GroupRecord, *, settled: bool) -> None:
+    def install_downgraded(self, shard: Shard, group_id: str, record: GroupRecord, *, settled: bool) -> None:
         """Install and persist a classic group downgraded from the consumer protocol. Rebalance unless *settled*."""
-        group = self._restore_group(shard, group_id, stored)
+        group = self._restore_group(shard, group_id, record)
         self.execute(shard, group, [] if settled else group.force_rebalance(self.now_ms()))
 
     def admit(self, shard: Shard, group_id: str, request: JoinRequest) -> ClassicGroup:
@@ -199,9 +182,7 @@ class GroupCoordinator:
         growth_bytes = group.growth_bytes(request)
         # The memory estimate is an upper bound on the record size, so compute the latter only if the former is over.
         if group.counted_bytes + growth_bytes > max_bytes and (size := group.record_bytes(request)) > max_bytes:
-            raise GroupRecordTooLarge(
-                f"group record of {size} bytes exceeds the {OFFSETS_TOPIC} limit of {max_bytes} bytes"
-            )
+            raise _too_large(f"a group record of {size} bytes", max_bytes)
         self.memory.reserve(growth_bytes, group.id)
         group.counted_bytes += growth_bytes
 
@@ -228,11 +209,11 @@ class GroupCoordinator:
             if isinstance(action, Persist):
                 failed = self._persist(shard, group, action) or failed
             else:
-                _respond(action.ticket, action.result if failed is None else _as_error(action.result, failed))
-        if failed is not None:
-            self.execute(
-                shard, group, group.force_rebalance(self.now_ms())
-            )  # rebalance, since the state was not persisted
+                assert isinstance(action.ticket, asyncio.Future)
+                if not action.ticket.done():
+                    action.ticket.set_result(action.result if failed is None else action.as_error(failed))
+        if failed is not None:  # the new state was not persisted
+            self.execute(shard, group, group.force_rebalance(self.now_ms()))
         self.schedule(shard, group)
 
     def _persist(self, shard: Shard, group: ClassicGroup, action: Persist) -> ErrorCode | None:
@@ -252,20 +233,18 @@ class GroupCoordinator:
         growth_bytes = offsets_growth_bytes(group_id, shard.commits.get(group_id), commits)
         self.memory.reserve(growth_bytes, group_id)
         try:
-            written_at = self.write(shard, self.commit_rows(group_id, commits), self.max_batch_bytes)
+            base_offset = self.write(shard, self.commit_rows(group_id, commits), self.max_batch_bytes)
         except (CoordinatorNotAvailable, GroupRecordTooLarge):
             self.memory.held_bytes -= growth_bytes
             raise
         offsets = shard.commits.setdefault(group_id, {})
-        for record_offset, (tp, commit) in enumerate(commits.items(), written_at):
+        for record_offset, (tp, commit) in enumerate(commits.items(), base_offset):
             offsets[tp] = replace(commit, record_offset=record_offset)
 
     def check_offset_count(self, group_id: str, count: int) -> None:
         """Raise GroupRecordTooLarge if *count* offsets cannot fit in one batch even at their minimum size."""
-        if min_records_bytes(group_id, count) > self.max_batch_bytes:
-            raise GroupRecordTooLarge(
-                f"{count} offsets exceed the {OFFSETS_TOPIC} limit of {self.max_batch_bytes} bytes"
-            )
+        if count * (_MIN_RECORD_BYTES + len(group_id)) > self.max_batch_bytes:
+            raise _too_large(f"a commit of {count} offsets", self.max_batch_bytes)
 
     async def delete_topic_offsets(self, topic: str, topic_id: Uuid) -> int:
         """Delete the offsets of a deleted topic and return their number. May raise CoordinatorNotAvailable.
@@ -324,10 +303,10 @@ class GroupCoordinator:
         ]
 
     def _write_group(
-        self, shard: Shard, group: ClassicGroup, stored: GroupRecord, max_bytes: int | None = None
+        self, shard: Shard, group: ClassicGroup, record: GroupRecord, max_bytes: int | None = None
     ) -> None:
         group.changed_ms = now_ms = self._clock.now_ms()
-        self.write(shard, [(encode_group_key(group.id), encode_group(stored, now_ms))], max_bytes)
+        self.write(shard, [(encode_group_key(group.id), encode_group(record, now_ms))], max_bytes)
 
     def write(
         self, shard: Shard, rows: Iterable[Row], max_bytes: int | None = None, producer: tuple[int, int] | None = None
@@ -343,9 +322,7 @@ class GroupCoordinator:
         # Base sequence 0 is what Kafka's coordinator writes.
         batch = encode_batch(records, base_sequence=0, producer_id=producer_id, producer_epoch=epoch, attributes=bits)
         if max_bytes is not None and len(batch) > max_bytes:
-            raise GroupRecordTooLarge(
-                f"batch of {len(batch)} bytes exceeds the {OFFSETS_TOPIC} limit of {max_bytes} bytes"
-            )
+            raise _too_large(f"a batch of {len(batch)} bytes", max_bytes)
         try:
             self._log.append(shard.index, batch)
             return self._log.end(shard.index) - len(records)
@@ -382,13 +359,5 @@ class GroupCoordinator:
         self._timers.set(wake_ms, (shard, group))
 
 
-def _respond(ticket: object, answer: Answer) -> None:
-    assert isinstance(ticket, asyncio.Future)
-    if not ticket.done():
-        ticket.set_result(answer)
-
-
-def _as_error(answer: Answer, error: ErrorCode) -> Answer:
-    if isinstance(answer, JoinResult):
-        return JoinResult(error=error, member_id=answer.member_id)
-    return SyncResult(error=error)
+def _too_large(subject: str, max_bytes: int) -> GroupRecordTooLarge:
+    return GroupRecordTooLarge(f"{subject} exceeds max.message.bytes ({max_bytes}) of {OFFSETS_TOPIC}")

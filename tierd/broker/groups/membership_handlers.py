@@ -4,6 +4,7 @@ import asyncio
 import logging
 import uuid
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from tierd.broker.common.coordinator_ports import CoordinatorLocator, Fields, Handler, TopicLookup
@@ -26,7 +27,7 @@ log = logging.getLogger(__name__)
 
 _Lookup = tuple[Shard, ClassicGroup] | Shard | ErrorCode
 """A classic group with its shard, only the shard for a KIP-848 group, or an error."""
-_Answer = TypeVar("_Answer", JoinResult, SyncResult)
+_Result = TypeVar("_Result", JoinResult, SyncResult)
 
 _GROUP, _TRANSACTION = 0, 1
 _YIELD_EVERY: Final = 200
@@ -37,7 +38,7 @@ _SYNC_PROTOCOL_VERSION: Final = 5
 
 
 class GroupHandlers:
-    """Each method takes a decoded request of any supported version and returns the fields of its response."""
+    """Serves the classic membership APIs. `table` also includes the offset commit and fetch handlers."""
 
     def __init__(
         self,
@@ -95,19 +96,19 @@ class GroupHandlers:
 
     async def join_group(self, header: RequestHeader, request: Any) -> Fields:
         """Respond when the join phase of the rebalance completes."""
-        answer = self._validate_join(request) or await self._join(header, request)
+        result = self._validate_join(request) or await self._join(header, request)
         missing = None if header.version >= 7 else ""
         return {
-            "error_code": answer.error,
-            "generation_id": -1 if answer.generation is None else answer.generation,
-            "protocol_type": answer.protocol_type,
-            "protocol_name": missing if answer.protocol is None else answer.protocol,
-            "leader": answer.leader,
-            "skip_assignment": answer.skip_assignment,
-            "member_id": answer.member_id,
+            "error_code": result.error,
+            "generation_id": -1 if result.generation is None else result.generation,
+            "protocol_type": result.protocol_type,
+            "protocol_name": missing if result.protocol is None else result.protocol,
+            "leader": result.leader,
+            "skip_assignment": result.skip_assignment,
+            "member_id": result.member_id,
             "members": [
                 {"member_id": member.id, "group_instance_id": member.instance_id, "metadata": member.metadata}
-                for member in answer.members
+                for member in result.members
             ],
         }
 
@@ -130,9 +131,9 @@ class GroupHandlers:
             shard = await self._coordinator.shard(request.group_id)
             consumers = shard.consumers.get(request.group_id)
             if consumers is not None and consumers.state.members:
-                answer = self._classic_members.join(shard, request.group_id, join_request, self._topic_filter(header))
-                if answer is not None:
-                    return answer
+                result = self._classic_members.join(shard, request.group_id, join_request, self._topic_filter(header))
+                if result is not None:
+                    return result
             if request.member_id and request.group_id not in shard.groups:
                 return JoinResult(error=ErrorCode.UNKNOWN_MEMBER_ID, member_id=request.member_id)
             if request.group_id in shard.consumers:
@@ -144,15 +145,13 @@ class GroupHandlers:
             log_fields = {"group": request.group_id, "client": header.client_id, "why": str(error)}
             log.warning("JoinGroup rejected", extra=log_fields)
             # UNKNOWN_SERVER_ERROR is what Kafka returns when it fails to write an oversized group.
-            code = (
-                ErrorCode.UNKNOWN_SERVER_ERROR if isinstance(error, GroupRecordTooLarge) else ErrorCode.POLICY_VIOLATION
-            )
+            code = ErrorCode.POLICY_VIOLATION if isinstance(error, GroupMemoryFull) else ErrorCode.UNKNOWN_SERVER_ERROR
             return JoinResult(error=code, member_id=request.member_id)
         self._coordinator.execute(shard, group, group.join(join_request, self._coordinator.now_ms()))
-        answer = await self._await_response(shard, group, ticket)
-        if answer.error not in (ErrorCode.NONE, ErrorCode.MEMBER_ID_REQUIRED):
+        result = await self._await_response(shard, group, ticket)
+        if result.error not in (ErrorCode.NONE, ErrorCode.MEMBER_ID_REQUIRED):
             self._recount(shard, group)
-        return answer
+        return result
 
     def _to_join(self, header: RequestHeader, request: Any, ticket: "asyncio.Future[JoinResult]") -> JoinRequest:
         instance_id = getattr(request, "group_instance_id", None)
@@ -171,7 +170,7 @@ class GroupHandlers:
             supports_skip=header.version >= 9,
         )
 
-    async def _await_response(self, shard: Shard, group: ClassicGroup, ticket: "asyncio.Future[_Answer]") -> _Answer:
+    async def _await_response(self, shard: Shard, group: ClassicGroup, ticket: "asyncio.Future[_Result]") -> _Result:
         """Wait for the state machine's response. Cancellation means that the client disconnected."""
         try:
             return await ticket
@@ -204,12 +203,12 @@ class GroupHandlers:
         if header.version >= _SYNC_PROTOCOL_VERSION and None in (request.protocol_type, request.protocol_name):
             return {"error_code": ErrorCode.INCONSISTENT_GROUP_PROTOCOL}
         lookup = await self._find(request.group_id)
-        answer = SyncResult(error=lookup) if isinstance(lookup, ErrorCode) else await self._sync(lookup, request)
+        result = SyncResult(error=lookup) if isinstance(lookup, ErrorCode) else await self._sync(lookup, request)
         return {
-            "error_code": answer.error,
-            "protocol_type": answer.protocol_type,
-            "protocol_name": answer.protocol,
-            "assignment": answer.assignment,
+            "error_code": result.error,
+            "protocol_type": result.protocol_type,
+            "protocol_name": result.protocol,
+            "assignment": result.assignment,
         }
 
     async def _sync(self, lookup: tuple[Shard, ClassicGroup] | Shard, request: Any) -> SyncResult:
@@ -252,9 +251,8 @@ class GroupHandlers:
             return {"error_code": lookup}
         else:
             leaving = [(member.member_id, member.group_instance_id) for member in request.members]
-        errors = [
-            self._leave(lookup, request.group_id, *member) async for member in iter_yielding(leaving, _YIELD_EVERY)
-        ]
+        pending = iter_yielding(leaving, _YIELD_EVERY)
+        errors = [self._leave(lookup, request.group_id, *member) async for member in pending]
         if isinstance(lookup, tuple):
             self._recount(*lookup)
         if header.version < 3:
@@ -269,21 +267,17 @@ class GroupHandlers:
         if isinstance(lookup, ErrorCode):
             return lookup
         if isinstance(lookup, Shard):
-            removed = group_id not in lookup.consumers
-            return (
-                ErrorCode.UNKNOWN_MEMBER_ID
-                if removed
-                else self._classic_members.leave(lookup, group_id, member_id, instance_id)
-            )
+            if group_id not in lookup.consumers:  # downgraded or deleted while this request was being processed
+                return ErrorCode.UNKNOWN_MEMBER_ID
+            return self._classic_members.leave(lookup, group_id, member_id, instance_id)
         shard, group = lookup
         error, actions = group.leave(member_id, instance_id, self._coordinator.now_ms())
         self._coordinator.execute(shard, group, actions)
         return error
 
 
-def _ms(time: Any) -> int:
-    milliseconds: int = round(time.total_seconds() * 1000)
-    return milliseconds
+def _ms(time: timedelta) -> int:
+    return round(time.total_seconds() * 1000)
 
 
 def _no_coordinator(error: ErrorCode, message: str) -> Fields:

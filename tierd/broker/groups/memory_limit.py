@@ -1,6 +1,6 @@
 """Memory accounting for groups and offsets. Estimates are measured sizes of the Python objects, rounded up."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from tierd.broker.groups.classic.model import GroupLimits
@@ -8,16 +8,12 @@ from tierd.broker.groups.errors import GroupMemoryFull
 from tierd.broker.groups.record_codec import OffsetCommit
 
 _COMMIT_BYTES: Final = 400
-_MIN_RECORD_BYTES: Final = 41
-"""Minimum size of an offset commit record, excluding the group id."""
 
 Commits = Mapping[tuple[str, int], OffsetCommit]
 """Committed offsets by (topic, partition)."""
 
 
 class MeasuredGroup(Protocol):
-    """A group of either protocol."""
-
     counted_bytes: int
     """The bytes currently charged to the group."""
 
@@ -39,10 +35,8 @@ class GroupMemory:
         if growth_bytes > 0 and self.held_bytes + growth_bytes > max_bytes:
             self._reclaim(group_id)
             if self.held_bytes + growth_bytes > max_bytes:
-                raise GroupMemoryFull(
-                    f"groups use {self.held_bytes} bytes and tierd.groups.memory.bytes is {max_bytes}; delete "
-                    "unused groups or raise the limit"
-                )
+                usage = f"groups use {self.held_bytes} bytes and tierd.groups.memory.bytes is {max_bytes}"
+                raise GroupMemoryFull(f"{usage}; delete unused groups or raise the limit")
         self.held_bytes += growth_bytes
 
     def check(self, more_bytes: int, group_id: str) -> None:
@@ -57,20 +51,14 @@ class GroupMemory:
         group.counted_bytes = now_bytes
 
 
-def commits_bytes(commits: Commits, partitions: Iterable[tuple[str, int]]) -> int:
-    """Estimate the memory of the *commits* for the given *partitions*."""
-    return sum(commit_bytes(tp[0], commits[tp]) for tp in partitions if tp in commits)
-
-
 def offsets_growth_bytes(group_id: str, known: Commits | None, new: Commits) -> int:
     """Return the memory added by committing *new*. *known* holds the group's current offsets, if it has any."""
-    more = commits_bytes(new, new) - commits_bytes(known or {}, new)
-    return more + (offsets_bytes(group_id) if known is None else 0)
+    replaced = {tp: known[tp] for tp in new if tp in known} if known else {}
+    return _commits_bytes(new) - _commits_bytes(replaced) + (offsets_bytes(group_id) if known is None else 0)
 
 
-def min_records_bytes(group_id: str, count: int) -> int:
-    """Return the minimum encoded size of *count* offset commit records."""
-    return count * (_MIN_RECORD_BYTES + len(group_id))
+def _commits_bytes(commits: Commits) -> int:
+    return sum(commit_bytes(topic, commit) for (topic, _), commit in commits.items())
 
 
 def commit_bytes(topic: str, commit: OffsetCommit) -> int:

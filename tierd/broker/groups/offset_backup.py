@@ -5,7 +5,7 @@ Each backup is a consistent snapshot of all groups. It excludes pending transact
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Protocol
@@ -13,6 +13,7 @@ from typing import Protocol
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
+from tierd.broker.groups.memory_limit import Commits
 from tierd.broker.groups.record_codec import OffsetCommit
 from tierd.broker.groups.shard import Shard
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
@@ -23,10 +24,7 @@ log = logging.getLogger(__name__)
 
 MAX_BYTES = 32 * 1024 * 1024
 """Maximum size of a backup file. It is more than the groups can reach within their memory limit."""
-_RESTORE_BATCH_SIZE = 100
-"""Offsets per batch during a restore."""
-
-Committed = Mapping[tuple[str, int], OffsetCommit]
+_RESTORE_BATCH_OFFSETS = 100
 
 
 class OffsetBackupStore(Protocol):
@@ -60,7 +58,7 @@ class OffsetBackup:
             await self.step()
 
     async def step(self) -> TierdError | None:
-        """Export the offsets if they have changed. Returns the error if that fails; the next call retries."""
+        """Export the offsets if they have changed. Return the error if that fails; the next call retries."""
         if self._tier.claim.state is not ClaimState.HELD:
             return None
         try:
@@ -91,12 +89,12 @@ class OffsetBackup:
         return tuple(self._offsets.end(index) for index in range(self._offsets.count() or 0))
 
 
-def snapshot_offsets(shards: Iterable[Shard]) -> list[tuple[str, Committed]]:
+def snapshot_offsets(shards: Iterable[Shard]) -> list[tuple[str, Commits]]:
     """Copy the current offsets of every group that has any."""
     return [(group, dict(commits)) for shard in shards for group, commits in shard.commits.items() if commits]
 
 
-def _groups(snapshot: Iterable[tuple[str, Committed]]) -> Iterator[GroupOffsets]:
+def _groups(snapshot: Iterable[tuple[str, Commits]]) -> Iterator[GroupOffsets]:
     for group, commits in sorted(snapshot, key=lambda item: item[0]):
         yield GroupOffsets(group, tuple(_offset(*tp, commit) for tp, commit in commits.items()))
 
@@ -116,8 +114,6 @@ def _offset(topic: str, partition: int, commit: OffsetCommit) -> GroupOffset:
 
 @dataclass(slots=True)
 class RestoreCounts:
-    """Counts of what a restore did."""
-
     groups: int = 0
     offsets: int = 0
     clamped: int = 0
@@ -157,7 +153,6 @@ def _clamped_commit(saved: GroupOffset, end: int) -> OffsetCommit:
 
 
 def to_commit(saved: GroupOffset) -> OffsetCommit:
-    """Convert an offset from a backup file."""
     return OffsetCommit(
         offset=saved.offset,
         leader_epoch=saved.leader_epoch,
@@ -168,7 +163,7 @@ def to_commit(saved: GroupOffset) -> OffsetCommit:
     )
 
 
-def _batches(commits: Mapping[tuple[str, int], OffsetCommit]) -> Iterator[dict[tuple[str, int], OffsetCommit]]:
+def _batches(commits: Commits) -> Iterator[Commits]:
     rows = iter(commits.items())
-    while batch := dict(islice(rows, _RESTORE_BATCH_SIZE)):
+    while batch := dict(islice(rows, _RESTORE_BATCH_OFFSETS)):
         yield batch

@@ -17,7 +17,7 @@ import logging
 from collections.abc import Iterator
 
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.groups.classic.group import ClassicGroup, is_subscribed, subscribed_topics
+from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.classic.model import State
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable
@@ -32,15 +32,13 @@ _YIELD_EVERY = 100
 
 def expired_offsets(shard: Shard, group_id: str, *, now_ms: int, keep_ms: int) -> Iterator[CommitKey]:
     """Yield the group's offsets that have expired at wall-clock time *now_ms*."""
-    group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
+    group = shard.groups.get(group_id)
     if group is not None and not _may_expire(group):
         return
-    empty_ms = (
-        _empty_since_ms(group) if consumers is None else None if consumers.state.members else consumers.emptied_ms
-    )
+    empty_ms = _empty_since_ms(shard, group_id)
     for (topic, partition), commit in shard.commits.get(group_id, {}).items():
         key = CommitKey(group_id, topic, partition)
-        subscribed = is_subscribed(group, topic) if consumers is None else consumers.is_subscribed(topic)
+        subscribed = shard.is_subscribed(group_id, topic)
         if key not in shard.pending and not subscribed and _is_expired(commit, empty_ms, now_ms, keep_ms):
             yield key
 
@@ -49,11 +47,14 @@ def _may_expire(group: ClassicGroup) -> bool:
     """Return whether the group's state allows expiration. One that was never joined is treated like no group."""
     if group.protocol_type is None or group.state is State.EMPTY:
         return group.is_idle
-    return group.state is State.STABLE and subscribed_topics(group) is not None
+    return group.state is State.STABLE and group.subscribed_topics() is not None
 
 
-def _empty_since_ms(group: ClassicGroup | None) -> int | None:
+def _empty_since_ms(shard: Shard, group_id: str) -> int | None:
     """Return when the last member left, or None if the group has members or never had any."""
+    group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
+    if consumers is not None:
+        return None if consumers.state.members else consumers.emptied_ms
     return None if group is None or group.protocol_type is None or group.members else group.changed_ms
 
 

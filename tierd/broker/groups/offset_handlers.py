@@ -5,8 +5,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID
-from tierd.broker.common.coordinator_ports import Fields, TopicLookup
+from tierd.broker.common.coordinator_ports import NO_OFFSET, Fields, TopicLookup, group_by_topic
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.consumer.model import TopicIdPartition
 from tierd.broker.groups.coordinator import GroupCoordinator
@@ -21,14 +22,6 @@ log = logging.getLogger(__name__)
 Errors = dict[tuple[str, int], ErrorCode]
 """Error codes by (topic, partition)."""
 
-_NO_OFFSET: Final[Mapping[str, object]] = {
-    "committed_offset": -1,
-    "committed_leader_epoch": -1,
-    "metadata": "",
-    "error_code": ErrorCode.NONE,
-}
-
-
 _YIELD_EVERY: Final = 500
 """Request elements processed before yielding to the event loop."""
 _NOT_FOUND_VERSION: Final = 9
@@ -39,8 +32,6 @@ _GROUP_ERROR_VERSION: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class ValidatedOffsets:
-    """The offsets of a commit request after validation."""
-
     errors: Errors
     valid: dict[tuple[str, int], OffsetCommit]
     """The offsets of the partitions that have no error."""
@@ -167,9 +158,7 @@ class OffsetHandlers:
             return _group_row(group_id, {}, error)
         known = shard.commits.get(group_id, {})
         if topics is None:
-            requested: dict[str, list[int]] = {}
-            for name, index in sorted(known):
-                requested.setdefault(name, []).append(index)
+            requested = group_by_topic(known)
         else:
             requested = {topic.name: list(topic.partition_indexes) for topic in topics}
         rows = {
@@ -200,9 +189,7 @@ class OffsetHandlers:
         return not {None, NO_ID} & {current, commit.topic_id} and current != commit.topic_id
 
 
-def commit_error_code(
-    error: CoordinatorNotAvailable | GroupMemoryFull | GroupRecordTooLarge, group_id: str
-) -> ErrorCode:
+def commit_error_code(error: TierdError, group_id: str) -> ErrorCode:
     """Return the error code for offsets that could not be written, and log it if a limit was exceeded."""
     if isinstance(error, CoordinatorNotAvailable):
         return ErrorCode.COORDINATOR_NOT_AVAILABLE
@@ -219,7 +206,7 @@ async def topic_result(topic: Any, errors: Mapping[tuple[str, int], ErrorCode]) 
 
 
 def _empty_row(index: int, error: object) -> Fields:
-    return {"partition_index": index, **_NO_OFFSET, "error_code": error}
+    return {"partition_index": index, **NO_OFFSET, "error_code": error}
 
 
 def _topic_error(topic: Any, error: object) -> Fields:

@@ -7,6 +7,7 @@ from uuid import UUID
 
 from kio.index import load_request_schema
 
+from tierd.broker.common.coordinator_ports import NO_OFFSET
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -14,7 +15,7 @@ from tierd.wire.header import RequestHeader
 from tierd.wire.schema_decoder import field_specs
 
 _TOPIC_IDS_VERSION: Final = 10
-_NO_OFFSET: Final = {"committed_offset": -1, "committed_leader_epoch": -1, "metadata": ""}
+_UNKNOWN_ID: Final = {"error_code": ErrorCode.UNKNOWN_TOPIC_ID}
 
 Fields = dict[str, Any]
 Handler = Callable[[RequestHeader, Any], Awaitable[Any]]
@@ -22,7 +23,7 @@ Handler = Callable[[RequestHeader, Any], Awaitable[Any]]
 
 def _element_type(entity: type[Any], name: str) -> type[Any]:
     """Return the element class of the array field *name*."""
-    element = next(shape.entity for shape in field_specs(entity) if shape.name == name)
+    element = next(spec.entity for spec in field_specs(entity) if spec.name == name)
     assert element is not None
     return element
 
@@ -51,10 +52,7 @@ class OffsetTopicIdAdapter:
                 return await handler(header, request)
             topics, unknown = self._with_names(request.topics, _COMMIT_TOPIC)
             fields: Fields = dict(await handler(header, dataclasses.replace(request, topics=topics)))
-            fields["topics"] = self._with_ids(fields["topics"]) + [
-                _topic_row(topic, _commit_errors(topic)) for topic in unknown
-            ]
-            return fields
+            return {**fields, "topics": [*self._with_ids(fields["topics"]), *map(_commit_errors, unknown)]}
 
         return handle
 
@@ -72,17 +70,15 @@ class OffsetTopicIdAdapter:
                     topics, unknown[group.group_id] = self._with_names(group.topics, _FETCH_TOPIC)
                 groups.append(dataclasses.replace(group, topics=topics))
             fields: Fields = dict(await handler(header, dataclasses.replace(request, groups=tuple(groups))))
-            fields["groups"] = [
-                self._group_response(group, unknown.get(group["group_id"], ())) for group in fields["groups"]
-            ]
-            return fields
+            rows = [self._group_response(group, unknown.get(group["group_id"], ())) for group in fields["groups"]]
+            return {**fields, "groups": rows}
 
         return handle
 
     def _group_response(self, group: Fields, unknown: Iterable[Any]) -> Fields:
         topics = self._with_ids(group["topics"])
         if not group["error_code"]:
-            topics += [_topic_row(topic, _fetch_errors(topic)) for topic in unknown]
+            topics += map(_fetch_errors, unknown)
         return {**group, "topics": topics}
 
     def _with_names(self, topics: Iterable[Any], entity: type[Any]) -> tuple[tuple[Any, ...], list[Any]]:
@@ -104,18 +100,11 @@ class OffsetTopicIdAdapter:
         return [{**row, "topic_id": UUID(bytes=topic.id.raw)} for row, topic in pairs if topic is not None]
 
 
-def _topic_row(topic: Any, rows: list[Fields]) -> Fields:
+def _commit_errors(topic: Any) -> Fields:
+    rows = [{"partition_index": part.partition_index, **_UNKNOWN_ID} for part in topic.partitions]
     return {"topic_id": topic.topic_id, "partitions": rows}
 
 
-def _commit_errors(topic: Any) -> list[Fields]:
-    return [
-        {"partition_index": part.partition_index, "error_code": ErrorCode.UNKNOWN_TOPIC_ID} for part in topic.partitions
-    ]
-
-
-def _fetch_errors(topic: Any) -> list[Fields]:
-    return [
-        {"partition_index": index, **_NO_OFFSET, "error_code": ErrorCode.UNKNOWN_TOPIC_ID}
-        for index in topic.partition_indexes
-    ]
+def _fetch_errors(topic: Any) -> Fields:
+    rows = [{"partition_index": index, **NO_OFFSET, **_UNKNOWN_ID} for index in topic.partition_indexes]
+    return {"topic_id": topic.topic_id, "partitions": rows}

@@ -17,10 +17,10 @@ from typing import Final, NamedTuple
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
+from tierd.broker.common.record_cursor import RecordCursor
 from tierd.broker.groups.classic.model import GroupRecord, MemberRecord
 from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import I16, I32, compact_string, read_compact_string, read_string, string, uvarint
-from tierd.wire.schema_decoder import DecodeCursor
+from tierd.wire.primitives import I16, I32, compact_string, read_string, string, uvarint
 
 _I64: Final = struct.Struct(">q")
 _COMMIT_KEYS: Final = (0, 1)
@@ -31,8 +31,6 @@ _COMPACT_FROM: Final = 4
 
 
 class CommitKey(NamedTuple):
-    """Identifies a committed offset."""
-
     group: str
     topic: str
     partition: int
@@ -79,16 +77,8 @@ def encode_commit(commit: OffsetCommit, *, legacy: bool = False) -> bytes:
         head = I16.pack(_COMPACT_FROM - 1) + _I64.pack(commit.offset) + I32.pack(epoch)
         return head + string(commit.metadata) + _I64.pack(commit.commit_ms)
     tags = b"\0" if commit.topic_id is None else b"\1\0" + uvarint(ID_BYTES) + commit.topic_id.raw
-    return b"".join(
-        [
-            I16.pack(_NEWEST_COMMIT),
-            _I64.pack(commit.offset),
-            I32.pack(epoch),
-            compact_string(commit.metadata),
-            _I64.pack(commit.commit_ms),
-            tags,
-        ]
-    )
+    head = I16.pack(_NEWEST_COMMIT) + _I64.pack(commit.offset) + I32.pack(epoch)
+    return head + compact_string(commit.metadata) + _I64.pack(commit.commit_ms) + tags
 
 
 def encode_group(group: GroupRecord, changed_ms: int) -> bytes:
@@ -133,7 +123,7 @@ def decode_key(raw: bytes, where: str) -> CommitKey | str | None:
         raise CorruptFile(where, 0, f"cannot decode record key: {error}") from error
 
 
-def decode_commit(raw: bytes, where: str, written_at: int = 0) -> OffsetCommit:
+def decode_commit(raw: bytes, where: str, record_offset: int = 0) -> OffsetCommit:
     """Raise CorruptFile if the value is malformed or has an unknown version, so that no offset is silently lost."""
     try:
         source = _VersionedInput(raw)
@@ -147,9 +137,9 @@ def decode_commit(raw: bytes, where: str, written_at: int = 0) -> OffsetCommit:
             leader_epoch=None if epoch < 0 else epoch,
             metadata=metadata,
             commit_ms=committed,
-            topic_id=source.topic_id() if source.compact else None,
+            topic_id=source.read_topic_id() if source.compact else None,
             expire_ms=_none_if_negative(source.i64()) if source.version == 1 else None,
-            record_offset=written_at,
+            record_offset=record_offset,
         )
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise CorruptFile(where, 0, f"cannot decode committed offset: {error}") from error
@@ -191,43 +181,20 @@ def _decode_member(source: "_VersionedInput") -> MemberRecord:
         source.blob(),
     )
     if source.compact:
-        source.topic_id()
+        source.tags()
     return member
 
 
-class _VersionedInput(DecodeCursor):
+class _VersionedInput(RecordCursor):
     """Reads a key or value that starts with its version. Values use compact encoding from version 4; keys never do."""
 
-    __slots__ = ("compact", "version")
+    __slots__ = ("version",)
 
     def __init__(self, raw: bytes) -> None:
-        super().__init__(memoryview(raw), 2)
         (self.version,) = I16.unpack_from(raw, 0)
-        self.compact = self.version >= _COMPACT_FROM
+        super().__init__(raw, I16.size, compact=self.version >= _COMPACT_FROM)
 
-    def i64(self) -> int:
-        value: int = _I64.unpack(self.take(8))[0]
-        return value
-
-    def nullable_text(self) -> str | None:
-        read = read_compact_string if self.compact else read_string
-        value, self.position = read(self.frame, self.position)
-        return value
-
-    def text(self) -> str:
-        return self.nullable_text() or ""
-
-    def length(self) -> int:
-        return max(self.count(self.uvarint() - 1 if self.compact else self.i32()), 0)
-
-    def blob(self) -> bytes:
-        return bytes(self.take(self.length()))
-
-    def topic_id(self) -> Uuid | None:
+    def read_topic_id(self) -> Uuid | None:
         """Consume the tagged fields and return tag 0 if it holds a topic id."""
-        topic_uuid = None
-        for _ in range(self.uvarint()):
-            tag, value = self.uvarint(), self.take(self.uvarint())
-            if tag == 0 and len(value) == ID_BYTES:
-                topic_uuid = Uuid(bytes(value))
-        return topic_uuid
+        ids = [Uuid(value) for tag, value in self.tags() if tag == 0 and len(value) == ID_BYTES]
+        return ids[-1] if ids else None

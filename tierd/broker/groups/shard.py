@@ -28,6 +28,10 @@ class Shard:
         """Return whether the group has committed or pending offsets."""
         return bool(self.commits.get(group_id) or self.pending.of_group(group_id))
 
+    def is_subscribed(self, group_id: str, topic: str) -> bool:
+        group = self.consumers.get(group_id) or self.groups.get(group_id)
+        return group is not None and group.is_subscribed(topic)
+
     def validate_simple_commit(self, group_id: str, generation: int, no_group: ErrorCode) -> ErrorCode:
         """Check a commit to a group that does not exist. Only a client that claims no generation may commit.
 

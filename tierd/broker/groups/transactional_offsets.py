@@ -1,7 +1,4 @@
-"""Pending transactional offsets: written to the log at once, then applied or discarded when the marker arrives.
-
-Transactional offset commits: the TxnOffsetCommit handler, and the effect of transaction markers on offsets.
-"""
+"""The TxnOffsetCommit handler, and the effect of transaction markers on the offsets that it writes."""
 
 from dataclasses import replace
 from typing import Any
@@ -44,11 +41,11 @@ class TransactionalOffsets:
         try:
             max_bytes = self._coordinator.max_batch_bytes
             rows = self._coordinator.commit_rows(group_id, commits)
-            written_at = self._coordinator.write(shard, rows, max_bytes, producer)
+            base_offset = self._coordinator.write(shard, rows, max_bytes, producer)
         except TierdError:
             self._coordinator.memory.held_bytes -= growth_bytes
             raise
-        numbered = enumerate(commits.items(), written_at)
+        numbered = enumerate(commits.items(), base_offset)
         shard.pending.put(producer[0], [(keys[p], replace(commit, record_offset=at)) for at, (p, commit) in numbered])
 
     async def ready(self, partition: int) -> bool:
@@ -71,9 +68,8 @@ class TransactionalOffsets:
     def _apply(self, shard: Shard, key: CommitKey, committed: OffsetCommit) -> None:
         tp = key.topic, key.partition
         if supersedes(shard.commits.get(key.group, {}).get(tp), committed):
-            self._coordinator.memory.held_bytes += offsets_growth_bytes(
-                key.group, shard.commits.get(key.group), {tp: committed}
-            )
+            growth_bytes = offsets_growth_bytes(key.group, shard.commits.get(key.group), {tp: committed})
+            self._coordinator.memory.held_bytes += growth_bytes
             shard.commits.setdefault(key.group, {})[tp] = committed
 
 
@@ -81,8 +77,6 @@ _IMPLICIT_ADD_VERSION = 5
 
 
 class TxnOffsetCommitHandler:
-    """The handler of the TxnOffsetCommit API."""
-
     def __init__(self, coordinator: GroupCoordinator, offsets: OffsetHandlers, verifier: TransactionVerifier) -> None:
         self._coordinator = coordinator
         self._offsets = offsets

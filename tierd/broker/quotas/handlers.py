@@ -3,7 +3,8 @@
 import logging
 from typing import Any, Final
 
-from tierd.base.errors import DiskFull, TierdError
+from tierd.base.errors import DiskFull
+from tierd.broker.common.coordinator_ports import ApiError, Fields
 from tierd.broker.common.handler_types import ControlHandler
 from tierd.broker.quotas.entities import CLIENT_ID, USER, Entity, validate_entity, validate_value
 from tierd.broker.quotas.manager import Change, ClientQuotaManager, TooManyQuotas
@@ -13,21 +14,12 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-Fields = dict[str, object]
 _EXACT, _DEFAULT, _ANY = range(3)
 _TYPES: Final = (USER, CLIENT_ID, "ip")
 """tierd has no IP quotas, but accepts "ip" in filters because Kafka does."""
 
 
-class _BadFilter(TierdError):
-    def __init__(self, code: ErrorCode, reason: str) -> None:
-        super().__init__(reason)
-        self.code = code
-
-
 class QuotaHandlers:
-    """Each method takes a decoded request and returns the fields of its response."""
-
     def __init__(self, quotas: ClientQuotaManager) -> None:
         self._quotas = quotas
 
@@ -37,7 +29,7 @@ class QuotaHandlers:
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
         try:
             conditions = _parse_filter(request)
-        except _BadFilter as error:
+        except ApiError as error:
             return {"error_code": error.code, "error_message": str(error), "entries": None}
         entries = [
             {
@@ -70,37 +62,32 @@ class QuotaHandlers:
         except (DiskFull, OSError) as error:
             log.error("cannot alter quotas", extra={"why": str(error)})
             code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
-        return {
-            "entries": [
-                _entry_result(entry, code, message)
-                if reason is None
-                else _entry_result(entry, ErrorCode.INVALID_REQUEST, reason)
-                for entry, reason in rows
-            ]
-        }
+        results = [
+            _entry_result(entry, ErrorCode.INVALID_REQUEST if reason else code, reason or message)
+            for entry, reason in rows
+        ]
+        return {"entries": results}
 
 
 def _parse_filter(request: Any) -> dict[str, tuple[int, str | None]]:
-    """Return the (match type, name) of each entity type in the filter. Raise _BadFilter if it is invalid."""
+    """Return the (match type, name) of each entity type in the filter. Raise ApiError if it is invalid."""
     conditions: dict[str, tuple[int, str | None]] = {}
     for row in request.components:
         kind, mode, match = row.entity_type, row.match_type, row.match
         if kind not in _TYPES:
             code = ErrorCode.UNSUPPORTED_VERSION if kind else ErrorCode.INVALID_REQUEST
-            raise _BadFilter(code, f"Unsupported entity type {kind}" if kind else "Invalid empty entity type.")
+            raise ApiError(code, f"Unsupported entity type {kind}" if kind else "Invalid empty entity type.")
         if kind in conditions:
             reason = f"Entity type {kind} cannot appear more than once in the filter."
-            raise _BadFilter(ErrorCode.INVALID_REQUEST, reason)
+            raise ApiError(ErrorCode.INVALID_REQUEST, reason)
         if mode not in (_EXACT, _DEFAULT, _ANY):
-            raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Unknown match type {mode}")
+            raise ApiError(ErrorCode.INVALID_REQUEST, f"Unknown match type {mode}")
         if (match is None) is (mode == _EXACT):
-            raise _BadFilter(
-                ErrorCode.INVALID_REQUEST, "Specify a match string if and only if the match type is exact."
-            )
+            raise ApiError(ErrorCode.INVALID_REQUEST, "An exact match needs a match string; others must not have one.")
         conditions[kind] = mode, match
     if "ip" in conditions and len(conditions) > 1:
         reason = "IP filter component should not be used with user or clientId filter component."
-        raise _BadFilter(ErrorCode.INVALID_REQUEST, f"Invalid entity filter component combination. {reason}")
+        raise ApiError(ErrorCode.INVALID_REQUEST, f"Invalid entity filter component combination. {reason}")
     return conditions
 
 
@@ -119,9 +106,8 @@ def _validate_entry(entity: Entity, entry: Any) -> str | None:
     keys = [op.key for op in entry.ops]
     if len(set(keys)) != len(keys):
         return "Duplicate quota key"
-    return validate_entity(entity) or next(
-        (reason for op in entry.ops if not op.remove and (reason := validate_value(op.key, op.value))), None
-    )
+    value_errors = (validate_value(op.key, op.value) for op in entry.ops if not op.remove)
+    return validate_entity(entity) or next(filter(None, value_errors), None)
 
 
 def _entry_result(entry: Any, code: ErrorCode, message: str | None) -> Fields:

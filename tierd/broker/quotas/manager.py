@@ -42,7 +42,7 @@ class ClientQuotaManager:
         self._clock = clock
         self._window_count, self._window_ms = windows, window_s * 1000
         self._changing = asyncio.Lock()
-        self._ongoing = BackgroundTasks()
+        self._tasks = BackgroundTasks()
         self._resolved: dict[_LookupKey, tuple[ClientQuota | None, SampledRate | None]] = {}
         self._rates: dict[tuple[QuotaType, str | None, str | None], SampledRate] = {}
         self._buckets: dict[tuple[str | None, str | None], TokenBucket] = {}
@@ -53,7 +53,7 @@ class ClientQuotaManager:
 
     async def change(self, changes: Iterable[Change]) -> None:
         """Apply the changes atomically. May raise TooManyQuotas, DiskFull or OSError."""
-        await self._ongoing.run_shielded(self._change(list(changes)))
+        await self._tasks.run_shielded(self._change(list(changes)))
 
     async def _change(self, changes: list[Change]) -> None:
         async with self._changing:
@@ -70,9 +70,7 @@ class ClientQuotaManager:
                         added.append((encode_entity(entity), key, value))
             limits = {entity: values for entity, values in limits.items() if values}
             if len(limits) > MAX_ENTITIES:
-                raise TooManyQuotas(
-                    f"the broker is limited to {MAX_ENTITIES} quota entities; delete unused ones or use defaults"
-                )
+                raise TooManyQuotas(f"the limit of {MAX_ENTITIES} quota entities is reached; delete unused ones")
             await asyncio.to_thread(self._registry.change_quotas, added, removed)
             self._install(limits)
 
@@ -85,7 +83,7 @@ class ClientQuotaManager:
 
     async def close(self) -> None:
         """Wait for changes in progress."""
-        await self._ongoing.drain()
+        await self._tasks.drain()
 
     def record(self, key: QuotaType, amount: float, session: Session, client_id: str | None) -> int:
         """Record that a client used *amount*, and return its throttle time in milliseconds."""
@@ -116,13 +114,13 @@ class ClientQuotaManager:
         if limit is None:
             return True
         now_ms = self._clock.monotonic_ms()
-        full = limit.per_s * self._window_count * self._window_ms / 1000
+        capacity = limit.per_s * self._window_count * self._window_ms / 1000
         bucket = self._buckets.get(limit.scope)
         if bucket is None:
             if len(self._buckets) >= _MAX_CLIENTS:
                 self._buckets.pop(next(iter(self._buckets)))
-            bucket = self._buckets[limit.scope] = TokenBucket(full, now_ms)
-        return bucket.take(amount, limit.per_s, full, now_ms, strict=strict)
+            bucket = self._buckets[limit.scope] = TokenBucket(capacity, now_ms)
+        return bucket.take(amount, limit.per_s, capacity, now_ms, strict=strict)
 
     def debt_ms(self, session: Session, client_id: str | None) -> int:
         """Return how long the client's mutation token bucket remains in debt."""

@@ -34,6 +34,7 @@ _BITS: Final = {QuotaType.PRODUCED: 1, QuotaType.FETCHED: 2, QuotaType.REQUESTS:
 _FETCH_WITHOUT_REPLICA = 15
 _ERROR_BYTES: Final = 2
 _PERCENT_OF_A_SECOND: Final = 100.0
+_Pending = Coroutine[Any, Any, Reply | None]
 
 
 class RequestThrottler:
@@ -41,12 +42,12 @@ class RequestThrottler:
 
     def __init__(self, serve: FrameHandler, quotas: ClientQuotaManager, counters: Counters, slow: DiskThrottle) -> None:
         self._serve = serve
-        self._slow = slow
+        self._disk_throttle = slow
         self._quotas = quotas
         self._counters = counters
 
     def __call__(self, frame: memoryview, connection: Connection) -> HandlerResult:
-        if not self._quotas.any and not self._slow.enabled:
+        if not self._quotas.any and not self._disk_throttle.enabled:
             return self._serve(frame, connection)
         header, position = parse_request_header(frame, connection.session)
         if (owed_ms := self._owed_ms(header, connection)) > 0:
@@ -54,14 +55,14 @@ class RequestThrottler:
             return self._serve_later(owed_ms, frame, connection)
         if header.api_key == _FETCH and not frame.readonly and is_served(_FETCH, header.version):
             self._cap_fetch_size(header, frame, position)
-        used = _Used(header, connection, len(frame), self._debt_ms(header))
+        usage = _Usage(header, connection, len(frame), self._debt_ms(header))
         started_s = perf_counter()
-        answer = self._serve(frame, connection)
-        used.time_s = perf_counter() - started_s
-        used.slow_ms = self._slow.take_delay_ms()
-        if answer is None or isinstance(answer, (bytes, list)):
-            return self._finish(used, answer)
-        return _Timed(answer, used, self._finish)
+        result = self._serve(frame, connection)
+        usage.time_s = perf_counter() - started_s
+        usage.disk_ms = self._disk_throttle.take_delay_ms()
+        if result is None or isinstance(result, (bytes, list)):
+            return self._finish(usage, result)
+        return _Timed(result, usage, self._finish)
 
     def _owed_ms(self, header: RequestHeader, connection: Connection) -> int:
         """Return the throttle time left over from the client's other connections. Checked once per quota type."""
@@ -76,8 +77,8 @@ class RequestThrottler:
         self._counters.throttled += 1
         self._counters.throttled_ms += owed_ms
         await asyncio.sleep(owed_ms / 1000)
-        answer = self(frame, connection)
-        return await answer if asyncio.iscoroutine(answer) else answer
+        result = self(frame, connection)
+        return await result if asyncio.iscoroutine(result) else result
 
     def _debt_ms(self, header: RequestHeader) -> int:
         """Return the mutation quota debt if this API can create or delete partitions."""
@@ -93,38 +94,38 @@ class RequestThrottler:
         if max_bytes > quota_bytes:
             _LIMITS.pack_into(frame, offset, min(min_bytes, quota_bytes), quota_bytes)
 
-    def _finish(self, used: "_Used", reply: Reply | None) -> Reply | None:
-        header = used.header
+    def _finish(self, usage: "_Usage", reply: Reply | None) -> Reply | None:
+        header = usage.header
         key, client = header.api_key, (header.session, header.client_id)
         throttle_ms = 0
         if key == _PRODUCE:
-            throttle_ms = max(used.slow_ms, self._quotas.record(QuotaType.PRODUCED, used.received_bytes, *client))
+            throttle_ms = max(usage.disk_ms, self._quotas.record(QuotaType.PRODUCED, usage.received_bytes, *client))
         elif key == _FETCH and reply is not None:
             throttle_ms = self._quotas.record(QuotaType.FETCHED, _size_bytes(reply), *client)
         elif key in STRICT_FROM:
-            throttle_ms = self._mutation_throttle_ms(used)
+            throttle_ms = self._mutation_throttle_ms(usage)
         if key != _API_VERSIONS:
-            throttle_ms = max(
-                throttle_ms, self._quotas.record(QuotaType.REQUESTS, used.time_s * _PERCENT_OF_A_SECOND, *client)
-            )
+            percentage = usage.time_s * _PERCENT_OF_A_SECOND
+            throttle_ms = max(throttle_ms, self._quotas.record(QuotaType.REQUESTS, percentage, *client))
         if throttle_ms == 0:
             return reply
         self._counters.throttled += 1
         self._counters.throttled_ms += throttle_ms
-        used.connection.pause(throttle_ms / 1000)
+        usage.connection.pause(throttle_ms / 1000)
         return reply if reply is None else with_throttle_time(key, header.version, reply, throttle_ms)
 
-    def _mutation_throttle_ms(self, used: "_Used") -> int:
-        """Return the debt that rejected a strict request, or else the debt after it; for Metadata, only if it grew."""
-        header = used.header
+    def _mutation_throttle_ms(self, usage: "_Usage") -> int:
+        """Return the throttle time of the mutation quota. A version that can be rejected gets the debt from before the
+        request, and an older one the debt after it. Metadata is throttled only if it created topics."""
+        header = usage.header
         if header.version >= STRICT_FROM[header.api_key]:
-            return used.debt_ms
+            return usage.debt_ms
         debt_ms = self._debt_ms(header)
-        return debt_ms if header.api_key != ApiKey.METADATA or debt_ms > used.debt_ms else 0
+        return debt_ms if header.api_key != ApiKey.METADATA or debt_ms > usage.debt_ms else 0
 
 
 @dataclass(slots=True)
-class _Used:
+class _Usage:
     """The resources that one request has used so far."""
 
     header: RequestHeader
@@ -132,36 +133,31 @@ class _Used:
     received_bytes: int
     debt_ms: int
     time_s: float = 0.0
-    slow_ms: int = 0
+    disk_ms: int = 0
     """The throttle time imposed because a disk that it wrote to is low on space."""
 
 
 class _Timed(Coroutine[Any, Any, Reply | None]):
     """Wraps a handler coroutine and measures the time that it runs, excluding the time that it is suspended."""
 
-    __slots__ = ("_answer", "_done", "_used")
+    __slots__ = ("_done", "_pending", "_usage")
 
-    def __init__(
-        self,
-        answer: Coroutine[Any, Any, Reply | None],
-        used: _Used,
-        done: Callable[[_Used, Reply | None], Reply | None],
-    ) -> None:
-        self._answer, self._used, self._done = answer, used, done
+    def __init__(self, result: _Pending, usage: _Usage, done: Callable[[_Usage, Reply | None], Reply | None]) -> None:
+        self._pending, self._usage, self._done = result, usage, done
 
     def send(self, value: Any) -> Any:
-        return self._step(self._answer.send, value)
+        return self._step(self._pending.send, value)
 
     def throw(self, *error: Any) -> Any:
-        return self._step(self._answer.throw, *error)
+        return self._step(self._pending.throw, *error)
 
     def close(self) -> None:
-        self._answer.close()
+        self._pending.close()
 
     @property
-    def cr_await(self) -> Coroutine[Any, Any, Reply | None]:
-        """The wrapped coroutine, under the attribute that code inspecting a chain of coroutines follows."""
-        return self._answer
+    def cr_await(self) -> _Pending:
+        """Expose the wrapped coroutine as native coroutines do, so that diagnostics can follow the await chain."""
+        return self._pending
 
     def __await__(self) -> Generator[Any, Any, Reply | None]:
         return self  # `await` only needs an iterator with `send` and `throw`
@@ -177,11 +173,11 @@ class _Timed(Coroutine[Any, Any, Reply | None]):
         try:
             return step(*values)
         except StopIteration as end:
-            self._used.time_s += perf_counter() - started_s
+            self._usage.time_s += perf_counter() - started_s
             started_s = perf_counter()
-            raise StopIteration(self._done(self._used, end.value)) from None
+            raise StopIteration(self._done(self._usage, end.value)) from None
         finally:
-            self._used.time_s += perf_counter() - started_s
+            self._usage.time_s += perf_counter() - started_s
 
 
 def with_throttle_time(api_key: int, version: int, reply: Reply, throttle_ms: int) -> Reply:
@@ -208,10 +204,10 @@ def _throttle_offset(api_key: int, version: int) -> int | None:
         tags = 1 if is_flexible(api_key, version) else 0
         return -_I32.size - tags if version >= 1 else None
     offset = LENGTH_BYTES + _I32.size + (1 if has_flexible_header(api_key, version) else 0)
-    for shape in field_specs(load_response_schema(api_key, version)):
-        if shape.name == "throttle_time":
+    for spec in field_specs(load_response_schema(api_key, version)):
+        if spec.name == "throttle_time":
             return offset
-        if shape.kafka_type != "error_code":
+        if spec.kafka_type != "error_code":
             return None
         offset += _ERROR_BYTES
     return None

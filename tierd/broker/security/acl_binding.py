@@ -9,7 +9,6 @@ from tierd.remote.metadata.acl_quota_files import AclRow
 
 WILDCARD: Final = "*"
 """Matches any host, or any resource when used as a literal name."""
-ANY_PRINCIPAL: Final = "User:*"
 CLUSTER_NAME: Final = "kafka-cluster"
 """The name of the only CLUSTER resource."""
 
@@ -60,27 +59,29 @@ class AclBinding:
     def from_row(cls, row: AclRow) -> "AclBinding":
         """Convert a registry row. Raise ValueError if it holds an unknown enum value."""
         kind, pattern, name, principal, host, operation, permission = row
-        return cls(
-            ResourceType(kind),
-            PatternType(pattern),
-            name,
-            principal,
-            host,
-            Operation(operation),
-            PermissionType(permission),
-        )
+        resource = ResourceType(kind), PatternType(pattern), name
+        return cls(*resource, principal, host, Operation(operation), PermissionType(permission))
 
     @property
     def row(self) -> AclRow:
-        return (
-            int(self.kind),
-            int(self.pattern),
-            self.name,
-            self.principal,
-            self.host,
-            int(self.operation),
-            int(self.permission),
+        resource = int(self.kind), int(self.pattern), self.name
+        return (*resource, self.principal, self.host, int(self.operation), int(self.permission))
+
+    def validate(self) -> str | None:
+        """Return Kafka's error message if the binding is invalid, otherwise None."""
+        kind, pattern = self.kind, self.pattern
+        if kind is ResourceType.CLUSTER and self.name != CLUSTER_NAME:
+            return f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}"
+        no_colon = "no colon is present separating the principal type from the principal name"
+        checks = (
+            (not self.name, "Invalid empty resource name"),
+            (kind <= ResourceType.ANY, f"Invalid resourceType {kind.name}"),
+            (pattern not in (PatternType.LITERAL, PatternType.PREFIXED), f"Invalid patternType {pattern.name}"),
+            (self.operation <= Operation.ANY, f"Invalid operation {self.operation.name}"),
+            (self.permission <= PermissionType.ANY, f"Invalid permissionType {self.permission.name}"),
+            (":" not in self.principal, f"Could not parse principal from `{self.principal}` ({no_colon})"),
         )
+        return next((message for failed, message in checks if failed), None)
 
     def __str__(self) -> str:
         return (
@@ -128,24 +129,3 @@ class AclFilter:
         if self.pattern is not PatternType.MATCH:
             return False
         return acl.name == WILDCARD if acl.pattern is PatternType.LITERAL else self.name.startswith(acl.name)
-
-
-def validate_acl(acl: AclBinding) -> str | None:
-    """Return Kafka's error message if the binding is invalid, otherwise None."""
-    checks = (
-        (
-            acl.kind is ResourceType.CLUSTER and acl.name != CLUSTER_NAME,
-            f"The only valid name for the CLUSTER resource is {CLUSTER_NAME}",
-        ),
-        (not acl.name, "Invalid empty resource name"),
-        (acl.kind <= ResourceType.ANY, f"Invalid resourceType {acl.kind.name}"),
-        (acl.pattern not in (PatternType.LITERAL, PatternType.PREFIXED), f"Invalid patternType {acl.pattern.name}"),
-        (acl.operation <= Operation.ANY, f"Invalid operation {acl.operation.name}"),
-        (acl.permission <= PermissionType.ANY, f"Invalid permissionType {acl.permission.name}"),
-        (
-            ":" not in acl.principal,
-            f"Could not parse principal from `{acl.principal}` (no colon is present separating the principal type "
-            "from the principal name)",
-        ),
-    )
-    return next((message for failed, message in checks if failed), None)

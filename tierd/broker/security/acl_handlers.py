@@ -8,15 +8,9 @@ from typing import Any, TypeVar
 
 from tierd.base.errors import DiskFull
 from tierd.broker.common.acl_operations import Operation
+from tierd.broker.common.coordinator_ports import Fields
 from tierd.broker.common.handler_types import ControlHandler
-from tierd.broker.security.acl_binding import (
-    AclBinding,
-    AclFilter,
-    PatternType,
-    PermissionType,
-    ResourceType,
-    validate_acl,
-)
+from tierd.broker.security.acl_binding import AclBinding, AclFilter, PatternType, PermissionType, ResourceType
 from tierd.broker.security.authorizer import Authorizer, TooManyAcls
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -24,7 +18,6 @@ from tierd.wire.header import RequestHeader
 
 log = logging.getLogger(__name__)
 
-Fields = dict[str, object]
 _Enum = TypeVar("_Enum", ResourceType, PatternType, PermissionType, Operation)
 _NO_AUTHORIZER = "No Authorizer is configured on the broker"
 
@@ -60,7 +53,7 @@ class AclHandlers:
         if self._authorizer is None:
             return {"results": [_result(ErrorCode.SECURITY_DISABLED, _NO_AUTHORIZER)] * len(request.creations)}
         acls = [_acl(row) for row in request.creations]
-        problems = [validate_acl(acl) for acl in acls]
+        problems = [acl.validate() for acl in acls]
         valid = [acl for acl, reason in zip(acls, problems, strict=True) if reason is None]
         code, message = ErrorCode.NONE, None
         try:
@@ -70,21 +63,15 @@ class AclHandlers:
         except (DiskFull, OSError) as error:
             log.error("cannot create ACLs", extra={"why": str(error)})
             code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
-        return {
-            "results": [
-                _result(code, message) if reason is None else _result(ErrorCode.INVALID_REQUEST, reason)
-                for reason in problems
-            ]
-        }
+        rows = [_result(ErrorCode.INVALID_REQUEST, reason) if reason else _result(code, message) for reason in problems]
+        return {"results": rows}
 
     async def delete(self, header: RequestHeader, request: Any) -> Fields:
         if self._authorizer is None:
             return {"filter_results": [_result(ErrorCode.SECURITY_DISABLED, _NO_AUTHORIZER)] * len(request.filters)}
         filters = [_filter(row) for row in request.filters]
         try:
-            deleted = iter(
-                await self._authorizer.remove([acl_filter for acl_filter in filters if not acl_filter.unknown])
-            )
+            deleted = iter(await self._authorizer.remove([item for item in filters if not item.unknown]))
         except (DiskFull, OSError) as error:
             log.error("cannot delete ACLs", extra={"why": str(error)})
             return {"filter_results": [_result(ErrorCode.KAFKA_STORAGE_ERROR, str(error))] * len(filters)}

@@ -7,21 +7,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.acl_binding import (
-    ANY_PRINCIPAL,
-    WILDCARD,
-    AclBinding,
-    PatternType,
-    PermissionType,
-    ResourceType,
-)
+from tierd.broker.security.acl_binding import WILDCARD, AclBinding, PatternType, PermissionType, ResourceType
 
 _IMPLIED = {
     Operation.DESCRIBE: frozenset({Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER}),
     Operation.DESCRIBE_CONFIGS: frozenset({Operation.ALTER_CONFIGS}),
 }
-"""The operations whose ALLOW also allows the key. A DENY of them does not deny it."""
-
+"""Maps an operation to those that imply it. Only ALLOW is implied: denying READ does not deny DESCRIBE."""
+_ANY_PRINCIPAL = "User:*"
 _PROBE_NAME = "hardcode"
 """The resource name that Kafka's authorizeByResourceType probes."""
 
@@ -72,17 +65,17 @@ class AclIndex:
         self._allow_without = allow_without
         self._by_kind: dict[ResourceType, _TypeIndex] = defaultdict(_TypeIndex)
         for acl in acls:
-            rules = self._by_kind[acl.kind]
-            (rules.literal if acl.pattern is PatternType.LITERAL else rules.prefixed)[acl.name].append(acl)
-        for rules in self._by_kind.values():
-            rules.lengths = sorted({len(prefix) for prefix in rules.prefixed})
+            index = self._by_kind[acl.kind]
+            (index.literal if acl.pattern is PatternType.LITERAL else index.prefixed)[acl.name].append(acl)
+        for index in self._by_kind.values():
+            index.lengths = sorted({len(prefix) for prefix in index.prefixed})
 
     def decide(self, request: AccessRequest) -> Decision:
         """Evaluate a request. A DENY takes precedence over any ALLOW."""
-        allowed, any_rule = None, False
-        rules = self._by_kind.get(request.kind)
-        for acl in rules.matching(request.name) if rules is not None else ():
-            any_rule = True
+        allowed, has_acls = None, False
+        index = self._by_kind.get(request.kind)
+        for acl in index.matching(request.name) if index is not None else ():
+            has_acls = True
             if not _applies(acl, request):
                 continue
             if acl.permission is PermissionType.DENY:
@@ -90,7 +83,7 @@ class AclIndex:
             allowed = allowed or acl
         if allowed is not None:
             return Decision(True, allowed)
-        return Decision(self._allow_without and not any_rule, None)
+        return Decision(self._allow_without and not has_acls, None)
 
     def decide_any(self, principal: str, host: str, operation: Operation, kind: ResourceType) -> bool:
         """Return whether the operation may be allowed on at least one resource of this type.
@@ -116,17 +109,17 @@ class AclIndex:
         return any(not _is_overridden(acl, literal, prefixes) for acl in allowed)
 
     def _of_type(self, kind: ResourceType) -> Iterator[AclBinding]:
-        rules = self._by_kind.get(kind)
-        if rules is not None:
-            for by_name in (rules.literal, rules.prefixed):
+        index = self._by_kind.get(kind)
+        if index is not None:
+            for by_name in (index.literal, index.prefixed):
                 for acls in by_name.values():
                     yield from acls
 
 
 def _matches_client(acl: AclBinding, principal: str, host: str) -> bool:
-    return acl.principal in (principal, ANY_PRINCIPAL) and (
-        acl.host in (WILDCARD, host) or acl.host in address_forms(host)
-    )
+    if acl.principal not in (principal, _ANY_PRINCIPAL):
+        return False
+    return acl.host in (WILDCARD, host) or acl.host in address_forms(host)
 
 
 @functools.lru_cache(10_000)

@@ -53,7 +53,7 @@ class AccessBackup:
             await self.step()
 
     async def step(self) -> TierdError | None:
-        """Export the rules if they have changed. Returns the error if that fails; the next call retries."""
+        """Back up ACLs and quotas if they have changed. Return the error if that fails; the next call retries."""
         if self._tier.claim.state is not ClaimState.HELD:
             return None
         try:

@@ -3,10 +3,9 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.audit_log import Auditor
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
+from tierd.broker.security.acl_binding import AclBinding
 from tierd.broker.security.api_authorization import Handler, Response
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.header import RequestHeader
@@ -20,16 +19,16 @@ def with_auditing(
     table: Mapping[ApiKey, Handler], audit: Auditor, partitions: PartitionManager
 ) -> dict[ApiKey, Handler]:
     """Return the handler table with auditing added to every administrative API."""
-    watched = {key: _with_audit(table[key], audit, *_AUDITED_APIS[key]) for key in table if key in _AUDITED_APIS}
-    return {**table, **watched, ApiKey.METADATA: _with_auto_create_audit(table[ApiKey.METADATA], audit, partitions)}
+    audited = {key: _with_audit(table[key], audit, *_AUDITED_APIS[key]) for key in table if key in _AUDITED_APIS}
+    return {**table, **audited, ApiKey.METADATA: _with_auto_create_audit(table[ApiKey.METADATA], audit, partitions)}
 
 
-def _with_audit(handler: Handler, audit: Auditor, act: str, read: _Extractor) -> Handler:
+def _with_audit(handler: Handler, audit: Auditor, event: str, read: _Extractor) -> Handler:
     async def handle(header: RequestHeader, request: Any) -> Any:
         response = await handler(header, request)
         if not getattr(request, "validate_only", False):
             for details, code, message in read(request, response):
-                audit.admin_request(header, act, details, code, message)
+                audit.admin_request(header, event, details, code, message)
         return response
 
     return lambda header, request: audit.run_shielded(handle(header, request))
@@ -47,9 +46,9 @@ def _with_auto_create_audit(handler: Handler, audit: Auditor, partitions: Partit
 
     async def handle(header: RequestHeader, request: Any) -> Any:
         absent = {row.name for row in request.topics or () if row.name and partitions.topic(row.name) is None}
-        return await (
-            audit.run_shielded(audit_creation(header, request, absent)) if absent else handler(header, request)
-        )
+        if not absent:
+            return await handler(header, request)
+        return await audit.run_shielded(audit_creation(header, request, absent))
 
     return handle
 
@@ -65,19 +64,14 @@ def _rows(rows: str, label: str, name: str = "name") -> _Extractor:
 
 
 def _configs(request: Any, response: Response) -> Iterator[_Event]:
-    names = {
-        (row.resource_type, row.resource_name): [config.name for config in row.configs] for row in request.resources
-    }
+    names = {(row.resource_type, row.resource_name): [item.name for item in row.configs] for row in request.resources}
     for row in response["responses"]:
-        resource = row["resource_type"], row["resource_name"]
-        details = {
-            "resource": f"{_CONFIG_RESOURCE_TYPES.get(resource[0], resource[0])}:{resource[1]}",
-            "settings": names.get(resource, []),
-        }
+        kind, name = row["resource_type"], row["resource_name"]
+        details = {"resource": f"{_CONFIG_TYPES.get(kind, kind)}:{name}", "settings": names.get((kind, name), [])}
         yield details, row["error_code"], row["error_message"]
 
 
-_CONFIG_RESOURCE_TYPES: Final = {2: "TOPIC", 4: "BROKER", 8: "BROKER_LOGGER", 16: "CLIENT_METRICS", 32: "GROUP"}
+_CONFIG_TYPES: Final = {2: "TOPIC", 4: "BROKER", 8: "BROKER_LOGGER", 16: "CLIENT_METRICS", 32: "GROUP"}
 
 
 def _partitions(topics: str, name: str) -> _Extractor:
@@ -122,10 +116,8 @@ _ACL_FIELDS: Final = ("kind", "pattern", "name", "principal", "host", "operation
 
 def _format_acl(*values: Any) -> str:
     """Format a binding as `AclBinding` does, or as raw values if one of them is not a valid enum value."""
-    kind, pattern, name, principal, host, operation, permission = values
     try:
-        resource = ResourceType(kind), PatternType(pattern), name
-        return str(AclBinding(*resource, principal, host, Operation(operation), PermissionType(permission)))
+        return str(AclBinding.from_row(values))
     except ValueError:
         return str(dict(zip(_ACL_FIELDS, values, strict=True)))
 

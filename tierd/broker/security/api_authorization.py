@@ -12,7 +12,6 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.security.permissions import RequestAuth
 from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 YIELD_EVERY: Final = 500
@@ -22,8 +21,6 @@ Fields = dict[str, Any]
 Response = Mapping[str, Any]
 Proceed = Callable[[Any], Awaitable[Response]]
 """Calls the handler with the given request and the original header."""
-
-
 ApiCheck = Callable[[RequestAuth, Any, Proceed], Awaitable[Response]]
 Handler = Callable[[RequestHeader, Any], Awaitable[Any]]
 
@@ -54,9 +51,3 @@ async def split(rows: Iterable[Any], allowed: Callable[[Any], bool]) -> tuple[li
     async for row in iter_yielding(rows, YIELD_EVERY):
         sides[not allowed(row)].append(row)
     return sides
-
-
-CLUSTER_DENIED: Final = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
-TOPIC_DENIED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-GROUP_DENIED: Final = ErrorCode.GROUP_AUTHORIZATION_FAILED
-TRANSACTION_DENIED: Final = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED

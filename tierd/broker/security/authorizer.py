@@ -40,12 +40,12 @@ class Authorizer:
         self._allow_without = allow_without
         self._on_denied = tell
         self._changing = asyncio.Lock()
-        self._ongoing = BackgroundTasks()
+        self._tasks = BackgroundTasks()
         self.acls: frozenset[AclBinding] = frozenset(map(AclBinding.from_row, registry.acls()))
         self._by_session: dict[Session, ClientPermissions] = {}
         self._by_session_id: dict[int, tuple[Session, ClientPermissions]] = {}
         """Keyed by `id(session)`, which is faster than hashing it. Holding the session prevents reuse of its id."""
-        self._rules = self._build_index(self.acls)
+        self._index = self._build_index(self.acls)
 
     def permissions(self, session: Session) -> ClientPermissions:
         """Return the session's permissions under the current ACLs."""
@@ -58,10 +58,8 @@ class Authorizer:
             self._clear_cache()
         permissions = self._by_session.get(session)
         if permissions is None:
-            is_super_user = session.principal in self._super_users
-            permissions = self._by_session[session] = ClientPermissions(
-                self._rules, session, is_super_user=is_super_user
-            )
+            permissions = ClientPermissions(self._index, session, is_super_user=session.principal in self._super_users)
+            self._by_session[session] = permissions
         self._by_session_id[id(session)] = session, permissions
         return permissions
 
@@ -78,20 +76,18 @@ class Authorizer:
 
     async def add(self, acls: Collection[AclBinding]) -> None:
         """Create ACLs. May raise TooManyAcls, DiskFull or OSError."""
-        await self._ongoing.run_shielded(self._add(acls))
+        await self._tasks.run_shielded(self._add(acls))
 
     async def _add(self, acls: Collection[AclBinding]) -> None:
         async with self._changing:
             new = frozenset(acls) - self.acls
             if len(self.acls) + len(new) > MAX_ACLS:
-                raise TooManyAcls(
-                    f"the broker is limited to {MAX_ACLS} ACLs; delete unused ones or use prefixed patterns"
-                )
+                raise TooManyAcls(f"the limit of {MAX_ACLS} ACLs is reached; delete unused ones or use prefixes")
             await self._change(new, frozenset())
 
     async def remove(self, filters: Sequence[AclFilter]) -> list[list[AclBinding]]:
         """Delete the matching ACLs and return them per filter. May raise DiskFull or OSError."""
-        return await self._ongoing.run_shielded(self._remove(filters))
+        return await self._tasks.run_shielded(self._remove(filters))
 
     async def _remove(self, filters: Sequence[AclFilter]) -> list[list[AclBinding]]:
         async with self._changing:
@@ -101,7 +97,7 @@ class Authorizer:
 
     async def close(self) -> None:
         """Wait for changes in progress."""
-        await self._ongoing.drain()
+        await self._tasks.drain()
 
     async def _change(self, new: frozenset[AclBinding], removed: frozenset[AclBinding]) -> None:
         if not new and not removed:
@@ -109,7 +105,7 @@ class Authorizer:
         rows = [acl.row for acl in new], [acl.row for acl in removed]
         await asyncio.to_thread(self._registry.change_acls, *rows)
         acls = (self.acls | new) - removed
-        self._rules = await asyncio.to_thread(self._build_index, acls)
+        self._index = await asyncio.to_thread(self._build_index, acls)
         self.acls = acls
         self._clear_cache()
 

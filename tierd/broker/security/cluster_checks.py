@@ -3,9 +3,9 @@
 from typing import Any
 
 from tierd.broker.common.acl_operations import Operation
-from tierd.broker.security.api_authorization import CLUSTER_DENIED, ApiCheck, Fields, Proceed, Response
-from tierd.broker.security.permissions import RequestAuth
-from tierd.broker.security.topic_checks import cluster_operations
+from tierd.broker.security.api_authorization import ApiCheck, Fields, Proceed, Response
+from tierd.broker.security.permissions import CLUSTER_DENIED, RequestAuth
+from tierd.broker.security.topic_checks import cluster_operations, denied_rows
 from tierd.wire.api_versions import ApiKey
 
 _DENIED: Fields = {"error_code": CLUSTER_DENIED, "error_message": "Cluster authorization failed."}
@@ -91,9 +91,8 @@ async def alter_replica_log_dirs(auth: RequestAuth, request: Any, proceed: Proce
 async def elect_leaders(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER):
         return await proceed(request)
-    denied = {"error_code": CLUSTER_DENIED, "error_message": _DENIED["error_message"]}
     rows = [
-        {"topic": row.topic, "partition_result": [{"partition_id": n, **denied} for n in row.partitions]}
+        {"topic": row.topic, "partition_result": [{"partition_id": n, **_DENIED} for n in row.partitions]}
         for row in request.topic_partitions or ()
     ]
     return {"error_code": CLUSTER_DENIED, "replica_election_results": rows}
@@ -102,15 +101,7 @@ async def elect_leaders(auth: RequestAuth, request: Any, proceed: Proceed) -> Re
 async def alter_reassignments(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER):
         return await proceed(request)
-    rows = [
-        {
-            "name": topic.name,
-            "partitions": [
-                {"partition_index": part.partition_index, "error_code": CLUSTER_DENIED} for part in topic.partitions
-            ],
-        }
-        for topic in request.topics
-    ]
+    rows = [denied_rows(topic, CLUSTER_DENIED) for topic in request.topics]
     return {**_DENIED, "responses": rows}
 
 

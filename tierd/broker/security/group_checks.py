@@ -3,19 +3,11 @@
 from typing import Any
 
 from tierd.broker.common.acl_operations import GROUP_OPERATION_TYPES, Operation
+from tierd.broker.common.coordinator_ports import NO_OFFSET
 from tierd.broker.security.acl_binding import ResourceType
-from tierd.broker.security.api_authorization import (
-    GROUP_DENIED,
-    TOPIC_DENIED,
-    TRANSACTION_DENIED,
-    ApiCheck,
-    Fields,
-    Proceed,
-    Response,
-    split,
-    with_fields,
-)
-from tierd.broker.security.permissions import RequestAuth
+from tierd.broker.security.api_authorization import ApiCheck, Fields, Proceed, Response, split, with_fields
+from tierd.broker.security.permissions import GROUP_DENIED, TOPIC_DENIED, TXN_DENIED, RequestAuth
+from tierd.broker.security.topic_checks import denied_rows
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -51,7 +43,7 @@ async def find_coordinator(auth: RequestAuth, request: Any, proceed: Proceed) ->
             return auth.group(Operation.DESCRIBE, key)
         return kind != _TRANSACTION_KEY or auth.transaction(Operation.DESCRIBE, key)
 
-    error = GROUP_DENIED if kind == _GROUP_KEY else TRANSACTION_DENIED
+    error = GROUP_DENIED if kind == _GROUP_KEY else TXN_DENIED
     denied = {"error_code": error, "error_message": None, **_NO_NODE}
     if auth.header.version < 4:
         return await proceed(request) if allowed(request.key) else denied
@@ -87,16 +79,11 @@ async def commit_readable_topics(auth: RequestAuth, request: Any, proceed: Proce
     return {**response, "topics": [*response["topics"], *(denied_rows(topic, TOPIC_DENIED) for topic in rejected)]}
 
 
-def denied_rows(topic: Any, error: ErrorCode) -> Fields:
-    rows = [{"partition_index": part.partition_index, "error_code": error} for part in topic.partitions]
-    return {"name": topic.name, "partitions": rows}
-
-
 async def fetch(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.header.version < 8:
         if not auth.group(Operation.DESCRIBE, request.group_id):
-            visible = _no_offsets(request, GROUP_DENIED)
-            return visible if auth.header.version < _GROUP_ERROR_VERSION else {**visible, "topics": ()}
+            denial = _no_offsets(request, GROUP_DENIED)
+            return denial if auth.header.version < _GROUP_ERROR_VERSION else {**denial, "topics": ()}
         allowed, rejected = await _split_topics(auth, request.topics)
         response = await proceed(with_fields(request, topics=allowed))
         return _filter_topics(auth, response, rejected)
@@ -104,9 +91,8 @@ async def fetch(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     checked = [(group, *await _split_topics(auth, group.topics)) for group in groups]
     permitted = tuple(with_fields(group, topics=allowed) for group, allowed, _ in checked)
     response = await proceed(with_fields(request, groups=permitted))
-    rows = [
-        _filter_topics(auth, row, rejected) for row, (_, _, rejected) in zip(response["groups"], checked, strict=True)
-    ]
+    results = zip(response["groups"], checked, strict=True)
+    rows = [_filter_topics(auth, row, rejected) for row, (_, _, rejected) in results]
     rows += ({**_no_offsets(group, GROUP_DENIED), "topics": (), "group_id": group.group_id} for group in denied)
     return {**response, "groups": rows}
 
@@ -123,34 +109,19 @@ def _filter_topics(auth: RequestAuth, response: Response, rejected: list[Any]) -
     if response["error_code"]:
         return response
     visible = [row for row in response["topics"] if auth.topic(Operation.DESCRIBE, row["name"], quiet=True)]
-    return {**response, "topics": [*visible, *(_denied_offsets(topic, TOPIC_DENIED) for topic in rejected)]}
+    return {**response, "topics": [*visible, *(denied_rows(topic, TOPIC_DENIED, **NO_OFFSET) for topic in rejected)]}
 
 
 def _no_offsets(group: Any, error: ErrorCode) -> Fields:
-    return {"topics": [_denied_offsets(topic, error) for topic in group.topics or ()], "error_code": error}
-
-
-def _denied_offsets(topic: Any, error: ErrorCode) -> Fields:
-    rows = [
-        {
-            "partition_index": index,
-            "committed_offset": -1,
-            "committed_leader_epoch": -1,
-            "metadata": "",
-            "error_code": error,
-        }
-        for index in topic.partition_indexes
-    ]
-    return {"name": topic.name, "partitions": rows}
+    return {"topics": [denied_rows(topic, error, **NO_OFFSET) for topic in group.topics or ()], "error_code": error}
 
 
 async def list_groups(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     response = await proceed(request)
     if response["error_code"] or auth.cluster(Operation.DESCRIBE, quiet=True):
         return response
-    visible, _ = await split(
-        response["groups"], lambda row: auth.group(Operation.DESCRIBE, row["group_id"], quiet=True)
-    )
+    rows = response["groups"]
+    visible, _ = await split(rows, lambda row: auth.group(Operation.DESCRIBE, row["group_id"], quiet=True))
     return {**response, "groups": visible}
 
 
@@ -163,12 +134,8 @@ async def describe(auth: RequestAuth, request: Any, proceed: Proceed) -> Respons
 
 
 def _with_operations(auth: RequestAuth, row: Fields) -> Fields:
-    return {
-        **row,
-        "authorized_operations": auth.permissions.operation_bits(
-            GROUP_OPERATION_TYPES, ResourceType.GROUP, row["group_id"]
-        ),
-    }
+    bits = auth.permissions.operation_bits(GROUP_OPERATION_TYPES, ResourceType.GROUP, row["group_id"])
+    return {**row, "authorized_operations": bits}
 
 
 async def delete(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:

@@ -8,6 +8,7 @@ from tierd.broker.common.acl_operations import Operation, operation_bits
 from tierd.broker.common.audit_log import Denial
 from tierd.broker.security.acl_binding import CLUSTER_NAME, ResourceType
 from tierd.broker.security.acl_index import AccessRequest, AclIndex, Decision
+from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 _MAX_DECISIONS: Final = 10_000
@@ -16,12 +17,17 @@ _MAX_NAME_LENGTH: Final = 249
 """Longer resource names are not cached. No topic has one, but a client can still send it."""
 _SUPER_USER: Final = Decision(True, None)
 
+CLUSTER_DENIED: Final = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+TOPIC_DENIED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+GROUP_DENIED: Final = ErrorCode.GROUP_AUTHORIZATION_FAILED
+TXN_DENIED: Final = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+
 
 class ClientPermissions:
     """A cache of one client's decisions. Do not keep it beyond a request: it is replaced when ACLs change."""
 
-    def __init__(self, rules: AclIndex, session: Session, *, is_super_user: bool) -> None:
-        self._rules = rules
+    def __init__(self, acls: AclIndex, session: Session, *, is_super_user: bool) -> None:
+        self._acls = acls
         self._principal = str(session.principal)
         self._host = session.host
         self._is_super_user = is_super_user
@@ -38,7 +44,7 @@ class ClientPermissions:
         if decision is None:
             if len(self._decisions) >= _MAX_DECISIONS:
                 self._decisions.clear()
-            decision = self._rules.decide(AccessRequest(self._principal, self._host, operation, kind, name))
+            decision = self._acls.decide(AccessRequest(self._principal, self._host, operation, kind, name))
             if len(name) <= _MAX_NAME_LENGTH:
                 self._decisions[key] = decision
         return decision
@@ -56,7 +62,7 @@ class ClientPermissions:
 
     def may_any(self, operation: Operation, kind: ResourceType) -> bool:
         """Return whether *operation* is allowed on at least one resource of this type."""
-        return self._is_super_user or self._rules.decide_any(self._principal, self._host, operation, kind)
+        return self._is_super_user or self._acls.decide_any(self._principal, self._host, operation, kind)
 
     def operation_bits(self, operations: Iterable[Operation], kind: ResourceType, name: str = CLUSTER_NAME) -> int:
         """Return the allowed *operations* as the authorized-operations bit field of a response."""
@@ -76,17 +82,17 @@ class RequestAuth:
 
     __slots__ = ("_on_denied", "header", "permissions")
 
-    def __init__(self, header: RequestHeader, rights: ClientPermissions, on_denied: Callable[[Denial], None]) -> None:
+    def __init__(self, header: RequestHeader, client: ClientPermissions, on_denied: Callable[[Denial], None]) -> None:
         self.header = header
-        self.permissions = rights
+        self.permissions = client
         self._on_denied = on_denied
 
     def may(self, operation: Operation, kind: ResourceType, name: str, *, quiet: bool = False) -> bool:
         """With *quiet*, do not report a denial: the client did not name the resource, or another ACL may suffice."""
-        verdict = self.permissions.decide(operation, kind, name)
-        if not verdict.allowed and not quiet:
-            self._on_denied(Denial(self.header, operation, kind, name, verdict.acl))
-        return verdict.allowed
+        decision = self.permissions.decide(operation, kind, name)
+        if not decision.allowed and not quiet:
+            self._on_denied(Denial(self.header, operation, kind, name, decision.acl))
+        return decision.allowed
 
     def may_write(self, topic: str) -> bool:
         """Authorize a write to *topic*. On the hot path, where it is allowed, this is a single cache lookup."""

@@ -11,11 +11,11 @@ from tierd.wire.produce import ProduceRequest
 from tierd.wire.produce_fast_path import ProduceTemplate
 
 
-def may_write(permissions: ClientPermissions, shape: ProduceTemplate) -> bool:
-    """Return whether a fast path request of this shape is fully authorized."""
-    if not permissions.may_write(shape.topic):
+def may_write(permissions: ClientPermissions, template: ProduceTemplate) -> bool:
+    """Return whether a fast path request with this template is fully authorized."""
+    if not permissions.may_write(template.topic):
         return False
-    name = shape.transactional_id
+    name = template.transactional_id
     return name is None or permissions.may(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, name)
 
 

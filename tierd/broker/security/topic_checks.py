@@ -1,6 +1,7 @@
 """Authorization checks for the APIs that name topics: metadata, creation and deletion, configs and offsets."""
 
-from collections.abc import Callable, Iterable
+import functools
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -9,22 +10,12 @@ from tierd.broker.common.acl_operations import CLUSTER_OPERATION_TYPES, TOPIC_OP
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.security.acl_binding import ResourceType
-from tierd.broker.security.api_authorization import (
-    CLUSTER_DENIED,
-    GROUP_DENIED,
-    TOPIC_DENIED,
-    YIELD_EVERY,
-    ApiCheck,
-    Fields,
-    Proceed,
-    Response,
-    split,
-    with_fields,
-)
-from tierd.broker.security.permissions import RequestAuth
+from tierd.broker.security.api_authorization import YIELD_EVERY, ApiCheck, Fields, Proceed, Response, split, with_fields
+from tierd.broker.security.permissions import CLUSTER_DENIED, GROUP_DENIED, TOPIC_DENIED, RequestAuth
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
+NO_TOPIC_CONFIG: Final[Fields] = {"num_partitions": -1, "replication_factor": -1, "configs": ()}
 _DENIED_TOPIC: Final[Fields] = {"error_code": TOPIC_DENIED, "topic_id": None, "is_internal": False, "partitions": ()}
 _TOPIC_CONFIG, _GROUP_CONFIG = 2, 32
 """Config resource types with their own ACLs. All other types are authorized against the cluster."""
@@ -56,12 +47,10 @@ class TopicChecks:
             ApiKey.DESCRIBE_CONFIGS: config_check(Operation.DESCRIBE_CONFIGS, "results", {"configs": ()}),
             ApiKey.ALTER_CONFIGS: config_check(Operation.ALTER_CONFIGS, "responses", {}),
             ApiKey.INCREMENTAL_ALTER_CONFIGS: config_check(Operation.ALTER_CONFIGS, "responses", {}),
-            ApiKey.LIST_OFFSETS: partition_check(describe, _index, {"offset": -1, "timestamp": -1, "leader_epoch": -1}),
+            ApiKey.LIST_OFFSETS: partition_check(describe, {"offset": -1, "timestamp": -1, "leader_epoch": -1}),
             ApiKey.OFFSET_FOR_LEADER_EPOCH: offset_for_leader_epoch,
-            ApiKey.DELETE_RECORDS: partition_check(delete, _index, {"low_watermark": -1}),
-            ApiKey.DESCRIBE_PRODUCERS: partition_check(
-                read, _itself, {"error_message": None}, rows="partition_indexes"
-            ),
+            ApiKey.DELETE_RECORDS: partition_check(delete, {"low_watermark": -1}),
+            ApiKey.DESCRIBE_PRODUCERS: partition_check(read, {"error_message": None}),
         }
 
     async def metadata(self, auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
@@ -78,11 +67,10 @@ class TopicChecks:
                 else:
                     rejected.append(denial)
             permitted = with_fields(request, topics=tuple(allowed))
-        response = (
-            dict(await proceed(permitted))
-            if all_topics or version or permitted.topics
-            else await self._without_topics(request, proceed)
-        )
+        if all_topics or version or permitted.topics:
+            response = dict(await proceed(permitted))
+        else:  # in version 0 an empty list means all topics, so request a dummy topic and drop it
+            response = {**await proceed(with_fields(request, topics=(_TopicEntry(""),))), "topics": []}
         visible = response["topics"]
         if all_topics:
             visible, _ = await split(visible, lambda row: auth.topic(Operation.DESCRIBE, row["name"], quiet=True))
@@ -90,12 +78,8 @@ class TopicChecks:
             visible = await _with_operations(auth, visible)
         if getattr(request, "include_cluster_authorized_operations", False):
             response["cluster_authorized_operations"] = cluster_operations(auth)
-        return {**response, "topics": [*visible, *unique(rejected)]}
-
-    async def _without_topics(self, request: Any, proceed: Proceed) -> Fields:
-        """Return metadata without topics. Version 0 cannot request that, since an empty list means all topics."""
-        response = dict(await proceed(with_fields(request, topics=(_TopicEntry(""),))))
-        return {**response, "topics": []}
+        unique = {(row["name"], row["topic_id"]): row for row in rejected}
+        return {**response, "topics": [*visible, *unique.values()]}
 
     def _metadata_denial(self, auth: RequestAuth, request: Any, row: Any) -> Fields | None:
         topic_id, name = getattr(row, "topic_id", None), row.name
@@ -168,31 +152,18 @@ class TopicChecks:
 
 async def _with_operations(auth: RequestAuth, rows: Iterable[Fields]) -> list[Fields]:
     """Add the authorized operations to each topic, except to unknown topic ids, which have no name."""
+    bits = functools.partial(auth.permissions.operation_bits, TOPIC_OPERATION_TYPES, ResourceType.TOPIC)
     return [
-        {
-            **row,
-            "topic_authorized_operations": auth.permissions.operation_bits(
-                TOPIC_OPERATION_TYPES, ResourceType.TOPIC, row["name"]
-            ),
-        }
-        if row["name"] is not None
-        else row
+        row if row["name"] is None else {**row, "topic_authorized_operations": bits(row["name"])}
         async for row in iter_yielding(rows, YIELD_EVERY // len(TOPIC_OPERATION_TYPES))
     ]
 
 
 def cluster_operations(auth: RequestAuth) -> int:
     """Return the authorized cluster operations, or none if the client may not describe the cluster."""
-    return (
-        auth.permissions.operation_bits(CLUSTER_OPERATION_TYPES, ResourceType.CLUSTER)
-        if auth.cluster(Operation.DESCRIBE)
-        else 0
-    )
-
-
-def unique(rows: list[Fields]) -> list[Fields]:
-    """Remove duplicate topics."""
-    return list({(row["name"], row["topic_id"]): row for row in rows}.values())
+    if not auth.cluster(Operation.DESCRIBE):
+        return 0
+    return auth.permissions.operation_bits(CLUSTER_OPERATION_TYPES, ResourceType.CLUSTER)
 
 
 async def create_topics(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
@@ -202,18 +173,8 @@ async def create_topics(auth: RequestAuth, request: Any, proceed: Proceed) -> Re
     )
     response = await proceed(with_fields(request, topics=tuple(allowed)))
     rows = [_without_config(auth, row) for row in response["topics"]]
-    for name in dict.fromkeys(topic.name for topic in rejected):
-        rows.append(
-            {
-                "name": name,
-                "topic_id": None,
-                "error_code": TOPIC_DENIED,
-                "error_message": "Authorization failed.",
-                "num_partitions": -1,
-                "replication_factor": -1,
-                "configs": (),
-            }
-        )
+    denial = {"topic_id": None, "error_code": TOPIC_DENIED, "error_message": "Authorization failed.", **NO_TOPIC_CONFIG}
+    rows += ({"name": name, **denial} for name in dict.fromkeys(topic.name for topic in rejected))
     return {**response, "topics": rows}
 
 
@@ -221,8 +182,7 @@ def _without_config(auth: RequestAuth, row: Fields) -> Fields:
     """Hide the configs of a created topic unless the client is authorized to describe them."""
     if row["error_code"] or auth.topic(Operation.DESCRIBE_CONFIGS, row["name"], quiet=True):
         return row
-    hidden = {"num_partitions": -1, "replication_factor": -1, "configs": (), "topic_config_error_code": TOPIC_DENIED}
-    return {**row, **hidden}
+    return {**row, **NO_TOPIC_CONFIG, "topic_config_error_code": TOPIC_DENIED}
 
 
 async def create_partitions(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
@@ -266,16 +226,6 @@ def config_check(operation: Operation, results: str, extra: Fields) -> ApiCheck:
     return check
 
 
-def _index(part: Any) -> int:
-    index: int = part.partition_index
-    return index
-
-
-def _itself(part: Any) -> int:
-    index: int = part
-    return index
-
-
 async def offset_for_leader_epoch(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.CLUSTER_ACTION, quiet=True):  # the permission that brokers use
         return await proceed(request)
@@ -289,27 +239,20 @@ async def offset_for_leader_epoch(auth: RequestAuth, request: Any, proceed: Proc
     return {**response, "topics": [*response["topics"], *denied]}
 
 
-def partition_check(
-    operation: Operation, index: Callable[[Any], int], extra: Fields, *, rows: str = "partitions"
-) -> ApiCheck:
-    """Return a check for an API whose request and response both list partitions under `topics`.
-
-    *rows* is the request field that holds the partitions. *extra* holds more fields of a denied partition.
-    """
+def partition_check(operation: Operation, extra: Fields) -> ApiCheck:
+    """Return a check for an API that lists partitions under `topics`. *extra* holds more fields of a denial."""
 
     async def check(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
         allowed, rejected = await split(request.topics, lambda topic: auth.topic(operation, topic.name))
         response = await proceed(with_fields(request, topics=tuple(allowed)))
-        denied = [
-            {
-                "name": topic.name,
-                "partitions": [
-                    {"partition_index": index(part), "error_code": TOPIC_DENIED, **extra}
-                    for part in getattr(topic, rows)
-                ],
-            }
-            for topic in rejected
-        ]
+        denied = [denied_rows(topic, TOPIC_DENIED, **extra) for topic in rejected]
         return {**response, "topics": [*response["topics"], *denied]}
 
     return check
+
+
+def denied_rows(topic: Any, error: ErrorCode, **extra: object) -> Fields:
+    """Fail every partition of a request's *topic*, which lists either partition structures or plain indexes."""
+    is_plain = hasattr(topic, "partition_indexes")
+    indexes = topic.partition_indexes if is_plain else [part.partition_index for part in topic.partitions]
+    return {"name": topic.name, "partitions": [{"partition_index": n, "error_code": error, **extra} for n in indexes]}

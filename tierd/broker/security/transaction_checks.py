@@ -5,20 +5,10 @@ from typing import Any
 from tierd.broker.common.acl_operations import Operation
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.security.acl_binding import ResourceType
-from tierd.broker.security.api_authorization import (
-    CLUSTER_DENIED,
-    GROUP_DENIED,
-    TOPIC_DENIED,
-    TRANSACTION_DENIED,
-    ApiCheck,
-    Fields,
-    Proceed,
-    Response,
-    split,
-    with_fields,
-)
-from tierd.broker.security.group_checks import commit_readable_topics, denied_rows
-from tierd.broker.security.permissions import RequestAuth
+from tierd.broker.security.api_authorization import ApiCheck, Fields, Proceed, Response, split, with_fields
+from tierd.broker.security.group_checks import commit_readable_topics
+from tierd.broker.security.permissions import CLUSTER_DENIED, GROUP_DENIED, TOPIC_DENIED, TXN_DENIED, RequestAuth
+from tierd.broker.security.topic_checks import denied_rows
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -49,7 +39,7 @@ class TransactionChecks:
         topics = request.v3_and_below_topics
         if not auth.transaction(Operation.WRITE, request.v3_and_below_transactional_id):
             return _add_partitions_response(
-                (topic.name, number, TRANSACTION_DENIED) for topic in topics for number in topic.partitions
+                (topic.name, number, TXN_DENIED) for topic in topics for number in topic.partitions
             )
         _, rejected = await split(topics, lambda topic: auth.topic(Operation.WRITE, topic.name))
         denied = {topic.name for topic in rejected}
@@ -81,7 +71,7 @@ async def init(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     """An idempotent producer needs WRITE on any topic, or IDEMPOTENT_WRITE on the cluster."""
     if request.transactional_id is not None:
         if not auth.transaction(Operation.WRITE, request.transactional_id):
-            return {"error_code": TRANSACTION_DENIED, **_NO_PRODUCER}
+            return {"error_code": TXN_DENIED, **_NO_PRODUCER}
         return await proceed(request)
     if auth.permissions.may_any(Operation.WRITE, ResourceType.TOPIC) or auth.cluster(Operation.IDEMPOTENT_WRITE):
         return await proceed(request)
@@ -90,20 +80,20 @@ async def init(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
 
 async def add_offsets(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if not auth.transaction(Operation.WRITE, request.transactional_id):
-        return {"error_code": TRANSACTION_DENIED}
+        return {"error_code": TXN_DENIED}
     return await proceed(request) if auth.group(Operation.READ, request.group_id) else {"error_code": GROUP_DENIED}
 
 
 async def end(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.transaction(Operation.WRITE, request.transactional_id):
         return await proceed(request)
-    return {"error_code": TRANSACTION_DENIED, **_NO_PRODUCER}
+    return {"error_code": TXN_DENIED, **_NO_PRODUCER}
 
 
 async def commit(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     error = ErrorCode.NONE
     if not auth.transaction(Operation.WRITE, request.transactional_id):
-        error = TRANSACTION_DENIED
+        error = TXN_DENIED
     elif not auth.group(Operation.READ, request.group_id):
         error = GROUP_DENIED
     if error:
@@ -114,45 +104,34 @@ async def commit(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
 async def write_markers(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     if auth.cluster(Operation.ALTER, quiet=True) or auth.cluster(Operation.CLUSTER_ACTION):
         return await proceed(request)
-    return {"markers": [_denied_marker(marker) for marker in request.markers]}
-
-
-def _denied_marker(marker: Any) -> Fields:
-    topics = [
-        {
-            "name": topic.name,
-            "partitions": [
-                {"partition_index": index, "error_code": CLUSTER_DENIED} for index in topic.partition_indexes
-            ],
-        }
-        for topic in marker.topics
+    markers = [
+        {"producer_id": marker.producer_id, "topics": [denied_rows(topic, CLUSTER_DENIED) for topic in marker.topics]}
+        for marker in request.markers
     ]
-    return {"producer_id": marker.producer_id, "topics": topics}
+    return {"markers": markers}
 
 
 async def describe(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     allowed, rejected = await split(request.transactional_ids, lambda name: auth.transaction(Operation.DESCRIBE, name))
     response = await proceed(with_fields(request, transactional_ids=tuple(allowed)))
     visible = [_filter_topics(auth, row) for row in response["transaction_states"]]
-    denied = [{"transactional_id": name, "error_code": TRANSACTION_DENIED} for name in rejected]
+    denied = [{"transactional_id": name, "error_code": TXN_DENIED} for name in rejected]
     return {**response, "transaction_states": [*visible, *denied]}
 
 
 def _filter_topics(auth: RequestAuth, row: Fields) -> Fields:
     if row["error_code"]:
         return row
-    return {
-        **row,
-        "topics": [topic for topic in row["topics"] if auth.topic(Operation.DESCRIBE, topic["topic"], quiet=True)],
-    }
+    topics = [topic for topic in row["topics"] if auth.topic(Operation.DESCRIBE, topic["topic"], quiet=True)]
+    return {**row, "topics": topics}
 
 
 async def list_transactions(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
     response = await proceed(request)
     if response["error_code"]:
         return response
+    rows = response["transaction_states"]
     visible, _ = await split(
-        response["transaction_states"],
-        lambda row: auth.transaction(Operation.DESCRIBE, row["transactional_id"], quiet=True),
+        rows, lambda row: auth.transaction(Operation.DESCRIBE, row["transactional_id"], quiet=True)
     )
     return {**response, "transaction_states": visible}

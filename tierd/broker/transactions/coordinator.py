@@ -32,9 +32,7 @@ MARKERS_WAIT_S: Final = 0.1
 """How long EndTxn waits for the markers, so that the next transaction does not get CONCURRENT_TRANSACTIONS."""
 _MARKER_BACKOFF: Final = Backoff(initial_ms=100, max_ms=10_000)
 
-_FINAL_CODES: Final = frozenset(
-    {ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH}
-)
+_FINAL_CODES: Final = {ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH}
 """Marker results that need no retry, as in Kafka. A newer epoch means the transaction has already ended there."""
 
 
@@ -99,9 +97,7 @@ class TransactionCoordinator:
             transactional_id, lambda old, now: state_machine.init(old, producer, timeout_ms, self._fresh_id, now)
         )
         if value.is_prepared:
-            raise TransactionError(
-                ErrorCode.CONCURRENT_TRANSACTIONS, "the transaction of the previous producer is being aborted"
-            )
+            raise TransactionError(ErrorCode.CONCURRENT_TRANSACTIONS, "the previous transaction is being aborted")
         return value.client_identity
 
     async def add(
@@ -224,12 +220,8 @@ class TransactionCoordinator:
     async def step(self) -> None:
         """Abort timed-out transactions and remove expired transactional ids."""
         now_ms = self._clock.now_ms()
-        timed_out_entries = [
-            entry
-            for entry in self._ongoing
-            if entry.value is not None and state_machine.is_timed_out(entry.value, now_ms)
-        ]
-        for entry in timed_out_entries:
+        expired = [entry for entry in self._ongoing if entry.value and state_machine.is_timed_out(entry.value, now_ms)]
+        for entry in expired:
             await self._abort_timed_out(entry.id)
         if self._clock.monotonic_ms() >= self._expiry_due_ms:
             self._expiry_due_ms = self._clock.monotonic_ms() + EXPIRY_MS

@@ -1,7 +1,5 @@
-"""Handlers for InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn, and for listing transactions.
-
-Handlers for DescribeTransactions and ListTransactions.
-"""
+"""Handlers for InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn, DescribeTransactions and
+ListTransactions."""
 
 import logging
 from collections import defaultdict
@@ -10,7 +8,7 @@ from typing import Any, Final
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC, Fields, Handler, TopicLookup
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC, Fields, Handler, TopicLookup, group_by_topic
 from tierd.broker.common.regex import InvalidPattern, Pattern
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.topics.key_partitioner import partition_of
@@ -32,11 +30,21 @@ _BATCHED_VERSION: Final = 4
 """From this version, AddPartitionsToTxn is an inter-broker API that carries several transactions."""
 _TV2_VERSION: Final = 5
 """From this version, EndTxn uses transaction version 2 (KIP-890)."""
+_STATE_NAMES: Final = {
+    State.EMPTY: "Empty",
+    State.ONGOING: "Ongoing",
+    State.PREPARE_COMMIT: "PrepareCommit",
+    State.PREPARE_ABORT: "PrepareAbort",
+    State.COMPLETE_COMMIT: "CompleteCommit",
+    State.COMPLETE_ABORT: "CompleteAbort",
+}
+_KNOWN_STATES: Final = frozenset({*_STATE_NAMES.values(), "PrepareEpochFence", "Dead"})
+"""Valid state filters. Kafka has two more states, which are never reported."""
+_YIELD_EVERY: Final = 32
+"""Transactional ids processed before yielding to the event loop."""
 
 
 class TransactionHandlers:
-    """Each method takes a decoded request of any supported version and returns the fields of its response."""
-
     def __init__(
         self,
         transactions: TransactionCoordinator,
@@ -52,7 +60,6 @@ class TransactionHandlers:
         self._fresh_id = fresh_id
         self._offsets_partitions = offsets_partitions
         self._ids_ready = ids_ready
-        self._listing = TransactionAdminHandlers(transactions)
 
     def table(self) -> dict[ApiKey, Handler]:
         return {
@@ -60,8 +67,8 @@ class TransactionHandlers:
             ApiKey.ADD_PARTITIONS_TO_TXN: self.add_partitions,
             ApiKey.ADD_OFFSETS_TO_TXN: self.add_offsets,
             ApiKey.END_TXN: self.end,
-            ApiKey.DESCRIBE_TRANSACTIONS: self._listing.describe,
-            ApiKey.LIST_TRANSACTIONS: self._listing.list,
+            ApiKey.DESCRIBE_TRANSACTIONS: self.describe,
+            ApiKey.LIST_TRANSACTIONS: self.list_transactions,
         }
 
     async def init_producer_id(self, header: RequestHeader, request: Any) -> Fields:
@@ -82,16 +89,13 @@ class TransactionHandlers:
         _check_id(request.transactional_id)
         timeout_ms = round(request.transaction_timeout.total_seconds() * 1000)
         if not 0 < timeout_ms <= self._transactions.limits.max_timeout_ms:
-            raise TransactionError(
-                ErrorCode.INVALID_TRANSACTION_TIMEOUT,
-                f"timeout of {timeout_ms} ms is outside 1 to transaction.max.timeout.ms",
-            )
+            reason = f"timeout of {timeout_ms} ms must be positive and at most transaction.max.timeout.ms"
+            raise TransactionError(ErrorCode.INVALID_TRANSACTION_TIMEOUT, reason)
         producer = Producer(getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1))
         if (producer.id < 0) is not (producer.epoch < 0):
             raise TransactionError(ErrorCode.INVALID_REQUEST, "producer id and epoch must both be set or both be unset")
-        return await self._transactions.init(
-            request.transactional_id, timeout_ms, None if producer.id < 0 else producer
-        )
+        resuming = None if producer.id < 0 else producer
+        return await self._transactions.init(request.transactional_id, timeout_ms, resuming)
 
     async def add_partitions(self, header: RequestHeader, request: Any) -> Fields:
         if header.version < _BATCHED_VERSION:
@@ -170,54 +174,6 @@ class TransactionHandlers:
             return {"error_code": _code(header, error), "producer_id": -1, "producer_epoch": -1}
         return {"error_code": ErrorCode.NONE, "producer_id": producer_id, "producer_epoch": epoch}
 
-
-def _check_id(transactional_id: str) -> None:
-    if not transactional_id:
-        raise TransactionError(ErrorCode.INVALID_REQUEST, "the transactional id is empty")
-
-
-def _code(header: RequestHeader, error: TransactionError) -> ErrorCode:
-    details = {
-        "api": ApiKey(header.api_key).name,
-        "client": header.client_id,
-        "code": error.code.name,
-        "why": str(error),
-    }
-    log.debug("transaction request rejected", extra=details)
-    return translate_error(error.code, ApiKey(header.api_key), header.version)
-
-
-def _partitions_of(topics: Iterable[Any]) -> list[TopicPartition]:
-    return [TopicPartition(topic.name, number) for topic in topics for number in topic.partitions]
-
-
-def _by_topic(errors: Errors) -> list[Fields]:
-    rows: defaultdict[str, list[Fields]] = defaultdict(list)
-    for tp, code in errors.items():
-        rows[tp.topic].append({"partition_index": tp.partition, "partition_error_code": code})
-    return [{"name": topic, "results_by_partition": partitions} for topic, partitions in rows.items()]
-
-
-_STATE_NAMES: Final = {
-    State.EMPTY: "Empty",
-    State.ONGOING: "Ongoing",
-    State.PREPARE_COMMIT: "PrepareCommit",
-    State.PREPARE_ABORT: "PrepareAbort",
-    State.COMPLETE_COMMIT: "CompleteCommit",
-    State.COMPLETE_ABORT: "CompleteAbort",
-}
-_KNOWN_STATES: Final = frozenset({*_STATE_NAMES.values(), "PrepareEpochFence", "Dead"})
-"""Valid state filters. Kafka has two more states, which are never reported."""
-_YIELD_EVERY: Final = 32
-"""Transactional ids processed before yielding to the event loop."""
-
-
-class TransactionAdminHandlers:
-    """Handlers for DescribeTransactions and ListTransactions."""
-
-    def __init__(self, transactions: TransactionCoordinator) -> None:
-        self._transactions = transactions
-
     async def describe(self, header: RequestHeader, request: Any) -> Fields:
         names = iter_yielding(dict.fromkeys(request.transactional_ids), _YIELD_EVERY)
         return {"transaction_states": [await self._describe_one(name) async for name in names]}
@@ -230,9 +186,7 @@ class TransactionAdminHandlers:
             txn, error = None, failure.code
         if txn is None:
             return {"transactional_id": transactional_id, "error_code": error}
-        topics: defaultdict[str, list[int]] = defaultdict(list)
-        for tp in sorted(txn.partitions):
-            topics[tp.topic].append(tp.partition)
+        topics = group_by_topic((tp.topic, tp.partition) for tp in txn.partitions)
         return {
             "transactional_id": transactional_id,
             "error_code": ErrorCode.NONE,
@@ -244,7 +198,7 @@ class TransactionAdminHandlers:
             "topics": [{"topic": name, "partitions": numbers} for name, numbers in topics.items()],
         }
 
-    async def list(self, header: RequestHeader, request: Any) -> Fields:
+    async def list_transactions(self, header: RequestHeader, request: Any) -> Fields:
         regex = getattr(request, "transactional_id_pattern", None)
         try:
             pattern = Pattern(regex) if regex else None
@@ -253,9 +207,10 @@ class TransactionAdminHandlers:
             return {"error_code": ErrorCode.INVALID_REGULAR_EXPRESSION}
         except TransactionError as error:
             return {"error_code": error.code}
-        matches = self._filtered(request, transactions)
+        matches = self._filter(request, transactions)
         if pattern is not None:
-            matches = await _matching(pattern, matches)
+            candidates = iter_yielding(matches.items(), _YIELD_EVERY)
+            matches = {name: txn async for name, txn in candidates if pattern.matches(name)}
         return {
             "error_code": ErrorCode.NONE,
             "unknown_state_filters": sorted(frozenset(request.state_filters) - _KNOWN_STATES),
@@ -265,9 +220,7 @@ class TransactionAdminHandlers:
             ],
         }
 
-    def _filtered(
-        self, request: Any, transactions: Mapping[str, TransactionMetadata]
-    ) -> Mapping[str, TransactionMetadata]:
+    def _filter(self, request: Any, transactions: dict[str, TransactionMetadata]) -> dict[str, TransactionMetadata]:
         states, ids = frozenset(request.state_filters), frozenset(request.producer_id_filters)
         longer_than_ms = getattr(request, "duration_filter", -1)
         now_ms = self._transactions.wall_ms()
@@ -281,10 +234,27 @@ class TransactionAdminHandlers:
         return {name: txn for name, txn in transactions.items() if is_selected(txn)}
 
 
-async def _matching(
-    pattern: Pattern, transactions: Mapping[str, TransactionMetadata]
-) -> Mapping[str, TransactionMetadata]:
-    return {name: txn async for name, txn in iter_yielding(transactions.items(), _YIELD_EVERY) if pattern.matches(name)}
+def _check_id(transactional_id: str) -> None:
+    if not transactional_id:
+        raise TransactionError(ErrorCode.INVALID_REQUEST, "the transactional id is empty")
+
+
+def _code(header: RequestHeader, error: TransactionError) -> ErrorCode:
+    api = ApiKey(header.api_key)
+    fields = {"api": api.name, "client": header.client_id, "code": error.code.name, "why": str(error)}
+    log.debug("transaction request rejected", extra=fields)
+    return translate_error(error.code, api, header.version)
+
+
+def _partitions_of(topics: Iterable[Any]) -> list[TopicPartition]:
+    return [TopicPartition(topic.name, number) for topic in topics for number in topic.partitions]
+
+
+def _by_topic(errors: Errors) -> list[Fields]:
+    rows: defaultdict[str, list[Fields]] = defaultdict(list)
+    for tp, code in errors.items():
+        rows[tp.topic].append({"partition_index": tp.partition, "partition_error_code": code})
+    return [{"name": topic, "results_by_partition": partitions} for topic, partitions in rows.items()]
 
 
 def _start_time_ms(txn: TransactionMetadata) -> int:

@@ -11,26 +11,17 @@ A null value is a tombstone. Records with other key versions are ignored.
 """
 
 import struct
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
+from tierd.broker.common.coordinator_ports import group_by_topic
+from tierd.broker.common.record_cursor import RecordCursor
 from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import (
-    I16,
-    I32,
-    compact_string,
-    read_compact_string,
-    read_string,
-    require_non_null,
-    string,
-    uvarint,
-)
-from tierd.wire.schema_decoder import DecodeCursor
+from tierd.wire.primitives import I16, I32, compact_string, require_non_null, string, uvarint
 
 _HEAD: Final = struct.Struct(">hqhib")  # version, producer id, epoch, timeout, state
 _TIMES: Final = struct.Struct(">qq")
@@ -48,8 +39,9 @@ def encode_key(transactional_id: str) -> bytes:
 def decode_key(raw: bytes, where: str) -> str | None:
     """Return the transactional id, or None for other record types. Raise CorruptFile if the key is malformed."""
     try:
-        (version,) = I16.unpack_from(raw, 0)
-        return require_non_null(read_string(memoryview(raw), 2)[0], "transactional id") if version == _KEY else None
+        source = RecordCursor(raw, I16.size, compact=False)
+        is_known = I16.unpack_from(raw, 0)[0] == _KEY
+        return require_non_null(source.nullable_text(), "transactional id") if is_known else None
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise CorruptFile(where, 0, f"cannot decode transaction key: {error}") from error
 
@@ -72,9 +64,7 @@ def _partitions(txn: TransactionMetadata, *, compact: bool) -> bytes:
 
     if txn.state is State.EMPTY:
         return length(-1)
-    topics: defaultdict[str, list[int]] = defaultdict(list)
-    for tp in sorted(txn.partitions):
-        topics[tp.topic].append(tp.partition)
+    topics = group_by_topic((tp.topic, tp.partition) for tp in txn.partitions)
     encode_name, end = (compact_string, _NO_TAGS) if compact else (string, b"")
     rows = [
         encode_name(topic) + length(len(numbers)) + b"".join(map(I32.pack, numbers)) + end
@@ -100,10 +90,10 @@ def decode_transaction(raw: bytes, where: str) -> TransactionMetadata:
         version, producer_id, epoch, timeout_ms, state = _HEAD.unpack_from(raw, 0)
         if not 0 <= version <= _NEWEST:
             raise BadFrame(f"unsupported version {version}")
-        source = DecodeCursor(memoryview(raw), _HEAD.size)
-        partitions = frozenset(_read_partitions(source, compact=version >= 1))
+        source = RecordCursor(raw, _HEAD.size, compact=version >= 1)
+        partitions = frozenset(_read_partitions(source))
         changed_ms, started_ms = _TIMES.unpack(source.take(_TIMES.size))
-        tags = _read_tags(source) if version >= 1 else {}
+        tags = dict(source.tags()) if source.compact else {}
         return TransactionMetadata(
             producer_id=producer_id,
             producer_epoch=epoch,
@@ -120,24 +110,13 @@ def decode_transaction(raw: bytes, where: str) -> TransactionMetadata:
         raise CorruptFile(where, 0, f"cannot decode transaction metadata: {error}") from error
 
 
-def _read_partitions(source: DecodeCursor, *, compact: bool) -> Iterable[TopicPartition]:
-    for _ in range(_length(source, compact=compact)):
-        read = read_compact_string if compact else read_string
-        topic, source.position = read(source.frame, source.position)
-        for _ in range(_length(source, compact=compact)):
-            yield TopicPartition(require_non_null(topic, "topic"), I32.unpack(source.take(4))[0])
-        if compact:
-            _read_tags(source)
-
-
-def _length(source: DecodeCursor, *, compact: bool) -> int:
-    """Read an array length. A null array counts as empty."""
-    raw: int = source.uvarint() - 1 if compact else I32.unpack(source.take(4))[0]
-    return max(source.count(raw), 0)
-
-
-def _read_tags(source: DecodeCursor) -> dict[int, bytes]:
-    return {source.uvarint(): bytes(source.take(source.uvarint())) for _ in range(source.uvarint())}
+def _read_partitions(source: RecordCursor) -> Iterable[TopicPartition]:
+    for _ in range(source.length()):
+        topic = source.nullable_text()
+        for _ in range(source.length()):
+            yield TopicPartition(require_non_null(topic, "topic"), source.i32())
+        if source.compact:
+            source.tags()
 
 
 def _tagged(tags: Mapping[int, bytes], tag: int, kind: struct.Struct) -> int | None:

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
+from tierd.broker.common.coordinator_ports import ApiError
 from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.wire.errors import ErrorCode
 
@@ -24,12 +24,8 @@ ProducerIdSource = Callable[[], int]
 """Returns a producer id that has never been used. May raise DiskFull."""
 
 
-class TransactionError(TierdError):
-    """A request was rejected. *code* is returned to the client."""
-
-    def __init__(self, code: ErrorCode, reason: str) -> None:
-        super().__init__(reason)
-        self.code = code
+class TransactionError(ApiError):
+    """A transactional request was rejected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +49,7 @@ def init(
             producer_id=first, producer_epoch=0, timeout_ms=timeout_ms, changed_ms=now_ms, previous_producer_id=first
         )
     if producer is not None and not _is_current_producer(old, producer):
-        raise TransactionError(
-            ErrorCode.PRODUCER_FENCED, f"producer id {producer.id} is not assigned to this transactional id"
-        )
+        raise TransactionError(ErrorCode.PRODUCER_FENCED, f"producer id {producer.id} has been replaced")
     if old.is_prepared:
         raise _concurrent_error()
     if old.state is State.ONGOING:
@@ -92,21 +86,15 @@ def _next_epoch(
         if old.producer_epoch > LAST_EPOCH:  # fencing used this id's final epoch
             return fresh_id(), 0, old.last_epoch
         return old.producer_id, old.producer_epoch, old.last_epoch
-    raise TransactionError(
-        ErrorCode.PRODUCER_FENCED, f"epoch {producer.epoch} is not the current epoch {old.producer_epoch}"
-    )
+    raise _epoch_error(old, producer)
 
 
 def check(old: TransactionMetadata | None, producer: Producer) -> TransactionMetadata:
     """Return *old* if *producer* has the current id and epoch. Otherwise raise TransactionError."""
     if old is None or producer.id != old.producer_id:
-        raise TransactionError(
-            ErrorCode.INVALID_PRODUCER_ID_MAPPING, f"producer id {producer.id} is not assigned to this transactional id"
-        )
+        raise TransactionError(ErrorCode.INVALID_PRODUCER_ID_MAPPING, f"producer id {producer.id} is not registered")
     if producer.epoch != old.producer_epoch:
-        raise TransactionError(
-            ErrorCode.PRODUCER_FENCED, f"epoch {producer.epoch} is not the current epoch {old.producer_epoch}"
-        )
+        raise _epoch_error(old, producer)
     return old
 
 
@@ -152,9 +140,7 @@ def end(
         if old is None or not retry:
             old = check(old, producer)
             if old.is_prepared:
-                raise TransactionError(
-                    ErrorCode.PRODUCER_FENCED, "ending this transaction has already bumped the epoch"
-                )
+                raise TransactionError(ErrorCode.PRODUCER_FENCED, "an earlier EndTxn has already bumped the epoch")
     else:
         old, retry = check(old, producer), True
     if old.state is State.ONGOING:
@@ -175,11 +161,11 @@ def _is_retried_end(old: TransactionMetadata, producer: Producer) -> bool:
     """Return whether *producer* is the identity from before a version 2 EndTxn, whose response was lost."""
     if old.client_version < TV2 or not (old.is_prepared or old.is_complete):
         return False
-    raised = producer.id == old.producer_id and producer.epoch + 1 == old.producer_epoch
+    bumped = producer.id == old.producer_id and producer.epoch + 1 == old.producer_epoch
     if old.producer_epoch > LAST_EPOCH and old.next_producer_id is None:
         return False  # fencing used the final epoch, which no producer may have
     switched = producer.id == old.previous_producer_id and producer.epoch == LAST_EPOCH and old.producer_epoch == 0
-    return raised or switched
+    return bumped or switched
 
 
 def _prepare(
@@ -234,7 +220,9 @@ def _concurrent_error() -> TransactionError:
     return TransactionError(ErrorCode.CONCURRENT_TRANSACTIONS, "the previous transaction is still completing")
 
 
+def _epoch_error(old: TransactionMetadata, producer: Producer) -> TransactionError:
+    return TransactionError(ErrorCode.PRODUCER_FENCED, f"got epoch {producer.epoch}, expected {old.producer_epoch}")
+
+
 def _state_error(old: TransactionMetadata) -> TransactionError:
-    return TransactionError(
-        ErrorCode.INVALID_TXN_STATE, f"the request is invalid in transaction state {old.state.name}"
-    )
+    return TransactionError(ErrorCode.INVALID_TXN_STATE, f"not allowed in transaction state {old.state.name}")

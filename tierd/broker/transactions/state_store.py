@@ -1,6 +1,4 @@
-"""Rebuilds transaction metadata by replaying a partition of `__transaction_state`. Does no I/O; runs in a thread.
-
-Holds transaction metadata in memory and persists it to `__transaction_state`. Changes to an id are serialized.
+"""Holds transaction metadata in memory and persists it to `__transaction_state`. Changes to an id are serialized.
 
 A change is visible only once it is as durable as that topic and the transaction's partitions require. Each partition of
 the topic is loaded on first use. Its ids are unavailable until then, or if it cannot be read.
@@ -27,9 +25,38 @@ from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.wire.errors import ErrorCode
 
+log = logging.getLogger(__name__)
+
+_CLOSE_TIMEOUT_S: Final = 1.0
+_TOMBSTONES_PER_BATCH: Final = 16  # small, because ids can be long
+
+Decide = Callable[[TransactionMetadata | None, int], TransactionMetadata]
+"""Computes the new metadata from the old one and the wall-clock time in ms. May raise TransactionError."""
+
+_T = TypeVar("_T")
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    id: str
+    partition: int
+    """The id's partition of `__transaction_state`."""
+    value: TransactionMetadata | None = None
+    """The durable state, or None while the first record is being written."""
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    marker_task: "asyncio.Task[None] | None" = None
+    """The task that writes the markers of a prepared transaction."""
+
+
+class StateLogUnavailable(TransactionError):
+    """`__transaction_state` cannot be created, read or written, or a marker write failed. Retrying may succeed."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(ErrorCode.COORDINATOR_NOT_AVAILABLE, reason)
+
 
 class TransactionReplay:
-    """Call `feed` with complete batches in log order. `transactions` then holds the current state by id."""
+    """Rebuilds `transactions` from one partition, fed as complete batches in log order. Runs in a thread."""
 
     def __init__(self, where: str) -> None:
         self.where = where
@@ -69,39 +96,6 @@ class TransactionReplay:
             self.damaged[key] = f"offset {record.offset}: {error.reason}"
 
 
-log = logging.getLogger(__name__)
-
-_CLOSE_TIMEOUT_S: Final = 1.0
-_TOMBSTONES_PER_BATCH: Final = 16
-"""Tombstones per batch. The number is small because ids can be long."""
-
-Decide = Callable[[TransactionMetadata | None, int], TransactionMetadata]
-"""Computes the new metadata from the old one and the wall-clock time in ms. May raise TransactionError."""
-
-_T = TypeVar("_T")
-
-
-@dataclass(slots=True, eq=False)
-class Entry:
-    """The in-memory entry of one transactional id."""
-
-    id: str
-    partition: int
-    """The id's partition of `__transaction_state`."""
-    value: TransactionMetadata | None = None
-    """The durable state, or None while the first record is being written."""
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    marker_task: "asyncio.Task[None] | None" = None
-    """The task that writes the markers of a prepared transaction."""
-
-
-class StateLogUnavailable(TransactionError):
-    """`__transaction_state` is missing, unreadable or unwritable. The client retries later."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(ErrorCode.COORDINATOR_NOT_AVAILABLE, reason)
-
-
 class TransactionStore:
     """Loads, changes and removes transaction metadata. Event loop thread only."""
 
@@ -130,7 +124,7 @@ class TransactionStore:
         self._on_disk = on_disk
         self._on_changed = changed
         self._loading = LazyLoader(self._load, clock)
-        self._ongoing = BackgroundTasks(broken, expected=(TransactionError,))
+        self._tasks = BackgroundTasks(broken, expected=(TransactionError,))
 
     async def find(self, transactional_id: str) -> TransactionMetadata | None:
         """Return the id's metadata, if it exists. May raise StateLogUnavailable."""
@@ -155,7 +149,7 @@ class TransactionStore:
         The change completes even if the caller is cancelled, so that the log and memory stay consistent.
         """
         index = await self._partition(transactional_id)
-        return await self._ongoing.run_shielded(self._change(transactional_id, index, decide))
+        return await self._tasks.run_shielded(self._change(transactional_id, index, decide))
 
     def remove(self, entries: Iterable[Entry]) -> None:
         """Remove ids by writing tombstones, without fsync: an id whose tombstone is lost just expires again."""
@@ -168,12 +162,12 @@ class TransactionStore:
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
         """Run *work* as a background task that `close` waits for."""
-        return self._ongoing.spawn(work)
+        return self._tasks.spawn(work)
 
     async def close(self) -> None:
         """Wait for writes in progress, but only briefly, because a failing disk can hang."""
         self._loading.close()
-        await self._ongoing.drain(_CLOSE_TIMEOUT_S)
+        await self._tasks.drain(_CLOSE_TIMEOUT_S)
 
     async def _partition(self, transactional_id: str) -> int:
         """Load the partition that holds the id and return its index. May raise StateLogUnavailable."""

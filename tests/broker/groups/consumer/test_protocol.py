@@ -5,15 +5,8 @@ import random
 import pytest
 
 from tierd.base.ids import Uuid
-from tierd.broker.common.coordinator_ports import TopicLayout
-from tierd.broker.groups.consumer.model import (
-    JOINING,
-    NO_PARTITIONS,
-    ConsumerGroupError,
-    ConsumerState,
-    Heartbeat,
-    PartitionSet,
-)
+from tierd.broker.common.coordinator_ports import ApiError, TopicLayout
+from tierd.broker.groups.consumer.model import JOINING, NO_PARTITIONS, ConsumerState, Heartbeat, PartitionSet
 from tierd.broker.groups.consumer.records import ConsumerReplay, diff_records
 from tierd.broker.groups.consumer.state_machine import apply_heartbeat, apply_leave, remove_members
 from tierd.wire.errors import ErrorCode
@@ -58,7 +51,7 @@ class Simulation:
         asked = Heartbeat(member_id=member_id, epoch=epoch, topics=topics, owned=owned, rebalance_timeout_ms=1000)
         try:
             self.become(apply_heartbeat(self.state, asked, self.layout, nothing, max_members=100, refresh=True))
-        except ConsumerGroupError as error:
+        except ApiError as error:
             self.refusals.add(error.code)
             self.reading[member_id], self.epochs[member_id] = NO_PARTITIONS, JOINING
             return

@@ -14,9 +14,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from tierd.base.errors import TierdError
+from tierd.broker.common.coordinator_ports import group_by_topic
+from tierd.broker.common.record_cursor import RecordCursor
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, string
-from tierd.wire.schema_decoder import DecodeCursor
 
 CONSUMER: Final = "consumer"
 """The only protocol type whose metadata is parsed. That of others, such as Connect, is opaque."""
@@ -41,9 +42,9 @@ class Subscription(NamedTuple):
 def read_subscription(raw: bytes) -> Subscription:
     """Parse a subscription. Raise ConsumerProtocolError if it is malformed."""
     try:
-        source = DecodeCursor(memoryview(raw), 0)
+        source = RecordCursor(raw, 0, compact=False)
         version = source.i16()
-        topics = frozenset(source.string() for _ in range(_count(source)))
+        topics = frozenset(source.string() for _ in range(source.length()))
         source.take(max(source.i32(), 0))
         owned = _read_partitions(source) if version >= _OWNED_FROM else {}
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
@@ -56,27 +57,19 @@ def read_assignment(raw: bytes) -> PartitionsByTopic:
     if not raw:
         return {}
     try:
-        source = DecodeCursor(memoryview(raw), I16.size)
-        return _read_partitions(source)
+        return _read_partitions(RecordCursor(raw, I16.size, compact=False))
     except (struct.error, IndexError, UnicodeDecodeError, BadFrame) as error:
         raise ConsumerProtocolError(f"cannot parse assignment of {len(raw)} bytes: {error}") from error
 
 
 def encode_assignment(version: int, assigned: Iterable[tuple[str, int]]) -> bytes:
     """Encode (topic, partition) pairs for a member whose subscription has the given *version*."""
-    topics: dict[str, list[int]] = {}
-    for topic, partition in sorted(assigned):
-        topics.setdefault(topic, []).append(partition)
     rows = [
         b"".join([string(topic), I32.pack(len(partitions)), *map(I32.pack, partitions)])
-        for topic, partitions in topics.items()
+        for topic, partitions in group_by_topic(assigned).items()
     ]
     return b"".join([I16.pack(max(0, min(version, _NEWEST))), I32.pack(len(rows)), *rows, _NO_BYTES])
 
 
-def _read_partitions(source: DecodeCursor) -> PartitionsByTopic:
-    return {source.string(): tuple(source.i32() for _ in range(_count(source))) for _ in range(_count(source))}
-
-
-def _count(source: DecodeCursor) -> int:
-    return max(source.count(source.i32()), 0)
+def _read_partitions(source: RecordCursor) -> PartitionsByTopic:
+    return {source.string(): tuple(source.i32() for _ in range(source.length())) for _ in range(source.length())}

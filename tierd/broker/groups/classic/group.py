@@ -7,8 +7,6 @@ Invariants:
 - SyncGroup is answered when the leader has sent the assignment.
 - Every completed rebalance increases the generation by one.
 - `wake_ms` is never later than the earliest deadline. It may be earlier, because heartbeats extend deadlines.
-
-Determines which topics a classic group subscribes to, from its members' metadata.
 """
 
 from tierd.broker.groups.classic.consumer_protocol import CONSUMER, ConsumerProtocolError, read_subscription
@@ -93,7 +91,6 @@ class ClassicGroup:
             self._rebalance(now_ms)
 
     def to_record(self) -> GroupRecord:
-        """Return the group's current state as a record."""
         protocol = self.protocol if self.members else None
         return GroupRecord(
             self.protocol_type or "",
@@ -229,6 +226,23 @@ class ClassicGroup:
         self.wake_ms = self._join_deadline = self._sync_deadline = None
         return self._take_actions()
 
+    # subscriptions
+
+    def is_subscribed(self, topic: str) -> bool:
+        """Return whether a member may subscribe to *topic*. This is assumed if a consumer's subscription is unknown."""
+        topics = self.subscribed_topics()
+        return self.protocol_type == CONSUMER if topics is None else topic in topics
+
+    def subscribed_topics(self) -> frozenset[str] | None:
+        """Return the union of the members' subscriptions, or None if it cannot be determined."""
+        if self.protocol_type != CONSUMER or (self.members and self.protocol is None):
+            return None
+        subscriptions = (member.metadata(self.protocol or "") for member in self.members.values())
+        try:
+            return frozenset(topic for raw in subscriptions for topic in read_subscription(raw).topics)
+        except ConsumerProtocolError:
+            return None
+
     # memory
 
     @property
@@ -237,7 +251,6 @@ class ClassicGroup:
         return self.state is State.EMPTY and not self._pending
 
     def held_bytes(self) -> int:
-        """Estimate the group's memory usage."""
         pending = sum(_PENDING_BYTES + len(member_id) for member_id in self._pending)
         members = sum(_member_bytes(member, member.id) + len(member.assignment) for member in self.members.values())
         return _GROUP_BYTES + len(self.id) + pending + members
@@ -496,13 +509,13 @@ class ClassicGroup:
             self._reply(member.sync, SyncResult(error=error))
         member.join = member.sync = None
 
-    def _reply(self, ticket: Ticket | None, answer: JoinResult | SyncResult) -> None:
+    def _reply(self, ticket: Ticket | None, result: JoinResult | SyncResult) -> None:
         if ticket is not None:
-            self._actions.append(Reply(ticket, answer))
+            self._actions.append(Reply(ticket, result))
 
     def _take_actions(self) -> list[Action]:
-        out, self._actions = self._actions, []
-        return out
+        actions, self._actions = self._actions, []
+        return actions
 
     # members and deadlines
 
@@ -613,24 +626,3 @@ def _member_record_bytes(member: Member | JoinRequest, member_id: str) -> int:
 
 def _identifier_bytes(member: Member | JoinRequest, member_id: str) -> int:
     return len(member_id) + len(member.instance_id or "") + len(member.client_id) + len(member.client_host)
-
-
-def is_subscribed(group: ClassicGroup | None, topic: str) -> bool:
-    """Return whether a member may subscribe to *topic*. This is assumed if a consumer's subscription is unknown."""
-    topics = subscribed_topics(group)
-    return topic in topics if topics is not None else group is not None and group.protocol_type == CONSUMER
-
-
-def subscribed_topics(group: ClassicGroup | None) -> frozenset[str] | None:
-    """Return the union of the members' subscriptions, or None if it cannot be determined."""
-    if group is None or group.protocol_type != CONSUMER:
-        return None
-    if not group.members:
-        return frozenset()
-    if group.protocol is None:
-        return None
-    subscriptions = (member.metadata(group.protocol) for member in group.members.values())
-    try:
-        return frozenset(topic for raw in subscriptions for topic in read_subscription(raw).topics)
-    except ConsumerProtocolError:
-        return None

@@ -5,7 +5,7 @@ Times are monotonic milliseconds unless stated otherwise. The rules follow Kafka
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
@@ -69,8 +69,6 @@ class Member:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinRequest:
-    """A JoinGroup request."""
-
     ticket: Ticket
     member_id: str
     """Empty if the client is not a member yet."""
@@ -91,8 +89,6 @@ class JoinRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncRequest:
-    """A SyncGroup request."""
-
     ticket: Ticket
     member_id: str
     instance_id: str | None
@@ -143,6 +139,11 @@ class Reply:
 
     ticket: Ticket
     result: JoinResult | SyncResult
+
+    def as_error(self, error: ErrorCode) -> JoinResult | SyncResult:
+        if isinstance(self.result, JoinResult):
+            return JoinResult(error=error, member_id=self.result.member_id)
+        return SyncResult(error=error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,4 +212,4 @@ class InitialDelay:
 
     step_ms: int
     remaining_ms: int
-    member_added: bool = field(default=False)
+    member_added: bool = False

@@ -5,13 +5,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from tierd.broker.groups.consumer.model import (
-    NO_PARTITIONS,
-    ConsumerMember,
-    LayoutLookup,
-    PartitionSet,
-    TopicIdPartition,
-)
+from tierd.broker.common.coordinator_ports import LayoutLookup
+from tierd.broker.groups.consumer.model import NO_PARTITIONS, ConsumerMember, PartitionSet, TopicIdPartition
 
 Members = Mapping[str, ConsumerMember]
 Assignment = dict[str, PartitionSet]
@@ -48,19 +43,14 @@ def _subscribers(members: Members, layouts: LayoutLookup) -> Subscribers:
 def _uniform(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
     """Balance the partitions as evenly as the subscriptions allow, and otherwise keep the previous assignment."""
     homogeneous = len({member.subscribed for member in members.values()}) <= 1
-    assignment = (
-        _keep_shares(members, previous, subscribers)
-        if homogeneous
-        else _keep_subscribed(members, previous, subscribers)
-    )
+    assignment = (_keep_shares if homogeneous else _keep_subscribed)(members, previous, subscribers)
     taken = set().union(*assignment.values())
     for tps, eligible in subscribers.items():
         _distribute([tp for tp in tps if tp not in taken], eligible, assignment)
     # This terminates because every move reduces the imbalance.
-    while not homogeneous and any(
-        [_even_out(frozenset(tps), eligible, assignment) for tps, eligible in subscribers.items()]
-    ):
-        pass
+    moved = not homogeneous
+    while moved:
+        moved = any([_even_out(frozenset(tps), eligible, assignment) for tps, eligible in subscribers.items()])
     return assignment
 
 
@@ -99,7 +89,8 @@ def _distribute(free: list[TopicIdPartition], eligible: list[str], assignment: D
 
 
 def _even_out(topic: PartitionSet, eligible: list[str], assignment: Draft) -> bool:
-    """Move a topic's partitions from the most to the least loaded subscriber until within one. Return if any moved."""
+    """Move a topic's partitions between subscribers until their loads differ by at most one. Return True if any
+    partition was moved."""
     changed = False
     while holders := [member_id for member_id in eligible if not topic.isdisjoint(assignment[member_id])]:
         most = max(holders, key=lambda member_id: len(assignment[member_id]))

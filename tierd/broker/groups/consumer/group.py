@@ -17,9 +17,8 @@ def held_bytes(state: ConsumerState) -> int:
     """Estimate the memory usage of a group in *state*."""
     members, target = state.members.values(), state.target.values()
     partitions = sum(len(member.assigned) + len(member.revoking) for member in members) + sum(map(len, target))
-    topics = sum(
-        _TOPIC_BYTES + len(topic) for member in members for topic in (*member.subscribed, member.pattern or "")
-    )
+    names = (name for member in members for name in (*member.subscribed, member.pattern or ""))
+    topics = sum(_TOPIC_BYTES + len(name) for name in names)
     protocols = sum(
         _TOPIC_BYTES + len(name) + len(metadata)
         for member in members
@@ -156,5 +155,4 @@ class ConsumerGroup:
         return ErrorCode.NONE if epoch == member.epoch else stale
 
     def is_subscribed(self, topic: str) -> bool:
-        """Return whether any member subscribes to *topic*."""
         return any(topic in member.subscribed for member in self.state.members.values())

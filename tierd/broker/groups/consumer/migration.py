@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from tierd.base.ids import Uuid
+from tierd.broker.common.coordinator_ports import ApiError, LayoutLookup
 from tierd.broker.groups.classic.consumer_protocol import (
     CONSUMER,
     ConsumerProtocolError,
@@ -19,14 +20,7 @@ from tierd.broker.groups.classic.consumer_protocol import (
 from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.classic.model import GroupRecord, Member, MemberRecord
 from tierd.broker.groups.classic.protocol_selection import common_protocols
-from tierd.broker.groups.consumer.model import (
-    ClassicMetadata,
-    ConsumerGroupError,
-    ConsumerMember,
-    ConsumerState,
-    LayoutLookup,
-    PartitionSet,
-)
+from tierd.broker.groups.consumer.model import ClassicMetadata, ConsumerMember, ConsumerState, PartitionSet
 from tierd.broker.groups.consumer.state_machine import topics_hash
 from tierd.wire.errors import ErrorCode
 
@@ -35,13 +29,13 @@ TopicName = Callable[[Uuid], str | None]
 
 
 def upgrade_group(group: ClassicGroup, layouts: LayoutLookup) -> ConsumerState:
-    """Convert a classic group to KIP-848 state. Raise ConsumerGroupError if its members are not consumers."""
+    """Convert a classic group to KIP-848 state. Raise ApiError if its members are not consumers."""
     if group.protocol_type != CONSUMER:
-        raise ConsumerGroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group.id} is not a consumer group.")
+        raise ApiError(ErrorCode.GROUP_ID_NOT_FOUND, f"Group {group.id} is not a consumer group.")
     try:
         members = {member.id: _upgrade_member(member, group, layouts) for member in group.members.values()}
     except ConsumerProtocolError as error:
-        raise ConsumerGroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"Cannot upgrade group {group.id}: {error}") from error
+        raise ApiError(ErrorCode.GROUP_ID_NOT_FOUND, f"Cannot upgrade group {group.id}: {error}") from error
     epoch = group.generation
     target = {member.id: member.assigned for member in members.values()}
     state = ConsumerState(epoch=epoch, assignment_epoch=epoch, members=members, target=target)

@@ -8,11 +8,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
-from tierd.broker.common.coordinator_ports import TopicLayout
 from tierd.broker.groups.classic.model import Protocols
-from tierd.wire.errors import ErrorCode
 
 TopicIdPartition = tuple[Uuid, int]
 PartitionSet = frozenset[TopicIdPartition]
@@ -21,20 +18,8 @@ NO_PARTITIONS: Final[PartitionSet] = frozenset()
 JOINING, LEAVING, STATIC_LEAVE = 0, -1, -2
 """Special member epochs in a heartbeat. The last is a static member that leaves temporarily."""
 
-
-LayoutLookup = Callable[[str], TopicLayout | None]
-"""Looks up a topic by name."""
-
 RegexResolver = Callable[[str], frozenset[str]]
 """Returns the topics that currently match a subscription regex."""
-
-
-class ConsumerGroupError(TierdError):
-    """A request was rejected. *code* is returned to the client."""
-
-    def __init__(self, code: ErrorCode, message: str) -> None:
-        super().__init__(message)
-        self.code = code
 
 
 class MemberState(IntEnum):
@@ -76,8 +61,6 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerMember:
-    """A member of a KIP-848 group."""
-
     id: str
     instance_id: str | None = None
     rack_id: str | None = None
@@ -142,6 +125,9 @@ class ConsumerState:
     def topics(self) -> frozenset[str]:
         """The union of the members' subscribed topics."""
         return frozenset().union(*(member.subscribed for member in self.members.values()))
+
+    def target_of(self, member_id: str) -> PartitionSet:
+        return self.target.get(member_id, NO_PARTITIONS)
 
     def by_instance(self, instance_id: str) -> ConsumerMember | None:
         return next((member for member in self.members.values() if member.instance_id == instance_id), None)

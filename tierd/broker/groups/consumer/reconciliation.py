@@ -3,13 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from tierd.broker.groups.consumer.model import (
-    NO_PARTITIONS,
-    ConsumerMember,
-    MemberState,
-    PartitionSet,
-    TopicIdPartition,
-)
+from tierd.broker.groups.consumer.model import NO_PARTITIONS, ConsumerMember, MemberState, PartitionSet
 
 
 def reconcile_member(
@@ -44,12 +38,8 @@ def reconcile_member(
 
 def still_owned(partitions: PartitionSet, others: Iterable[ConsumerMember]) -> PartitionSet:
     """Return those of *partitions* that one of *others* may still be consuming."""
-    taken: set[TopicIdPartition] = set()
-    for other in others:
-        for owned in (other.assigned, other.revoking):
-            if not owned.isdisjoint(partitions):
-                taken |= owned & partitions
-    return frozenset(taken)
+    owned = (tps for other in others for tps in (other.assigned, other.revoking) if not tps.isdisjoint(partitions))
+    return NO_PARTITIONS.union(*(tps & partitions for tps in owned))
 
 
 def _updated(

@@ -22,6 +22,8 @@ from typing import Final
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
+from tierd.broker.common.coordinator_ports import group_by_topic
+from tierd.broker.common.record_cursor import RecordCursor
 from tierd.broker.groups.consumer.model import (
     ClassicMetadata,
     ConsumerMember,
@@ -31,8 +33,7 @@ from tierd.broker.groups.consumer.model import (
     TopicIdPartition,
 )
 from tierd.wire.errors import BadFrame
-from tierd.wire.primitives import I16, I32, compact_string, read_compact_string, string, uvarint
-from tierd.wire.schema_decoder import DecodeCursor
+from tierd.wire.primitives import I16, I32, compact_string, string, uvarint
 
 Row = tuple[bytes, bytes | None]
 """A record's key and value. A value of None is a tombstone."""
@@ -115,9 +116,7 @@ def _encode_assignment(member: ConsumerMember) -> bytes:
 
 def encode_partitions(tps: PartitionSet, since: Mapping[TopicIdPartition, int] | None = None) -> bytes:
     """Encode partitions, with their assignment epochs if *since* is given."""
-    topics: dict[Uuid, list[int]] = {}
-    for topic_id, partition in sorted(tps):
-        topics.setdefault(topic_id, []).append(partition)
+    topics = group_by_topic(tps)
     parts = [uvarint(len(topics) + 1)]
     for topic_id, partitions in topics.items():
         parts += [topic_id.raw, uvarint(len(partitions) + 1), *map(I32.pack, partitions)]
@@ -150,7 +149,7 @@ class ConsumerReplay:
             (kind,) = I16.unpack_from(key, 0)
             if kind not in _KNOWN_TYPES:
                 return
-            source = DecodeCursor(memoryview(key), I16.size)
+            source = RecordCursor(key, I16.size, compact=False)
             group_id = source.string()
             member_id = source.string() if kind in _MEMBER_TYPES else ""
             state = self.groups.get(group_id, ConsumerState())
@@ -172,13 +171,14 @@ class ConsumerReplay:
             self.groups[group_id] = replace(state, members=members)
 
 
-def _apply_value(kind: int, member_id: str, state: ConsumerState, source: DecodeCursor) -> ConsumerState:
+def _apply_value(kind: int, member_id: str, state: ConsumerState, source: RecordCursor) -> ConsumerState:
     if kind == GROUP:
-        return replace(state, epoch=source.i32(), topics_hash=_tag_i64(source))
+        epoch, raw_hash = source.i32(), _tag_0(source)
+        return replace(state, epoch=epoch, topics_hash=0 if raw_hash is None else _I64.unpack(raw_hash)[0])
     if kind == ASSIGNMENT:
         state = replace(state, assignment_epoch=source.i32())
     elif kind == TARGET:
-        state = replace(state, target={**state.target, member_id: read_partitions(source)})
+        state = replace(state, target={**state.target, member_id: frozenset(_read_with_epochs(source, 0))})
     else:
         member = state.members.get(member_id, ConsumerMember(id=member_id))
         member = _read_member(source, member) if kind == MEMBER else _read_assignment(source, member)
@@ -188,17 +188,17 @@ def _apply_value(kind: int, member_id: str, state: ConsumerState, source: Decode
     return state
 
 
-def _open(value: bytes) -> DecodeCursor:
+def _open(value: bytes) -> RecordCursor:
     (version,) = I16.unpack_from(value, 0)
     if version != 0:
         raise BadFrame(f"unsupported version {version}")
-    return DecodeCursor(memoryview(value), I16.size)
+    return RecordCursor(value, I16.size, compact=True)
 
 
-def _read_member(source: DecodeCursor, member: ConsumerMember) -> ConsumerMember:
-    instance_id, rack_id, client_id, client_host = (_compact(source) for _ in range(4))
-    topics = frozenset(_compact(source) or "" for _ in range(_count(source)))
-    pattern = _compact(source)
+def _read_member(source: RecordCursor, member: ConsumerMember) -> ConsumerMember:
+    instance_id, rack_id, client_id, client_host = (source.nullable_text() for _ in range(4))
+    topics = frozenset(source.text() for _ in range(source.length()))
+    pattern = source.nullable_text()
     return replace(
         member,
         instance_id=instance_id,
@@ -208,24 +208,23 @@ def _read_member(source: DecodeCursor, member: ConsumerMember) -> ConsumerMember
         topics=topics,
         pattern=pattern or None,
         rebalance_timeout_ms=source.i32(),
-        assignor=_compact(source),
+        assignor=source.nullable_text(),
         classic=_read_classic(_tag_0(source)),
     )
 
 
-def _read_classic(raw: memoryview | None) -> ClassicMetadata | None:
-    if raw is None or bytes(raw[:1]) != _PRESENT:
+def _read_classic(raw: bytes | None) -> ClassicMetadata | None:
+    if raw is None or raw[:1] != _PRESENT:
         return None
-    source = DecodeCursor(raw, len(_PRESENT))
+    source = RecordCursor(raw, len(_PRESENT), compact=True)
     session_timeout_ms, protocols = source.i32(), []
-    for _ in range(_count(source)):
-        name, metadata = _compact(source) or "", bytes(source.take(max(source.uvarint() - 1, 0)))
-        protocols.append((name, metadata))
+    for _ in range(source.length()):
+        protocols.append((source.text(), bytes(source.take(max(source.uvarint() - 1, 0)))))
         _tag_0(source)
     return ClassicMetadata(session_timeout_ms, tuple(protocols))
 
 
-def _read_assignment(source: DecodeCursor, member: ConsumerMember) -> ConsumerMember:
+def _read_assignment(source: RecordCursor, member: ConsumerMember) -> ConsumerMember:
     epoch, previous = source.i32(), source.i32()
     state = MemberState(source.take(1)[0])
     assigned, revoking = _read_with_epochs(source, epoch), _read_with_epochs(source, epoch)
@@ -240,49 +239,26 @@ def _read_assignment(source: DecodeCursor, member: ConsumerMember) -> ConsumerMe
     )
 
 
-def read_partitions(source: DecodeCursor) -> PartitionSet:
-    return frozenset(_read_with_epochs(source, 0))
-
-
-def _read_with_epochs(source: DecodeCursor, epoch: int) -> dict[TopicIdPartition, int]:
+def _read_with_epochs(source: RecordCursor, epoch: int) -> dict[TopicIdPartition, int]:
     """Read partitions with their assignment epochs, which default to *epoch*."""
     tps: dict[TopicIdPartition, int] = {}
-    for _ in range(_count(source)):
+    for _ in range(source.length()):
         topic_id = Uuid(bytes(source.take(ID_BYTES)))
-        partitions = [source.i32() for _ in range(_count(source))]
+        partitions = [source.i32() for _ in range(source.length())]
         epochs = _tag_i32s(source) or [epoch] * len(partitions)
         tps |= {(topic_id, partition): since for partition, since in zip(partitions, epochs, strict=True)}
     return tps
 
 
-def _tag_i32s(source: DecodeCursor) -> list[int]:
+def _tag_i32s(source: RecordCursor) -> list[int]:
     """Return the i32 array in tag 0, or an empty list if the tag is absent."""
     raw = _tag_0(source)
     if raw is None:
         return []
-    inner = DecodeCursor(raw, 0)
-    return [inner.i32() for _ in range(_count(inner))]
+    inner = RecordCursor(raw, 0, compact=True)
+    return [inner.i32() for _ in range(inner.length())]
 
 
-def _tag_i64(source: DecodeCursor) -> int:
-    raw = _tag_0(source)
-    return 0 if raw is None else int(_I64.unpack(raw)[0])
-
-
-def _tag_0(source: DecodeCursor) -> memoryview | None:
+def _tag_0(source: RecordCursor) -> bytes | None:
     """Consume the tagged fields and return the value of tag 0, if present."""
-    value = None
-    for _ in range(source.uvarint()):
-        tag, raw = source.uvarint(), source.take(source.uvarint())
-        if tag == 0:
-            value = raw
-    return value
-
-
-def _count(source: DecodeCursor) -> int:
-    return max(source.count(source.uvarint() - 1), 0)
-
-
-def _compact(source: DecodeCursor) -> str | None:
-    value, source.position = read_compact_string(source.frame, source.position)
-    return value
+    return dict(source.tags()).get(0)

@@ -3,25 +3,22 @@
 from collections.abc import Callable
 from typing import Final
 
-from tierd.broker.common.coordinator_ports import TopicLookup
+from tierd.broker.common.coordinator_ports import ApiError, TopicLookup
 from tierd.broker.common.regex import InvalidPattern, Pattern
-from tierd.broker.groups.consumer.model import ConsumerGroupError, RegexResolver
+from tierd.broker.groups.consumer.model import RegexResolver
 from tierd.wire.errors import ErrorCode
 
-_MAX_PATTERNS: Final = 10_000
-"""Maximum number of cached regexes."""
+_MAX_CACHED_PATTERNS: Final = 10_000
 _MAX_MATCHED_NAMES: Final = 500_000
 """Maximum total number of matching topic names in the cache."""
 
 
 def check_pattern(pattern: str) -> None:
-    """Raise ConsumerGroupError if *pattern* is not a valid regular expression."""
+    """Raise ApiError if *pattern* is not a valid regular expression."""
     try:
         Pattern(pattern)
     except InvalidPattern as error:
-        raise ConsumerGroupError(
-            ErrorCode.INVALID_REGULAR_EXPRESSION, f"SubscribedTopicRegex is invalid: {error}"
-        ) from error
+        raise ApiError(ErrorCode.INVALID_REGULAR_EXPRESSION, f"SubscribedTopicRegex is invalid: {error}") from error
 
 
 def _compiled(pattern: str) -> Pattern | None:
@@ -71,9 +68,8 @@ class RegexMatchCache:
             untested, program = self._names - tested, _compiled(pattern)
             if program is not None:
                 matched = (matched & self._names).union(name for name in untested if program.matches(name))
-        while self._cache and (
-            len(self._cache) >= _MAX_PATTERNS or self._matched_count + len(matched) > _MAX_MATCHED_NAMES
-        ):
+        max_count = _MAX_MATCHED_NAMES - len(matched)
+        while self._cache and (len(self._cache) >= _MAX_CACHED_PATTERNS or self._matched_count > max_count):
             self._pop(next(iter(self._cache)))
         self._cache[pattern] = self._names, matched
         self._matched_count += len(matched)

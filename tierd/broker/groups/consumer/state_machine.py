@@ -7,16 +7,15 @@ computes the target assignment for that epoch, and each member converges on it t
 import hashlib
 from dataclasses import replace
 
+from tierd.broker.common.coordinator_ports import ApiError, LayoutLookup
 from tierd.broker.groups.consumer.assignors import ASSIGNORS, assign
 from tierd.broker.groups.consumer.model import (
     JOINING,
     NO_PARTITIONS,
     STATIC_LEAVE,
-    ConsumerGroupError,
     ConsumerMember,
     ConsumerState,
     Heartbeat,
-    LayoutLookup,
     MemberState,
     PartitionSet,
     RegexResolver,
@@ -29,14 +28,14 @@ def apply_heartbeat(
     state: ConsumerState,
     beat: Heartbeat,
     layouts: LayoutLookup,
-    matching: RegexResolver,
+    resolve: RegexResolver,
     *,
     max_members: int,
     refresh: bool,
 ) -> ConsumerState:
     """Return the state after a heartbeat or join. If *refresh* is set, also check for changed topics.
 
-    Raise ConsumerGroupError if the heartbeat is rejected.
+    Raise ApiError if the heartbeat is rejected.
     """
     state = _ensure_member(state, beat, max_members)
     before = state.members[beat.member_id]
@@ -44,7 +43,7 @@ def apply_heartbeat(
     new = replace(state, members={**state.members, member.id: member}) if member != before else state
     changed = _subscription(member) != _subscription(before)
     if refresh or changed:
-        new, matches_changed = _resolve_patterns(new, matching)
+        new, matches_changed = _resolve_patterns(new, resolve)
         member, changed = new.members[member.id], changed or matches_changed
     new_hash = topics_hash(new, layouts) if refresh or changed else new.topics_hash
     if changed or new_hash != new.topics_hash or not new.epoch:
@@ -52,8 +51,7 @@ def apply_heartbeat(
     if new.epoch > new.assignment_epoch:
         new = replace(new, assignment_epoch=new.epoch, target=assign(new.members, new.target, layouts))
     others = (other for other in new.members.values() if other.id != member.id)
-    target = new.target.get(member.id, NO_PARTITIONS)
-    reconciled_member = reconcile_member(member, target, new.assignment_epoch, beat.owned, others)
+    reconciled_member = reconcile_member(member, new.target_of(member.id), new.assignment_epoch, beat.owned, others)
     return new if reconciled_member == member else replace(new, members={**new.members, member.id: reconciled_member})
 
 
@@ -62,9 +60,9 @@ def _subscription(member: ConsumerMember) -> tuple[object, ...]:
     return member.topics, member.pattern
 
 
-def _resolve_patterns(state: ConsumerState, matching: RegexResolver) -> tuple[ConsumerState, bool]:
+def _resolve_patterns(state: ConsumerState, resolve: RegexResolver) -> tuple[ConsumerState, bool]:
     """Resolve the members' regexes. Return the new state and whether an already resolved set of topics changed."""
-    resolved = {member.id: matching(member.pattern) if member.pattern else None for member in state.members.values()}
+    resolved = {member.id: resolve(member.pattern) if member.pattern else None for member in state.members.values()}
     changed = [member for member in state.members.values() if member.matched != resolved[member.id]]
     if not changed:
         return state, False
@@ -73,14 +71,12 @@ def _resolve_patterns(state: ConsumerState, matching: RegexResolver) -> tuple[Co
 
 
 def apply_leave(state: ConsumerState, beat: Heartbeat) -> ConsumerState:
-    """Return the state after a member leaves, temporarily if it is static. May raise ConsumerGroupError."""
-    member = _find_static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
-    if member is None:
-        raise ConsumerGroupError(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
+    """Return the state after a member leaves, temporarily if it is static. May raise ApiError."""
+    member = _get_member(state, beat)
     if beat.epoch == STATIC_LEAVE:
         since = {tp: member.since[tp] for tp in member.assigned}
-        away = replace(member, epoch=STATIC_LEAVE, revoking=NO_PARTITIONS, since=since, state=MemberState.STABLE)
-        return replace(state, members={**state.members, member.id: away})
+        departed = replace(member, epoch=STATIC_LEAVE, revoking=NO_PARTITIONS, since=since, state=MemberState.STABLE)
+        return replace(state, members={**state.members, member.id: departed})
     return remove_members(state, {member.id})
 
 
@@ -95,13 +91,13 @@ def remove_members(state: ConsumerState, member_ids: set[str]) -> ConsumerState:
 
 
 def check_epoch(member: ConsumerMember, epoch: int, owned: PartitionSet | None) -> None:
-    """Raise ConsumerGroupError unless *epoch* is valid for the member."""
+    """Raise ApiError unless *epoch* is valid for the member."""
     if epoch == member.epoch:
         return
     greater = epoch > member.epoch
     if not greater and epoch == member.previous_epoch and owned is not None and owned <= member.assigned:
         return  # the response with the new epoch was lost
-    raise ConsumerGroupError(
+    raise ApiError(
         ErrorCode.FENCED_MEMBER_EPOCH,
         f"The consumer group member has a {'greater' if greater else 'smaller'} member epoch ({epoch}) than the one "
         f"known by the group coordinator ({member.epoch}). The member must abandon all its partitions and rejoin.",
@@ -121,19 +117,13 @@ def topics_hash(state: ConsumerState, layouts: LayoutLookup) -> int:
 
 
 def _ensure_member(state: ConsumerState, beat: Heartbeat, max_members: int) -> ConsumerState:
-    """Validate the heartbeat and return the state with the member in it. May raise ConsumerGroupError."""
+    """Validate the heartbeat and return the state with the member in it. May raise ApiError."""
     if beat.assignor is not None and beat.assignor not in ASSIGNORS:
-        known = ", ".join(ASSIGNORS)
-        raise ConsumerGroupError(
-            ErrorCode.UNSUPPORTED_ASSIGNOR,
-            f"ServerAssignor {beat.assignor} is not supported. Supported assignors: {known}.",
-        )
+        message = f"ServerAssignor {beat.assignor} is not supported. Supported assignors: {', '.join(ASSIGNORS)}."
+        raise ApiError(ErrorCode.UNSUPPORTED_ASSIGNOR, message)
     if beat.epoch == JOINING:
         return _join(state, beat, max_members)
-    member = _find_static(state, beat) if beat.instance_id is not None else state.members.get(beat.member_id)
-    if member is None:
-        raise ConsumerGroupError(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
-    check_epoch(member, beat.epoch, beat.owned)
+    check_epoch(_get_member(state, beat), beat.epoch, beat.owned)
     return state
 
 
@@ -148,14 +138,14 @@ def _join(state: ConsumerState, beat: Heartbeat, max_members: int) -> ConsumerSt
     old = static or state.members.get(beat.member_id)
     if old is None:
         if len(state.members) >= max_members:
-            raise ConsumerGroupError(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group is full ({max_members} members).")
+            raise ApiError(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group is full ({max_members} members).")
         new = ConsumerMember(id=beat.member_id, instance_id=beat.instance_id)
         return replace(state, members={**state.members, new.id: new})
     instance_id = old.instance_id if beat.instance_id is None else beat.instance_id
     if old.epoch != STATIC_LEAVE and old.id == beat.member_id:
         return replace(state, members={**state.members, old.id: replace(old, instance_id=instance_id)})
     if old.epoch != STATIC_LEAVE and old.classic is None and beat.classic is None:
-        raise ConsumerGroupError(
+        raise ApiError(
             ErrorCode.UNRELEASED_INSTANCE_ID,
             f"Static member {beat.member_id} with instance id {beat.instance_id} cannot join the group because the "
             f"instance id is owned by member {old.id}.",
@@ -178,28 +168,26 @@ def _join(state: ConsumerState, beat: Heartbeat, max_members: int) -> ConsumerSt
     return replace(state, members={**members, replacement.id: replacement}, target=target)
 
 
-def _find_static(state: ConsumerState, beat: Heartbeat) -> ConsumerMember | None:
-    """Return the member with this instance id. Raise ConsumerGroupError if it now has another member id."""
-    assert beat.instance_id is not None
-    member = state.by_instance(beat.instance_id)
-    if member is not None and member.id != beat.member_id:
-        raise ConsumerGroupError(
-            ErrorCode.FENCED_INSTANCE_ID,
-            f"Static member {beat.member_id} with instance id {beat.instance_id} was fenced by member {member.id}.",
-        )
+def _get_member(state: ConsumerState, beat: Heartbeat) -> ConsumerMember:
+    """Return the heartbeat's sender. Raise ApiError if it is unknown or its instance id has a new owner."""
+    member = state.members.get(beat.member_id) if beat.instance_id is None else state.by_instance(beat.instance_id)
+    if member is None:
+        raise ApiError(ErrorCode.UNKNOWN_MEMBER_ID, f"Member {beat.member_id} is not a member of the group.")
+    if member.id != beat.member_id:
+        text = f"Static member {beat.member_id} with instance id {beat.instance_id} was fenced by member {member.id}."
+        raise ApiError(ErrorCode.FENCED_INSTANCE_ID, text)
     return member
 
 
 def _update_member(member: ConsumerMember, beat: Heartbeat) -> ConsumerMember:
     """Return the member updated with the fields that the heartbeat contains."""
+    timeout_ms = member.rebalance_timeout_ms if beat.rebalance_timeout_ms is None else beat.rebalance_timeout_ms
     return replace(
         member,
         client_id=beat.client_id,
         client_host=beat.client_host,
         rack_id=beat.rack_id or member.rack_id,
-        rebalance_timeout_ms=member.rebalance_timeout_ms
-        if beat.rebalance_timeout_ms is None
-        else beat.rebalance_timeout_ms,
+        rebalance_timeout_ms=timeout_ms,
         topics=member.topics if beat.topics is None else beat.topics,
         pattern=member.pattern if beat.pattern is None else beat.pattern or None,
         assignor=beat.assignor or member.assignor,

@@ -23,8 +23,7 @@ from tierd.wire.header import RequestHeader, parse_request_header
 
 log = logging.getLogger(__name__)
 
-MIN_REAUTH_INTERVAL_MS: Final = 1_000
-"""Minimum interval between re-authentications, as in Kafka."""
+MIN_REAUTH_INTERVAL_MS: Final = 1_000  # as in Kafka
 _VERSIONS, _HANDSHAKE, _AUTHENTICATE = map(int, (ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE))
 
 
@@ -75,7 +74,8 @@ class SaslAuthenticator:
         return self._reject_unexpected(header, connection)
 
     def _reject_unexpected(self, header: RequestHeader, connection: Connection) -> HandlerResult:
-        """Fail an unexpected request. Kafka answers any request during the token phase; tierd only these two."""
+        """Fail an unexpected request. In the token phase, a handshake or ApiVersions gets an error response first;
+        Kafka sends one for every API."""
         response = None
         if self._state is _State.TOKENS and not self._mechanism_changed and is_served(header.api_key, header.version):
             if header.api_key == _HANDSHAKE:
@@ -92,10 +92,8 @@ class SaslAuthenticator:
     def _serve_authenticated(self, frame: memoryview, connection: Connection) -> HandlerResult:
         if self._expires_ms is not None and self._config.clock.monotonic_ms() > self._expires_ms:
             self._config.counters.sessions_expired += 1
-            log.info(
-                "SASL session expired, connection closed",
-                extra={"peer": connection.peer, "principal": str(connection.session.principal)},
-            )
+            fields = {"peer": connection.peer, "principal": str(connection.session.principal)}
+            log.info("SASL session expired, connection closed", extra=fields)
             raise CloseQuietly
         return self._serve(frame, connection)
 
@@ -156,10 +154,8 @@ class SaslAuthenticator:
     def _complete(self, exchange: SaslExchange, user: str, connection: Connection) -> int | None:
         principal = Principal(USER, user)
         if self._previous_principal is not None and principal != self._previous_principal:
-            old, new = (
-                str(name).replace(":", ".", 1) for name in (self._previous_principal, principal)
-            )  # Kafka's format
-            message = f"Cannot change principals during re-authentication from {old}: {new}"
+            old, new = (str(name).replace(":", ".", 1) for name in (self._previous_principal, principal))
+            message = f"Cannot change principals during re-authentication from {old}: {new}"  # Kafka's format
             raise AuthenticationFailed("user changed on re-authentication", client_message=message, user=user)
         lifetime_ms = self._config.lifetime_ms(exchange.expires_ms)
         connection.session = replace(connection.session, principal=principal)
@@ -212,6 +208,5 @@ class SaslAuthenticator:
 
 
 def _encode_response(header: RequestHeader, **fields: object) -> bytes:
-    return encode_control(
-        header.correlation_id, header.version, make_response(header.api_key, header.version, **fields)
-    )
+    response = make_response(header.api_key, header.version, **fields)
+    return encode_control(header.correlation_id, header.version, response)

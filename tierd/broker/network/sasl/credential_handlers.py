@@ -4,22 +4,13 @@ from collections import Counter
 from typing import Any
 
 from tierd.base.errors import DiskFull, TierdError
+from tierd.broker.common.coordinator_ports import ApiError, Fields
 from tierd.broker.common.handler_types import ControlHandler
 from tierd.broker.network.sasl.credential_store import CredentialKey, CredentialStore
 from tierd.broker.network.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, derive_credential
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
-
-Fields = dict[str, object]
-
-
-class _InvalidChange(ValueError):
-    """The change for one user is invalid. The message is Kafka's."""
-
-    def __init__(self, code: ErrorCode, text: str) -> None:
-        super().__init__(text)
-        self.code = code
 
 
 class CredentialHandlers:
@@ -75,9 +66,9 @@ def _result(user: str, code: ErrorCode, text: str | None) -> Fields:
     return {"user": user, "error_code": code, "error_message": text}
 
 
-def _describe_user(user: str, counts: int, by_user: dict[str, list[Fields]]) -> Fields:
+def _describe_user(user: str, count: int, by_user: dict[str, list[Fields]]) -> Fields:
     code, text = ErrorCode.NONE, ""
-    if counts > 1:
+    if count > 1:
         code = ErrorCode.DUPLICATE_RESOURCE
         text = f"Cannot describe SCRAM credentials for the same user twice in a single request: {user}"
     elif user not in by_user:
@@ -89,13 +80,13 @@ def _describe_user(user: str, counts: int, by_user: dict[str, list[Fields]]) -> 
 
 def _parse_changes(
     request: Any, existing: dict[CredentialKey, Credential]
-) -> tuple[dict[CredentialKey, Credential], list[CredentialKey], dict[str, _InvalidChange]]:
+) -> tuple[dict[CredentialKey, Credential], list[CredentialKey], dict[str, ApiError]]:
     """Return the upserts, the deletions and the errors by user. One error cancels all changes for that user."""
     rows = (*request.deletions, *request.upsertions)
     counts = Counter((row.name, row.mechanism) for row in rows)
     upserts: dict[CredentialKey, Credential] = {}
     deletes: list[CredentialKey] = []
-    errors: dict[str, _InvalidChange] = {}
+    errors: dict[str, ApiError] = {}
     for row in rows:
         try:
             key = _validate_key(row.name, row.mechanism, counts)
@@ -105,8 +96,8 @@ def _parse_changes(
                 deletes.append(key)
             else:
                 text = "Attempt to delete a user credential that does not exist"
-                raise _InvalidChange(ErrorCode.RESOURCE_NOT_FOUND, text)
-        except _InvalidChange as error:
+                raise ApiError(ErrorCode.RESOURCE_NOT_FOUND, text)
+        except ApiError as error:
             errors.setdefault(row.name, error)
     upserts = {key: credential for key, credential in upserts.items() if key[0] not in errors}
     return upserts, [key for key in deletes if key[0] not in errors], errors
@@ -114,18 +105,18 @@ def _parse_changes(
 
 def _validate_key(user: str, mechanism: int, counts: "Counter[tuple[str, int]]") -> CredentialKey:
     if not user:
-        raise _InvalidChange(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Username must not be empty")
+        raise ApiError(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Username must not be empty")
     if mechanism not in list(Mechanism):
-        raise _InvalidChange(ErrorCode.UNSUPPORTED_SASL_MECHANISM, "Unknown SCRAM mechanism")
+        raise ApiError(ErrorCode.UNSUPPORTED_SASL_MECHANISM, "Unknown SCRAM mechanism")
     if counts[(user, mechanism)] > 1:
         text = "A user credential cannot be altered twice in the same request"
-        raise _InvalidChange(ErrorCode.DUPLICATE_RESOURCE, text)
+        raise ApiError(ErrorCode.DUPLICATE_RESOURCE, text)
     return user, Mechanism(mechanism)
 
 
 def _to_credential(mechanism: Mechanism, row: Any) -> Credential:
     if row.iterations > MAX_ITERATIONS:
-        raise _InvalidChange(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Too many iterations")
+        raise ApiError(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Too many iterations")
     if row.iterations < MIN_ITERATIONS:
-        raise _InvalidChange(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Too few iterations")
+        raise ApiError(ErrorCode.UNACCEPTABLE_CREDENTIAL, "Too few iterations")
     return derive_credential(mechanism, bytes(row.salted_password), bytes(row.salt), row.iterations)

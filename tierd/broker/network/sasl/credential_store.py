@@ -20,11 +20,11 @@ _DECOY_SEED_KEY = "decoys"
 class CredentialStore:
     """Call from the event loop only. Registry access and password hashing run in two dedicated threads."""
 
-    def __init__(self, registry: Registry, removed: Callable[[Collection[str]], None] = lambda _: None) -> None:
-        """*removed* is called with the users whose last credential was deleted."""
+    def __init__(self, registry: Registry, on_removed: Callable[[Collection[str]], None] = lambda _: None) -> None:
+        """*on_removed* is called with the users whose last credential was deleted."""
         self._registry = registry
-        self.on_removed = removed
-        self._ongoing = BackgroundTasks()
+        self.on_removed = on_removed
+        self._tasks = BackgroundTasks()
         self._decoys: DecoyCredentials | None = None  # reset when users change; registry thread only
         self._secret = os.urandom(32)
         self._registry_thread = ThreadPoolExecutor(1, "users")
@@ -67,7 +67,7 @@ class CredentialStore:
 
     async def change(self, upserts: Mapping[CredentialKey, Credential], deletes: Collection[CredentialKey]) -> None:
         """Apply the changes atomically and durably. May raise DiskFull, OSError or TierdError."""
-        await self._ongoing.run_shielded(self._change(upserts, deletes))
+        await self._tasks.run_shielded(self._change(upserts, deletes))
 
     async def _change(self, upserts: Mapping[CredentialKey, Credential], deletes: Collection[CredentialKey]) -> None:
         def work() -> None:
@@ -80,7 +80,7 @@ class CredentialStore:
 
     async def close(self) -> None:
         """Wait for changes in progress, then stop the threads."""
-        await self._ongoing.drain()
+        await self._tasks.drain()
         self._registry_thread.shutdown(wait=False)
         self._hashing.shutdown(wait=False, cancel_futures=True)
 

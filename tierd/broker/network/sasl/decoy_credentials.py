@@ -44,13 +44,10 @@ class DecoyCredentials:
             profile = CredentialProfile.of(mechanism, credential)
             by_mechanism[mechanism].add(profile)
             first.setdefault(user, profile)
-        self._by_mechanism = {
-            mechanism: sorted(by_mechanism[mechanism]) or [CredentialProfile(mechanism)] for mechanism in Mechanism
-        }
+        self._by_mechanism = {key: sorted(by_mechanism[key]) or [CredentialProfile(key)] for key in Mechanism}
         self._first = sorted(set(first.values())) or [CredentialProfile(Mechanism.SCRAM_SHA_256)]
 
     def for_scram(self, mechanism: Mechanism, user: str) -> Credential:
-        """Return the decoy for a SCRAM exchange."""
         return self._generate(self._choose(self._by_mechanism[mechanism], user), user)
 
     def for_plain(self, user: str) -> tuple[Mechanism, Credential]:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tierd.broker.network.sasl.oauthbearer import TokenValidator
 
 
-_LONGEST_MS: Final = 3650 * DAY_MS
+_MAX_LIFETIME_MS: Final = 3650 * DAY_MS
 """Upper limit on a session's lifetime, because a token can carry an arbitrarily large expiry time."""
 
 
@@ -72,5 +72,5 @@ class SaslListenerConfig:
     def lifetime_ms(self, expires_ms: int | None) -> int | None:
         """Return the lifetime of a session that is authenticated now, or None if it is unlimited."""
         max_ms = self.settings.max_reauth_ms or None
-        remaining_ms = None if expires_ms is None else min(max(expires_ms - self.clock.now_ms(), 0), _LONGEST_MS)
+        remaining_ms = None if expires_ms is None else min(max(expires_ms - self.clock.now_ms(), 0), _MAX_LIFETIME_MS)
         return min((limit for limit in (max_ms, remaining_ms) if limit is not None), default=None)

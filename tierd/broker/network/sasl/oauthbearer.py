@@ -36,8 +36,6 @@ class InvalidToken(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Bearer:
-    """The identity in a valid token."""
-
     user: str
     expires_ms: int
     """Wall-clock expiry time, including the permitted clock skew."""

@@ -46,7 +46,7 @@ class Mechanism(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """A stored SCRAM credential. It verifies a password and authenticates the server, but does not reveal it."""
+    """A stored SCRAM credential: enough to verify a password and authenticate the server, but not to log in."""
 
     salt: bytes = field(repr=False)
     iterations: int
@@ -60,7 +60,6 @@ def salt_password(mechanism: Mechanism, password: str, salt: bytes, iterations: 
 
 
 def derive_credential(mechanism: Mechanism, salted_password: bytes, salt: bytes, iterations: int) -> Credential:
-    """Derive the stored credential from a salted password."""
     client_key = _hmac(mechanism, salted_password, b"Client Key")
     stored_key = hashlib.new(mechanism.hash_name, client_key).digest()
     return Credential(salt, iterations, stored_key, _hmac(mechanism, salted_password, b"Server Key"))

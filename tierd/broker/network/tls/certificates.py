@@ -106,13 +106,11 @@ def _diagnose(settings: Tls) -> str:
     except ValueError:
         return f"{settings.certificate}: contains no valid PEM certificate"
     try:
-        public_key = load_pem_private_key(
-            key.read_bytes(), None if password is None else password.encode()
-        ).public_key()
+        private_key = load_pem_private_key(key.read_bytes(), None if password is None else password.encode())
     except TypeError:
         return f"{key}: ssl.key.password must be set if the key is encrypted, and unset if it is not"
     except ValueError:
         return f"{key}: contains no valid PEM private key, or ssl.key.password is wrong"
-    if public_key != chain[0].public_key():
+    if private_key.public_key() != chain[0].public_key():
         return f"{key}: the key does not match the first certificate in {settings.certificate}"
     return f"{settings.ca}: contains no valid PEM CA certificate, or {settings.certificate} is too weak"

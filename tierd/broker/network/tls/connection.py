@@ -1,8 +1,6 @@
-"""TLS versions of a connection's socket, receive side and send side, which account for OpenSSL's buffering.
+"""Client connections over TLS: a socket, receive side and send side that account for OpenSSL's buffering.
 
 `sendfile` cannot be used: file data is read, encrypted and sent one TLS record (16 KiB) at a time.
-
-A client connection over TLS.
 """
 
 import os
@@ -63,8 +61,8 @@ class TlsIncoming(Receiver[Owner]):
 
     __slots__ = ("_tls",)
 
-    def __init__(self, sock: ssl.SSLSocket, max_frame_bytes: int, room: RequestMemoryPool[Owner], who: Owner) -> None:
-        super().__init__(sock, max_frame_bytes, room, who)
+    def __init__(self, sock: ssl.SSLSocket, max_frame_bytes: int, pool: RequestMemoryPool[Owner], owner: Owner) -> None:
+        super().__init__(sock, max_frame_bytes, pool, owner)
         self._tls = sock
 
     @property
@@ -82,11 +80,8 @@ class TlsIncoming(Receiver[Owner]):
             return end or ReceiveResult.NOTHING
         self.received_bytes += filled
         frames.received(filled)
-        return (
-            ReceiveResult.SOME
-            if end is not None or (filled < len(space) and not self.has_buffered_input)
-            else ReceiveResult.FULL
-        )
+        drained = end is not None or (filled < len(space) and not self.has_buffered_input)
+        return ReceiveResult.SOME if drained else ReceiveResult.FULL
 
     def _fill(self, space: memoryview) -> tuple[int, ReceiveResult | None]:
         """Read records into *space*. Return the byte count, and the condition that stopped reading, if any."""
@@ -146,9 +141,7 @@ class TlsOutgoing(Sender):
             except OSError as error:
                 raise ReadFailed(error, span.fd) from error
             if count == 0:
-                raise SpanTruncated(
-                    f"file ends at or before byte {self._position}, but the range to send ends at {self._stop}"
-                )
+                raise SpanTruncated(f"file ends at or before byte {self._position}, expected {self._stop} bytes")
             sent = self._sock.send(buffer[:count])
             self._position += sent
             self.sent_bytes += sent

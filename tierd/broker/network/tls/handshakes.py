@@ -18,13 +18,10 @@ from tierd.broker.network.rejections import RejectionLog
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 
 HANDSHAKE_TIMEOUT_MS: Final = 10_000
-"""A connection that has not completed its handshake in this time is closed."""
 
 
 @dataclass(slots=True, eq=False)
 class Handshake:
-    """A handshake in progress."""
-
     sock: ssl.SSLSocket
     config: TlsListenerConfig
     peer: str
@@ -38,7 +35,7 @@ class HandshakeRunner:
     def __init__(self, failed: Callable[[str, OSError | ValueError, int | None], None], refusals: RejectionLog) -> None:
         """*failed* gets each failure's peer and error, and the repeat count if this occurrence is to be logged."""
         self._failed = failed
-        self._refusals = refusals
+        self._rejections = refusals
         self._failures = FailureLogThrottle()  # failing clients retry many times a second
         self._loop: asyncio.AbstractEventLoop
         self._open: dict[Handshake, None] = {}
@@ -69,9 +66,7 @@ class HandshakeRunner:
 
     def sweep(self, now_ms: int) -> None:
         """Close the connections whose handshake has timed out."""
-        for handshake in [
-            handshake for handshake in self._open if now_ms - handshake.started_ms > HANDSHAKE_TIMEOUT_MS
-        ]:
+        for handshake in [item for item in self._open if now_ms - item.started_ms > HANDSHAKE_TIMEOUT_MS]:
             self._abort(handshake)
             self._report_failure(handshake.peer, TimeoutError(f"timed out after {HANDSHAKE_TIMEOUT_MS // 1000} s"))
 
@@ -121,7 +116,7 @@ class HandshakeRunner:
         self._failed(peer, error, times)
         if times is not None:
             event = "TLS handshake failed, connection closed"
-            self._refusals.log(logging.WARNING, event, peer=peer, why=describe_failure(error), times=times)
+            self._rejections.log(logging.WARNING, event, peer=peer, why=describe_failure(error), times=times)
 
 
 def is_certificate_error(error: OSError | ValueError) -> bool:

@@ -133,7 +133,7 @@ class BrokerComponents:
         if not access.authorizer:
             return None
         return Authorizer(
-            registry, super_users=access.super_users, allow_without=access.allow_without_acl, tell=self._denied
+            registry, super_users=access.super_users, allow_without=access.allow_without_acl, on_denied=self._denied
         )
 
     def _denied(self, denied: Denial) -> None:

@@ -138,11 +138,11 @@ def _group_handlers(components: BrokerComponents, advertised: AdvertisedAddress)
             topic_ids,
             node,
             verifier=components.transactions,
-            mixed=ClassicMemberAdapter(coordinator, components.consumer_groups, topic_ids),
-            sees=_topic_visibility(components),
+            classic_members=ClassicMemberAdapter(coordinator, components.consumer_groups, topic_ids),
+            topic_filter=_topic_visibility(components),
         ).table(),
         **ConsumerGroupHandlers(
-            coordinator, components.consumer_groups, topic_ids, sees=_topic_visibility(components)
+            coordinator, components.consumer_groups, topic_ids, topic_filter=_topic_visibility(components)
         ).table(),
         **GroupAdminHandlers(coordinator, topic_ids).table(),
     }

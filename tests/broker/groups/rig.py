@@ -45,7 +45,7 @@ class Rig:
             self.topics,
             self.nodes,
             verifier=verifier or OneTransaction(),
-            mixed=ClassicMemberAdapter(self.coordinator, self.consumers, self.topics),
+            classic_members=ClassicMemberAdapter(self.coordinator, self.consumers, self.topics),
             new_id=lambda: f"id{next(ids)}",
         )
         consumers = ConsumerGroupHandlers(

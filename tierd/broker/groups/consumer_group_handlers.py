@@ -38,14 +38,14 @@ class ConsumerGroupHandlers:
         topics: TopicLookup,
         *,
         new_id: Callable[[], str] = lambda: str(Uuid(uuid.uuid4().bytes)),
-        sees: Callable[[RequestHeader], Callable[[str], bool]] = lambda header: lambda topic: True,
+        topic_filter: Callable[[RequestHeader], Callable[[str], bool]] = lambda header: lambda topic: True,
     ) -> None:
-        """*sees* returns a predicate for the topics that a request's sender is authorized to describe."""
+        """*topic_filter* returns a predicate for the topics that a request's sender is authorized to describe."""
         self._coordinator = coordinator
         self._groups = groups
         self._topics = topics
         self._new_id = new_id
-        self._topic_filter = sees
+        self._topic_filter = topic_filter
 
     def table(self) -> dict[ApiKey, Handler]:
         return {ApiKey.CONSUMER_GROUP_HEARTBEAT: self.heartbeat, ApiKey.CONSUMER_GROUP_DESCRIBE: self.describe}

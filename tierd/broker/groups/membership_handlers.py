@@ -47,15 +47,15 @@ class GroupHandlers:
         nodes: CoordinatorLocator,
         *,
         verifier: TransactionVerifier,
-        mixed: ClassicMemberAdapter,
-        sees: Callable[[RequestHeader], Callable[[str], bool]] = lambda header: lambda topic: True,
+        classic_members: ClassicMemberAdapter,
+        topic_filter: Callable[[RequestHeader], Callable[[str], bool]] = lambda header: lambda topic: True,
         new_id: Callable[[], str] = lambda: str(uuid.uuid4()),
     ) -> None:
         self._coordinator = coordinator
         self._nodes = nodes
         self._new_id = new_id
-        self._classic_members = mixed
-        self._topic_filter = sees
+        self._classic_members = classic_members
+        self._topic_filter = topic_filter
         self._offsets = OffsetHandlers(coordinator, topics)
         self._txn_offsets = TxnOffsetCommitHandler(coordinator, self._offsets, verifier)
 

@@ -32,13 +32,13 @@ class Authorizer:
         *,
         super_users: Collection[Principal],
         allow_without: bool,
-        tell: Callable[[Denial], None] = lambda denied: None,
+        on_denied: Callable[[Denial], None] = lambda denied: None,
     ) -> None:
-        """*allow_without* is allow.everyone.if.no.acl.found. *tell* is called for every reported denial."""
+        """*allow_without* is allow.everyone.if.no.acl.found. *on_denied* is called for every reported denial."""
         self._registry = registry
         self._super_users = frozenset(super_users)
         self._allow_without = allow_without
-        self._on_denied = tell
+        self._on_denied = on_denied
         self._changing = asyncio.Lock()
         self._tasks = BackgroundTasks()
         self.acls: frozenset[AclBinding] = frozenset(map(AclBinding.from_row, registry.acls()))

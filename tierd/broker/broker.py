@@ -57,15 +57,11 @@ class Broker:
         """Ends when the broker stops, or with an error that must terminate the daemon."""
         self._background: dict[_Service, asyncio.Task[None]] = {}
         control = build_handlers(parts, cluster_id, self.listeners.advertised)
+        dispatcher = RequestDispatcher(
+            parts.produce, parts.fetch, control, parts.counters, LargeResponseLimiter(partitions)
+        )
         self.server = Server(
-            RequestThrottler(
-                RequestDispatcher(
-                    parts.produce, parts.fetch, control, parts.counters, LargeResponseLimiter(partitions)
-                ),
-                parts.quotas,
-                parts.counters,
-                parts.disk_throttle,
-            ),
+            RequestThrottler(dispatcher, parts.quotas, parts.counters, parts.disk_throttle),
             settings.listener,
             clock,
             parts.read_threads,
@@ -81,9 +77,8 @@ class Broker:
         await self.topics.resume()
         address = self.listeners.open(self.server)
         self.housekeeping_task = asyncio.create_task(self.housekeeping.run())
-        self.partitions.offline_partitions.watch(
-            asyncio.get_running_loop().call_soon_threadsafe, self._directory_failed
-        )
+        loop = asyncio.get_running_loop()
+        self.partitions.offline_partitions.watch(loop.call_soon_threadsafe, self._directory_failed)
         await self.moves.resume()
         for service in (self.moves, parts.transactions, parts.expiry, *parts.exports, parts.log_cleaner):
             if service is not None:

@@ -67,9 +67,7 @@ class BrokerComponents:
         self.counters = Counters()
         self.housekeeping = self._housekeeping()
         self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
-        self.commits = GroupCommitter(
-            self.counters, committed=self.housekeeping.appended, broken=self.housekeeping.fail
-        )
+        self.commits = GroupCommitter(self.counters, self.housekeeping.appended, self.housekeeping.fail)
         self.read_threads = ThreadPoolExecutor(4, "reads")
         self.lookup_threads = ThreadPoolExecutor(2, "lookups")
 
@@ -177,18 +175,16 @@ class BrokerComponents:
         )
 
     def _transactions(self) -> TransactionCoordinator:
-        txn_settings = self.settings.transactions
+        config = self.settings.transactions
         return TransactionCoordinator(
-            self._internal(STATE_TOPIC, txn_settings.topic_partitions),
+            self._internal(STATE_TOPIC, config.topic_partitions),
             self.markers,
             self._clock,
             self.producer_ids.next_id,
             epoch=lambda: self.partitions.epoch,
             on_disk=self._on_disk,
             limits=TransactionLimits(
-                max_timeout_ms=txn_settings.max_timeout_ms,
-                unused_ms=txn_settings.unused_ms,
-                memory_bytes=txn_settings.memory_bytes,
+                max_timeout_ms=config.max_timeout_ms, unused_ms=config.unused_ms, memory_bytes=config.memory_bytes
             ),
             legacy_values=self._legacy_values,
             broken=self.housekeeping.fail,

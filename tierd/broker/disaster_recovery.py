@@ -14,7 +14,6 @@ from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.offset_backup import RestoreCounts, restore
-from tierd.broker.partitions.create_delete import LogCreation
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
@@ -22,7 +21,6 @@ from tierd.broker.partitions.registry import INHERITED, TopicRow
 from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
-from tierd.storage.log.log import Log
 
 log = logging.getLogger(__name__)
 
@@ -43,13 +41,11 @@ async def restore_topics(partitions: PartitionManager, rows: Iterable[TopicRow])
             _mark_restored(topic)
         else:
             fields = {"topic": row.name, "topic_id": str(row.id), "taken": str(topic.id)}
-            log.warning(
-                "not restoring topic: a newer one has the same name; its data stays in the bucket", extra=fields
-            )
+            log.warning("not restoring a topic that a newer one has replaced; it stays in the bucket", extra=fields)
 
 
 def _mark_restored(topic: Topic) -> None:
-    """This includes the empty partitions that an interrupted startup created."""
+    """Mark the topic's empty partitions as restored, including those that an interrupted startup created."""
     for partition in topic.partitions.values():
         partition.restored = not partition.log.log_end
 
@@ -62,9 +58,7 @@ async def clear_adopted_flags(partitions: PartitionManager, topic_ids: Iterable[
             await asyncio.to_thread(partitions.registry.clear_adopted, topic.id)
             topic.row = replace(topic.row, adopted=False)
             partitions.configure(topic, topic.row.config, tier)
-            log.info(
-                "adopted topic matches a topic in the bucket; default settings apply again", extra={"topic": topic.name}
-            )
+            log.info("adopted topic is known to the bucket; default settings apply again", extra={"topic": topic.name})
 
 
 def _with_valid_config(partitions: PartitionManager, row: TopicRow) -> TopicRow:
@@ -84,19 +78,13 @@ async def _restore_topic(partitions: PartitionManager, row: TopicRow) -> Topic:
     topic = partitions.add(row)
     for at in range(0, len(numbers), _CREATE_BATCH):
         jobs = partitions.plan_creation(topic, numbers[at : at + _CREATE_BATCH])
-        logs = await asyncio.gather(*(asyncio.to_thread(_create_log, job) for job in jobs))
-        placements = {
-            PartitionId(row.id, created.name.partition): partitions.data_dirs.of(created).id or "" for created in logs
-        }
-        await asyncio.to_thread(registry.place, placements)
+        # No epoch is begun yet, because the bucket determines the first offset.
+        logs = await asyncio.gather(*(asyncio.to_thread(replace(job, epoch=None).run) for job in jobs))
+        await asyncio.to_thread(registry.place, partitions.placements_of(topic, logs))
         partitions.add_logs(topic, logs, None)
     fields = {"topic": row.name, "topic_id": str(row.id), "partitions": row.partitions}
     log.info("topic restored from the bucket", extra=fields)
     return topic
-
-
-def _create_log(job: LogCreation) -> Log:
-    return replace(job, epoch=None).run()  # The bucket determines the first offset.
 
 
 async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partitions: PartitionManager) -> RestoreCounts:

@@ -30,9 +30,7 @@ _THROTTLES = ("leader.replication.throttled.replicas", "follower.replication.thr
 _DYNAMIC_TOPIC, _STATIC_BROKER, _DEFAULT = 1, 4, 5
 _SOURCES = {Source.TOPIC: _DYNAMIC_TOPIC, Source.BUILT_IN: _DEFAULT}
 _STRING = 2
-_LISTS = frozenset(
-    {"cleanup.policy", "leader.replication.throttled.replicas", "follower.replication.throttled.replicas"}
-)
+_LISTS = frozenset({"cleanup.policy", *_THROTTLES})
 
 
 class DescribeConfigs:
@@ -46,13 +44,9 @@ class DescribeConfigs:
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         documented = getattr(request, "include_documentation", False)
         resources = iter_yielding(dict.fromkeys(request.resources), _RESOURCES_PER_YIELD)
-        return {
-            "results": [
-                self._handle_resource(resource, request.include_synonyms, documented) async for resource in resources
-            ]
-        }
+        return {"results": [self._describe(item, request.include_synonyms, documented) async for item in resources]}
 
-    def _handle_resource(self, resource: Any, synonyms: bool, documented: bool) -> dict[str, object]:
+    def _describe(self, resource: Any, synonyms: bool, documented: bool) -> dict[str, object]:
         try:
             rows = self._rows(resource, synonyms, documented)
         except TopicError as error:
@@ -108,11 +102,9 @@ class AlterConfigs:
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         resources = iter_yielding(request.resources, _RESOURCES_PER_YIELD)
-        return {
-            "responses": [await self._handle_resource(resource, request.validate_only) async for resource in resources]
-        }
+        return {"responses": [await self._alter(resource, request.validate_only) async for resource in resources]}
 
-    async def _handle_resource(self, resource: Any, validate_only: bool) -> dict[str, object]:
+    async def _alter(self, resource: Any, validate_only: bool) -> dict[str, object]:
         try:
             if resource.resource_type == BROKER and all(_is_delete(change) for change in resource.configs):
                 # Nothing is ever set on the broker, but kafka-reassign-partitions deletes its throttles.

@@ -23,7 +23,7 @@ _RETRY_DELAY_S = 5.0
 
 
 class DeleteRecords:
-    """`close` cancels the head updates that are still pending."""
+    """Handles DeleteRecords requests. `close` cancels the head updates that are still pending."""
 
     def __init__(self, partitions: PartitionManager, tier: RemoteTier | None) -> None:
         self._partitions = partitions

@@ -18,7 +18,7 @@ _BROKERS, _CONTROLLERS = 1, 2
 _METADATA: Final = "__cluster_metadata"
 _TOPICS_PER_YIELD: Final = 200
 _MAX_PARTITIONS: Final = 2_000
-"""Per response; the rest follows from its cursor. Kafka's max.request.partition.size.limit."""
+"""Per response, like Kafka's max.request.partition.size.limit. The client gets the rest through the cursor."""
 
 
 class DescribeCluster:
@@ -34,10 +34,7 @@ class DescribeCluster:
         if endpoint_type != _BROKERS:
             known = endpoint_type == _CONTROLLERS
             code = ErrorCode.MISMATCHED_ENDPOINT_TYPE if known else ErrorCode.UNSUPPORTED_ENDPOINT_TYPE
-            return {
-                "error_code": code,
-                "error_message": f"Endpoint type {endpoint_type} is not served by a broker.",
-            }
+            return {"error_code": code, "error_message": f"Endpoint type {endpoint_type} is not served by a broker."}
         host, port = self._advertised(header.session.listener)
         broker = {"broker_id": self._node_id, "host": host, "port": port, "rack": None, "is_fenced": False}
         operations = CLUSTER_OPERATIONS if request.include_cluster_authorized_operations else OPERATIONS_OMITTED
@@ -124,19 +121,12 @@ class DescribeTopicPartitions:
                 rows.append(_error_row(name, code))
                 continue
             stop = min(first + limit, topic.row.partitions)
-            partition_rows = [
-                {**self._metadata.partition_row(topic, number), **_NO_ELR} for number in range(first, stop)
-            ]
-            rows.append(
-                {
-                    **self._metadata.topic_fields(topic),
-                    "partitions": partition_rows,
-                    "topic_authorized_operations": TOPIC_OPERATIONS,
-                }
-            )
+            page = [{**self._metadata.partition_row(topic, number), **_NO_ELR} for number in range(first, stop)]
+            fields = self._metadata.topic_fields(topic)
+            rows.append({**fields, "partitions": page, "topic_authorized_operations": TOPIC_OPERATIONS})
             if stop < topic.row.partitions:
                 return {"topics": rows, "next_cursor": {"topic_name": name, "partition_index": stop}}
-            limit -= len(partition_rows)
+            limit -= len(page)
             first = 0
         return {"topics": rows, "next_cursor": None}
 

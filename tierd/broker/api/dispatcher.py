@@ -44,13 +44,13 @@ class RequestDispatcher:
         fetch: FetchHandler,
         control: Mapping[ApiKey, ControlHandler],
         counters: Counters,
-        listings: LargeResponseLimiter,
+        limiter: LargeResponseLimiter,
     ) -> None:
         self._produce = produce
         self._fetch = fetch
         self._control = {int(key): handler for key, handler in control.items()}
         self._counters = counters
-        self._limiter = listings
+        self._limiter = limiter
         self._decode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
         self._encode_slots = asyncio.Semaphore(_MAX_CONCURRENT_LARGE)
 
@@ -65,10 +65,10 @@ class RequestDispatcher:
             return self._handle_unsupported(header)
         connection.sweep_state.api_key = key
         if key == _PRODUCE:
-            shapes = connection.produce_shapes
-            if shapes is None:
-                shapes = connection.produce_shapes = ProduceTemplateCache()
-            return self._produce(header, frame, position, shapes, connection.hold_frame)
+            templates = connection.produce_shapes
+            if templates is None:
+                templates = connection.produce_shapes = ProduceTemplateCache()
+            return self._produce(header, frame, position, templates, connection.hold_frame)
         if len(frame) > LARGE_REQUEST_BYTES:
             connection.hold_frame()
             return self._handle_large(header, frame, position, connection)
@@ -81,14 +81,11 @@ class RequestDispatcher:
 
     def _try_fast_path(self, frame: memoryview, connection: Connection) -> HandlerResult:
         """Serve a request that has the shape of an earlier one on its connection; None if it needs the normal path."""
-        fetched, produced = connection.fetch_fast_path, connection.produce_shapes
-        if fetched is not None and (reply := fetched.answer(frame, connection.session)) is not None:
+        session, fast_fetch, templates = connection.session, connection.fetch_fast_path, connection.produce_shapes
+        if fast_fetch is not None and (reply := fast_fetch.answer(frame, session)) is not None:
             self._counters.requests[_FETCH] += 1
             return reply
-        if (
-            produced is not None
-            and (response := self._produce.try_fast_path(frame, produced, connection.session)) is not None
-        ):
+        if templates is not None and (response := self._produce.try_fast_path(frame, templates, session)) is not None:
             self._counters.requests[_PRODUCE] += 1
             if type(response) is not bytes:
                 connection.sweep_state.api_key = _PRODUCE

@@ -17,31 +17,28 @@ LARGE_RESPONSE_ROWS: Final = 200
 """A response with more rows than this, including nested rows, is large."""
 _MAX_CONCURRENT: Final = 2
 _MAX_TOPICS_COUNTED: Final = 20
-_ALWAYS_LIMITED: Final = frozenset(
-    map(
-        int,
-        (
-            ApiKey.LIST_GROUPS,
-            ApiKey.DESCRIBE_GROUPS,
-            ApiKey.CONSUMER_GROUP_DESCRIBE,
-            ApiKey.LIST_TRANSACTIONS,
-            ApiKey.DESCRIBE_PRODUCERS,
-            ApiKey.DESCRIBE_CONFIGS,
-            ApiKey.LIST_CONFIG_RESOURCES,
-            ApiKey.DESCRIBE_TOPIC_PARTITIONS,
-            ApiKey.DESCRIBE_LOG_DIRS,
-            ApiKey.DESCRIBE_ACLS,
-            ApiKey.DESCRIBE_CLIENT_QUOTAS,
-            ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS,
-        ),
-    )
+_ALWAYS_LIMITED: Final[frozenset[int]] = frozenset(
+    {
+        ApiKey.LIST_GROUPS,
+        ApiKey.DESCRIBE_GROUPS,
+        ApiKey.CONSUMER_GROUP_DESCRIBE,
+        ApiKey.LIST_TRANSACTIONS,
+        ApiKey.DESCRIBE_PRODUCERS,
+        ApiKey.DESCRIBE_CONFIGS,
+        ApiKey.LIST_CONFIG_RESOURCES,
+        ApiKey.DESCRIBE_TOPIC_PARTITIONS,
+        ApiKey.DESCRIBE_LOG_DIRS,
+        ApiKey.DESCRIBE_ACLS,
+        ApiKey.DESCRIBE_CLIENT_QUOTAS,
+        ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS,
+    }
 )
 """Occasional requests from admin tools. They only list state, and wait for nothing except its initial load."""
 _METADATA: Final = int(ApiKey.METADATA)
 
 
 class LargeResponseLimiter:
-    """Event loop thread only."""
+    """Holds one semaphore for each limited API. Event loop thread only."""
 
     def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
@@ -53,11 +50,8 @@ class LargeResponseLimiter:
         Clients request metadata for a few topics all the time, so Metadata is limited only for many partitions.
         """
         key = header.api_key
-        if key in _ALWAYS_LIMITED or (
-            key == _METADATA and self._estimate_rows(header, request.topics) > LARGE_RESPONSE_ROWS
-        ):
-            return self._semaphores[key]
-        return None
+        is_large = key == _METADATA and self._estimate_rows(header, request.topics) > LARGE_RESPONSE_ROWS
+        return self._semaphores[key] if is_large or key in _ALWAYS_LIMITED else None
 
     def _estimate_rows(self, header: RequestHeader, topics: Any) -> int:
         if topics is None or (not topics and header.version == 0):

@@ -65,16 +65,10 @@ class OffsetForLeaderEpoch:
         self._partitions = partitions
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
-        rows = [
-            {
-                "topic": requested.topic,
-                "partitions": [
-                    self._row(requested.topic, part)
-                    async for part in iter_yielding(requested.partitions, _PARTITIONS_PER_YIELD)
-                ],
-            }
-            for requested in request.topics
-        ]
+        rows = []
+        for topic in request.topics:
+            requested = iter_yielding(topic.partitions, _PARTITIONS_PER_YIELD)
+            rows.append({"topic": topic.topic, "partitions": [self._row(topic.topic, row) async for row in requested]})
         return {"topics": rows}
 
     def _row(self, topic: str, requested: Any) -> Fields:

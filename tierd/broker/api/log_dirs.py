@@ -32,9 +32,8 @@ class DescribeLogDirs:
             topic, number = partition.name.topic, partition.name.partition
             if wanted is None or number in wanted.get(topic, ()):
                 data_dir = self._partitions.data_dirs.of(partition.log)
-                rows[data_dir].setdefault(topic, []).append(
-                    _row(partition, self._size_bytes(partition), 0, future=False)
-                )
+                row = _row(partition, self._size_bytes(partition), 0, future=False)
+                rows[data_dir].setdefault(topic, []).append(row)
                 self._add_future(rows, partition)
         return {"error_code": 0, "results": [_directory(data_dir, topics) for data_dir, topics in rows.items()]}
 
@@ -63,19 +62,16 @@ def _row(partition: Partition, size_bytes: int, lag: int, *, future: bool) -> Ro
 
 def _directory(data_dir: DataDir, topics: Mapping[str, list[Row]]) -> Row:
     space = data_dir.space()
-    if space is None:
-        return {
-            "error_code": ErrorCode.KAFKA_STORAGE_ERROR,
-            "log_dir": str(data_dir.path),
-            "topics": (),
-            **_space(-1, -1),
-        }
+    total_bytes, usable_bytes = space or (-1, -1)
     topic_rows = [{"name": topic, "partitions": partitions} for topic, partitions in sorted(topics.items())]
-    return {"error_code": 0, "log_dir": str(data_dir.path), "topics": topic_rows, **_space(*space)}
-
-
-def _space(total_bytes: int, usable_bytes: int) -> Row:
-    return {"total_bytes": total_bytes, "usable_bytes": usable_bytes, "is_cordoned": False}
+    return {
+        "error_code": ErrorCode.KAFKA_STORAGE_ERROR if space is None else ErrorCode.NONE,
+        "log_dir": str(data_dir.path),
+        "topics": () if space is None else topic_rows,
+        "total_bytes": total_bytes,
+        "usable_bytes": usable_bytes,
+        "is_cordoned": False,
+    }
 
 
 class AlterReplicaLogDirs:

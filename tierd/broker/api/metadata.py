@@ -24,7 +24,7 @@ _TOPICS_PER_YIELD = 50
 
 
 class MetadataHandler:
-    """Event loop thread only."""
+    """Handles Metadata requests, and builds the topic entries that DescribeTopicPartitions also uses."""
 
     def __init__(
         self,
@@ -47,16 +47,13 @@ class MetadataHandler:
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         host, port = self._advertised(header.session.listener)
+        with_operations = getattr(request, "include_cluster_authorized_operations", False)
         return {
             "brokers": [{"node_id": self._node_id, "host": host, "port": port, "rack": None}],
             "cluster_id": self._cluster_id,
             "controller_id": self._node_id,
             "topics": await self._with_operations(header, request),
-            "cluster_authorized_operations": (
-                CLUSTER_OPERATIONS
-                if getattr(request, "include_cluster_authorized_operations", False)
-                else OPERATIONS_OMITTED
-            ),
+            "cluster_authorized_operations": CLUSTER_OPERATIONS if with_operations else OPERATIONS_OMITTED,
         }
 
     async def _with_operations(self, header: RequestHeader, request: Any) -> list[dict[str, object]]:
@@ -113,10 +110,8 @@ class MetadataHandler:
 
     def topic_row(self, topic: Topic) -> dict[str, object]:
         """Return the response entry of a topic with all its partitions."""
-        return {
-            **self.topic_fields(topic),
-            "partitions": [self.partition_row(topic, n) for n in range(topic.row.partitions)],
-        }
+        partitions = [self.partition_row(topic, number) for number in range(topic.row.partitions)]
+        return {**self.topic_fields(topic), "partitions": partitions}
 
     def topic_fields(self, topic: Topic) -> dict[str, object]:
         """Return the response entry of a topic without its partitions."""

@@ -1,7 +1,4 @@
-"""Handlers for CreateTopics, DeleteTopics and CreatePartitions.
-
-CreatePartitions: a topic grows; it never shrinks.
-"""
+"""Handlers for CreateTopics, DeleteTopics and CreatePartitions."""
 
 import asyncio
 import logging
@@ -72,9 +69,8 @@ class CreateTopics:
             )
         if sorted(assigned) != list(range(len(assigned))) or len(assigned) != len(requested.assignments):
             raise TopicError(ErrorCode.INVALID_REPLICA_ASSIGNMENT, "Partitions must be numbered from 0 without gaps.")
-        if (
-            reason := replica_assignment_error(requested.replication_factor, list(assigned.values()), self._node_id)
-        ) is not None:
+        reason = replica_assignment_error(requested.replication_factor, list(assigned.values()), self._node_id)
+        if reason is not None:
             code = ErrorCode.INVALID_REPLICA_ASSIGNMENT if assigned else ErrorCode.INVALID_REPLICATION_FACTOR
             raise TopicError(code, reason)
         if assigned:
@@ -148,9 +144,7 @@ class DeleteTopics:
             await self._on_deleted(topic.name, topic.id)
         except CoordinatorNotAvailable as error:
             # Harmless: the offsets refer to a topic id that is never reused.
-            log.warning(
-                "cannot delete the group offsets of a deleted topic", extra={"topic": topic.name, "why": str(error)}
-            )
+            log.warning("cannot delete the topic's group offsets", extra={"topic": topic.name, "why": str(error)})
 
     def _find(self, name: str | None, topic_id: UUID | None) -> Topic | None:
         if topic_id is not None:

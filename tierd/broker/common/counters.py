@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Counters:
-    """Event loop thread only."""
+    """Monotonically increasing counters. Event loop thread only."""
 
     requests: Counter[int] = field(default_factory=Counter)
     """By API key."""

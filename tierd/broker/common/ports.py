@@ -26,7 +26,7 @@ class BatchValidator(Protocol):
     """Validates the records of large batches off the event loop, normally in a worker process."""
 
     async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
-        """Raise WorkerGone or another TierdError."""
+        """Check the records of *batch* against *look*. Raise WorkerGone or another TierdError."""
 
     async def close(self) -> None: ...
 

@@ -23,7 +23,7 @@ class InvalidPattern(TierdError):
 
 
 class Pattern:
-    """A compiled regular expression. The constructor raises BadPattern."""
+    """A compiled regular expression. The constructor raises InvalidPattern."""
 
     def __init__(self, pattern: str) -> None:
         import re2  # Imported on first use, because most clients never send a pattern.

@@ -1,7 +1,4 @@
-"""asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work.
-
-asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work.
-"""
+"""asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
@@ -19,16 +16,16 @@ def _report_to_loop(error: BaseException) -> None:
 class BackgroundTasks:
     """Tasks that continue if their caller is cancelled, so that a disconnect cannot leave a topic half created.
 
-    The owner drains them at shutdown. An error that is not *expected* is a bug and goes to *broken* (by default the
+    The owner drains them at shutdown. An error that is not *expected* is a bug and goes to *on_error* (by default the
     loop's exception handler), even if the caller is gone. Event loop thread only.
     """
 
     def __init__(
         self,
-        broken: Callable[[BaseException], None] = _report_to_loop,
+        on_error: Callable[[BaseException], None] = _report_to_loop,
         expected: tuple[type[BaseException], ...] = (TierdError, OSError),
     ) -> None:
-        self._broken = broken
+        self._on_error = on_error
         self._expected = expected
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -44,8 +41,7 @@ class BackgroundTasks:
         return await asyncio.shield(self.spawn(work))
 
     async def drain(self, timeout_s: float | None = None) -> None:
-        """Wait for all tasks, including those started meanwhile. Cancel any that are still running after
-        *timeout_s*."""
+        """Wait for all tasks, including those started meanwhile. Cancel any still running after *timeout_s*."""
         while self._tasks:
             _, late = await asyncio.wait(set(self._tasks), timeout=timeout_s)
             for task in late:
@@ -55,13 +51,10 @@ class BackgroundTasks:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, self._expected):
-            self._broken(error)
+            self._on_error(error)
 
 
-_Item = TypeVar("_Item")
-
-
-async def iter_yielding(items: Iterable[_Item], batch_size: int) -> AsyncIterator[_Item]:
+async def iter_yielding(items: Iterable[_T], batch_size: int) -> AsyncIterator[_T]:
     """Iterate over *items*, yielding to the event loop after every *batch_size* of them.
 
     Other tasks run in between, so check each item's state when it is reached, and do not pass a dict or set that they

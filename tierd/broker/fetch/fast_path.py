@@ -31,7 +31,7 @@ class FetchFastPath:
         "_min_bytes",
         "_partition",
         "_sessions",
-        "_shape",
+        "_template",
     )
 
     def __init__(
@@ -43,7 +43,7 @@ class FetchFastPath:
         authorizer: Authorizer | None,
     ) -> None:
         request, want = shape.request, shape.want
-        self._shape = shape
+        self._template = shape
         self._key = shape.topic, want.partition
         self._sessions = sessions
         self._partition = partition
@@ -56,7 +56,7 @@ class FetchFastPath:
 
     def answer(self, frame: memoryview, session: Session) -> Reply | None:
         """Return the response, or None if the request must take the normal path."""
-        shape = self._shape
+        shape = self._template
         matched = shape.match(frame)
         if matched is None or not self._can_serve(session):
             return None

@@ -38,7 +38,7 @@ class FetchResult(NamedTuple):
 
 
 class FetchHandler:
-    """Event loop thread only."""
+    """Handles Fetch requests that the fast path has declined. Event loop thread only."""
 
     def __init__(
         self,
@@ -67,16 +67,14 @@ class FetchHandler:
     def _fast_path_for(
         self, header: RequestHeader, frame: memoryview, position: int, request: FetchRequest
     ) -> FetchFastPath | None:
-        shape = create_fetch_template(frame, header, position, request)
-        if shape is None:
+        template = create_fetch_template(frame, header, position, request)
+        if template is None:
             return None
-        name = self._partitions.topic_name(shape.topic)
-        partition = None if name is None else self._partitions.get(name, shape.want.partition)
-        return (
-            None
-            if partition is None
-            else FetchFastPath(shape, partition, self._sessions, self._counters, self._authorizer)
-        )
+        name = self._partitions.topic_name(template.topic)
+        partition = None if name is None else self._partitions.get(name, template.want.partition)
+        if partition is None:
+            return None
+        return FetchFastPath(template, partition, self._sessions, self._counters, self._authorizer)
 
     def handle(self, header: RequestHeader, request: FetchRequest) -> HandlerResult:
         context = self._sessions.open(header.version, request)
@@ -93,16 +91,13 @@ class FetchHandler:
         read_pass.release()
         return self._handle_async(header, context)
 
-    def _authorize(self, context: FetchContext, asking: RequestAuth) -> FetchContext:
+    def _authorize(self, context: FetchContext, auth: RequestAuth) -> FetchContext:
         """Attach the read ACL check. A replica id gives session priority only with the CLUSTER_ACTION permission."""
         request = context.request
-        if (
-            context.creates_session
-            and request.replica_id is not None
-            and not asking.cluster(Operation.CLUSTER_ACTION, quiet=True)
-        ):
+        as_follower = context.creates_session and request.replica_id is not None
+        if as_follower and not auth.cluster(Operation.CLUSTER_ACTION, quiet=True):
             request = request._replace(replica_id=None)
-        return context._replace(request=request, may_read=asking.may_read)
+        return context._replace(request=request, may_read=auth.may_read)
 
     def stop(self) -> None:
         """Make waiting and future fetches respond immediately with the data that is available."""
@@ -146,8 +141,7 @@ class FetchHandler:
         return self._with_records(chunks, read_pass)
 
     async def _poll(self, context: FetchContext, read_pass: ReadPass, deadline: float) -> ReadPass:
-        """Read again on each wakeup until there is enough data or the deadline passes. Holds no slices while
-        waiting."""
+        """Read again on each wakeup until there is enough data or time is up. No slices are held while waiting."""
         event = asyncio.Event()
         if context.request.rows > PARTITIONS_PER_YIELD:
             event.set()  # Something may have been appended during the long pass.

@@ -1,7 +1,4 @@
-"""Resource limits for Fetch: the memory of very large requests, and the file descriptors of remote reads.
-
-How many descriptors of remote reads may be out to clients: further reads wait until some have come back.
-"""
+"""Resource limits for Fetch: the memory of very large requests, and the file descriptors of remote reads."""
 
 import asyncio
 from collections import deque

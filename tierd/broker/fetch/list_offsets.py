@@ -30,7 +30,7 @@ Found = tuple[int, int, int | None]
 
 
 class ListOffsets:
-    """Event loop thread only."""
+    """Handles ListOffsets requests. Event loop thread only."""
 
     def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, threads: Executor) -> None:
         """*threads* run the segment scans, which can be slow."""
@@ -88,7 +88,7 @@ class ListOffsets:
         except RemoteUnavailable:
             return _error_row(index, ErrorCode.KAFKA_STORAGE_ERROR)
         except (TierdError, OSError) as error:
-            return _error_row(index, self._partitions.handle_error(partition, error, "offsets not found"))
+            return _error_row(index, self._partitions.handle_error(partition, error, "offset lookup failed"))
         offset, timestamp, epoch = found
         return {
             "partition_index": index,
@@ -159,7 +159,7 @@ class ListOffsets:
                 await partition.changed()
 
     async def _run(self, search: Search[_Result]) -> _Result:
-        """Drive a search of the local log, running its scans in threads. Raise Repairing, CorruptFile or OSError."""
+        """Drive a local search, running its scans in threads. Raise RepairInProgress, CorruptFile or OSError."""
         try:
             scan = next(search)
             while True:
@@ -185,10 +185,4 @@ def _group_requests(topics: Sequence[Any]) -> dict[str, dict[int, Any | None]]:
 
 
 def _error_row(index: int, error: ErrorCode) -> Row:
-    return {
-        "partition_index": index,
-        "error_code": error,
-        "offset": -1,
-        "timestamp": -1,
-        "leader_epoch": -1,
-    }
+    return {"partition_index": index, "error_code": error, "offset": -1, "timestamp": -1, "leader_epoch": -1}

@@ -54,7 +54,7 @@ class ReadPass:
 
 
 class PartitionReader:
-    """Event loop thread only."""
+    """Builds the response entries of a Fetch request. Event loop thread only."""
 
     def __init__(self, partitions: PartitionManager, reads: RemoteReadManager | None, counters: Counters) -> None:
         self._partitions = partitions
@@ -178,9 +178,8 @@ class PartitionReader:
         records: LogSlice,
     ) -> PartitionFetched:
         """Add *records* unless they exceed the budget, which only the first data of a response may do."""
-        if records.length == 0 or (
-            state.read_bytes > 0 and records.length > min(want.max_bytes, state.remaining_bytes)
-        ):
+        over_budget = state.read_bytes > 0 and records.length > min(want.max_bytes, state.remaining_bytes)
+        if records.length == 0 or over_budget:
             records.release()
             return _row(partition, want, committed, None)
         row = _row(partition, want, committed, records)
@@ -193,7 +192,7 @@ class PartitionReader:
         assert self._reads is not None
         stop = partition.log.remote_end(want.offset, committed=committed)
         if want.offset >= stop:
-            # Another broker has yet to upload it, which wakes the waiters.
+            # Another broker has yet to upload this range. The waiters are woken when it has.
             return _row(partition, want, committed, None)
         if self._reads.is_unavailable(partition):
             # Start a read anyway, to detect when the bucket is available again.
@@ -266,16 +265,10 @@ def _check_partition(partition: Partition, want: FetchPartition) -> ErrorCode:
     if partition.offline:
         return ErrorCode.KAFKA_STORAGE_ERROR
     local_log = partition.log
-    client_epoch = want.current_leader_epoch
+    client_epoch, epoch = want.current_leader_epoch, local_log.leader_epoch
     # A log without batches, or with only v0 and v1 messages, has epoch -1. librdkafka then sends epoch 0.
-    if (
-        client_epoch is not None
-        and client_epoch != local_log.leader_epoch
-        and client_epoch != max(local_log.leader_epoch, 0)
-    ):
-        return (
-            ErrorCode.FENCED_LEADER_EPOCH if client_epoch < local_log.leader_epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
-        )
+    if client_epoch is not None and client_epoch != epoch and client_epoch != max(epoch, 0):
+        return ErrorCode.FENCED_LEADER_EPOCH if client_epoch < epoch else ErrorCode.UNKNOWN_LEADER_EPOCH
     if not local_log.log_start <= want.offset <= local_log.log_end:
         # Respond like a Kafka follower (KIP-392): OFFSET_OUT_OF_RANGE would reset the consumer's position.
         not_yet = want.offset > local_log.log_end and local_log.may_lag

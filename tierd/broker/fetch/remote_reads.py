@@ -38,7 +38,7 @@ class RemoteReadRequest:
 
 
 class RemoteReadManager:
-    """Event loop thread only."""
+    """Starts remote reads and keeps those that outlive their fetch. Event loop thread only."""
 
     def __init__(self, tier: RemoteTier, clock: Clock, counters: Counters) -> None:
         self._tier = tier
@@ -143,9 +143,7 @@ class RemoteReadManager:
     def _record_attempt(self, partition: Partition) -> None:
         now = self._clock.monotonic_ms()
         if partition.remote_pending_since_ms is None or now - partition.remote_attempt_ms > REMOTE_UNAVAILABLE_MS:
-            partition.remote_pending_since_ms = (
-                now  # An old failure without a recent attempt says nothing about the present.
-            )
+            partition.remote_pending_since_ms = now  # An old failure says nothing about the present.
         partition.remote_attempt_ms = now
 
     def _release_oldest(self) -> bool:

@@ -198,12 +198,7 @@ class FetchSessionCache:
         self.partitions += len(session.partitions) - session.size
         session.size = len(session.partitions)
 
-    def create(
-        self,
-        version: int,
-        request: FetchRequest,
-        responses: Mapping[Key, PartitionFetched],
-    ) -> int:
+    def create(self, version: int, request: FetchRequest, responses: Mapping[Key, PartitionFetched]) -> int:
         """Create a session from a full request and its response entries. Return its id, or 0 if the cache is full."""
         size = len(responses)
         privileged = request.replica_id is not None

@@ -16,7 +16,7 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.storage.errors import FlushDeferred, RepairInProgress, StorageFailed
+from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.logdir.log_directory import FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS
 
 log = logging.getLogger(__name__)
@@ -31,11 +31,10 @@ EXPIRY_CHECK_MS = 600_000
 """Kafka's interval for expiring idle producers. The expiration time is used instead if it is shorter."""
 PRODUCER_EXPIRY_MS = 86_400_000
 _PARTITIONS_PER_YIELD = 100
-_SEGMENTS_PER_YIELD = 16
 
 
 class Housekeeping:
-    """Event loop thread only. `run` is a single task, which `appended` wakes."""
+    """Runs as a single task, which `appended` wakes. Event loop thread only."""
 
     def __init__(
         self,
@@ -135,13 +134,11 @@ class Housekeeping:
         return len(rolled)
 
     async def catch_up(self) -> None:
-        """Flush the closed segments of all tiered partitions and report them to the tierer without waiting for a
-        tick."""
+        """Flush the closed segments of all tiered partitions now, and report them to the tierer."""
         await self.flush([partition for partition in self._partitions if partition.tiered])
 
     def report_active_segments(self) -> None:
-        """Report the current end of every tiered partition to the tierer, which normally hears only of closed
-        segments."""
+        """Report the log end of every tiered partition to the tierer, which normally hears only of closed segments."""
         for partition in self._partitions:
             if partition.tiered and not partition.deleted and not partition.offline and partition.log.size_bytes:
                 partition.notify_tierer(self._tier)
@@ -237,22 +234,12 @@ class Housekeeping:
         await self._move_log_starts(moving)
 
     async def _validated_log_start(self, partition: Partition, now_ms: int) -> int:
-        """Return the log start offset after retention. Segments are validated first, so that a corrupt time index
-        cannot make one expire early."""
+        """Return the log start offset after retention, validating the segments that would be deleted."""
         view = partition.view()
         start = log_start_after_retention(view, now_ms)
-        async for segment in iter_yielding(
-            [closed_segment for closed_segment in view.closed if view.log_start < closed_segment.next_base <= start],
-            _SEGMENTS_PER_YIELD,
-        ):
-            if partition.deleted or partition.offline:
-                return view.log_start
-            try:
-                partition.log.settled(segment.base)
-            except RepairInProgress:
-                return view.log_start
-            except (TierdError, OSError):
-                continue  # An expired segment is deleted even if it is damaged.
+        expiring = [segment for segment in view.closed if view.log_start < segment.next_base <= start]
+        if not await partition.validate_expiring(expiring) or partition.deleted or partition.offline:
+            return view.log_start
         return min(start, log_start_after_retention(partition.view(), now_ms))
 
     async def _move_log_starts(self, targets: Mapping[Partition, int]) -> None:

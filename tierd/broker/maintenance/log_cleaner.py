@@ -1,7 +1,7 @@
 """Log compaction: picks the dirtiest partition, has the worker process clean it, and swaps in the result.
 
 The worker writes `.cleaned` files next to the segments; they replace the originals on the event loop. Before a
-partition is cleaned, the tierer is told to suspend its uploads, and the upload in progress is awaited.
+partition is cleaned, the tierer suspends its uploads, and the upload in progress is awaited.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ class CleanerLimits:
 
 
 class LogCleaner:
-    """Event loop thread only. *changed* is called for each partition whose checkpoint must be rewritten."""
+    """Runs compactions. *changed* is called when a partition's checkpoint is outdated. Event loop thread only."""
 
     def __init__(
         self,
@@ -147,10 +147,8 @@ class LogCleaner:
             return False
         try:
             found = await asyncio.get_running_loop().run_in_executor(None, check)
-        except (CorruptFile, OSError) as another:
-            log.error(
-                "cannot check for a missing transaction index", extra={"partition": str(partition), "why": str(another)}
-            )
+        except (CorruptFile, OSError) as cause:
+            log.error("cannot check the transaction indexes", extra={"partition": str(partition), "why": str(cause)})
             return False
         if found:
             partition.log.compaction.expect_index(error)
@@ -210,9 +208,8 @@ class LogCleaner:
     def _record_failure(self, partition: Partition, error: BaseException) -> None:
         """Skip the partition for a while. An unreachable bucket or a running repair does not count as a failure."""
         transient = isinstance(error, (RemoteUnavailable, TimeoutError, RepairInProgress))
-        self._skip_until_ms[partition.id] = self._clock.monotonic_ms() + (
-            _TRANSIENT_BACKOFF_MS if transient else _FAILURE_BACKOFF_MS
-        )
+        backoff_ms = _TRANSIENT_BACKOFF_MS if transient else _FAILURE_BACKOFF_MS
+        self._skip_until_ms[partition.id] = self._clock.monotonic_ms() + backoff_ms
         fields = {"partition": str(partition), "why": str(error) or type(error).__name__}
         if transient:
             log.warning("compaction postponed", extra=fields)

@@ -50,7 +50,7 @@ class Move:
 
 
 class LogDirMover:
-    """Event loop thread only; the copy rounds run in a thread."""
+    """Queues and runs the moves. Event loop thread only; the copy rounds run in a thread."""
 
     def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, *, swap_bytes: int = SWAP_BYTES) -> None:
         self._partitions = partitions
@@ -99,9 +99,8 @@ class LogDirMover:
                 return
             assert source.id is not None
             assert target.id is not None
-            folder = file_names.marked_directory(
-                partition.name, UUID(int=0), file_names.DirectoryMark.FUTURE
-            )  # A placeholder.
+            # A placeholder name, because the copy does not exist yet.
+            folder = file_names.marked_directory(partition.name, UUID(int=0), file_names.DirectoryMark.FUTURE)
             row = MoveRow(part=partition.id, source=source.id, target=target.id, folder=folder)
             await asyncio.to_thread(self._partitions.registry.save_move, row)
             move = self._moves[partition.id] = Move(partition, target)
@@ -141,7 +140,7 @@ class LogDirMover:
         return None
 
     def _should_abort(self, move: Move) -> bool:
-        """Also called by the copy thread."""
+        """Return whether there is no point in continuing. The copy thread calls this too."""
         return self._stopping or move.cancelled or move.partition.deleted or move.partition.offline
 
     async def _move(self, move: Move) -> None:

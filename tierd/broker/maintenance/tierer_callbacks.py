@@ -12,23 +12,21 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.common.ports import RemoteTier
-from tierd.broker.common.tasks import BackgroundTasks, iter_yielding
+from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
-from tierd.storage.errors import RepairInProgress, StorageFailed
+from tierd.storage.errors import StorageFailed
 
 log = logging.getLogger(__name__)
 
 BACKOFF = Backoff(1_000, 10_000)
 """Between attempts to initialize the partitions that wait for the bucket."""
 
-_SEGMENTS_PER_YIELD = 16
-
 
 class TiererCallbacks:
-    """Event loop thread only. For a deleted partition, calls return the requested offset, since no data is left."""
+    """Event loop thread only. Offset calls for a deleted partition return the requested offset: no data is left."""
 
     def __init__(self, partitions: PartitionManager, clock: Clock) -> None:
         self._partitions = partitions
@@ -63,33 +61,22 @@ class TiererCallbacks:
         partition = self._partitions.by_id(part)
         if partition is None:
             return log_start
-        if await self._validate_expiring(partition, log_start):
+        if await self._is_plan_current(partition, log_start):
             await self._move(partition, log_start)
         if partition.deleted:
             return log_start
         partition.notify_tierer(self.tier)
         return partition.log.log_start
 
-    async def _validate_expiring(self, partition: Partition, log_start: int) -> bool:
+    async def _is_plan_current(self, partition: Partition, log_start: int) -> bool:
         """Validate the local-only segments below *log_start*, and return whether they are as the tierer saw them.
 
-        A corrupt time index must not make a segment expire early. Uploaded segments were read in full before.
+        Uploaded segments need no validation, because the upload read them in full.
         """
         before = partition.view().closed
-        local_only = [
-            closed_segment
-            for closed_segment in before
-            if (partition.copied_to or 0) < closed_segment.next_base <= log_start
-        ]
-        async for segment in iter_yielding(local_only, _SEGMENTS_PER_YIELD):
-            if partition.deleted or partition.offline:
-                break
-            try:
-                partition.log.settled(segment.base)
-            except RepairInProgress:
-                return False
-            except (TierdError, OSError):
-                continue  # An expired segment is deleted even if it is damaged.
+        local_only = [segment for segment in before if (partition.copied_to or 0) < segment.next_base <= log_start]
+        if not await partition.validate_expiring(local_only):
+            return False
         return partition.deleted or partition.offline or partition.view().closed == before
 
     async def _move(self, partition: Partition, log_start: int) -> None:
@@ -142,9 +129,7 @@ class TiererCallbacks:
             fields["why"] = str(error)
             log.error("ignoring newer topic settings in the bucket because they are invalid", extra=fields)
             return
-        log.warning(
-            "the state directory has older settings of a topic than the bucket; using the bucket's", extra=fields
-        )
+        log.warning("the state directory has older settings of a topic than the bucket; updating them", extra=fields)
         self.unsaved_configs.add(topic_id)
         partitions.changes.submit("saving newer topic settings", self._save_config(topic_id, config))
 

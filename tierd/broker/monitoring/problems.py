@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import chain
 
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -56,10 +55,8 @@ def list_problems(partitions: PartitionManager) -> list[Problem]:
     """Return all current problems. Fast and free of side effects. Event loop thread only."""
     now_ms = partitions.clock.monotonic_ms()
     served = (*partitions, *partitions.read_only)
-    found = chain(
-        chain.from_iterable(_partition_problems(partition, now_ms) for partition in served),
-        _availability_problems(partitions),
-    )
+    found = [problem for partition in served for problem in _partition_problems(partition, now_ms)]
+    found += _availability_problems(partitions)
     return sorted(found, key=lambda problem: (problem.where, problem.kind))
 
 
@@ -74,13 +71,9 @@ def _partition_problems(partition: Partition, now_ms: int) -> Iterator[Problem]:
     for start, stop in partition.remote.lost if partition.remote is not None else ():
         yield Problem(ProblemKind.LOST_IN_BUCKET, name, _describe_remote_loss(start, stop, partition))
     if partition.remote is not None and (reason := partition.remote.rotten_head) is not None:
-        yield Problem(
-            ProblemKind.ROTTEN_HEAD, name, f"its head in the bucket cannot be read: {reason}; it will be rewritten"
-        )
+        yield Problem(ProblemKind.ROTTEN_HEAD, name, f"cannot read its head in the bucket: {reason}; rewriting it")
     if partition.is_remote_unavailable(now_ms):
-        yield Problem(
-            ProblemKind.REFUSED, name, "remote reads have gone unanswered for 30 s, so fetches return an error"
-        )
+        yield Problem(ProblemKind.REFUSED, name, "remote reads have gone unanswered for 30 s, so fetches fail")
     if (reason := local_log.compaction.problem) is not None:
         yield Problem(ProblemKind.UNCLEANABLE, name, f"compaction failed: {reason}")
 
@@ -109,15 +102,11 @@ def permanent_gaps(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
 def _describe_unresolved(start: int, stop: int, partition: Partition) -> str:
     """Describe an unresolved gap and what blocks it, because its readers may wait for a long time."""
     begin, remote = partition.log.local_start, partition.remote
-    reason = (
-        f"offsets {start} to {stop - 1} are missing from the disk, and reads there wait until the bucket is checked"
-    )
+    reason = f"the disk has lost offsets {start} to {stop - 1}, and reads there wait until the bucket is checked"
     below = [] if remote is None else [lost for lost in remote.lost if lost[0] < stop and begin < lost[1]]
     if not below:
         return reason
-    reason += (
-        f": the bucket must cover the local log up to the gap, but has lost offsets {below[0][0]} to {below[0][1] - 1}"
-    )
+    reason += f": the bucket must cover the log up to the gap, but has lost offsets {below[0][0]} to {below[0][1] - 1}"
     if partition.log.settings.remote_log_copy_disable:
         return f"{reason}, which are not copied again as long as remote.log.copy.disable=true"
     return f"{reason}; they will be copied again if they are intact on the disk"

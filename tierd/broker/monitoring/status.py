@@ -1,7 +1,4 @@
-"""One partition row of `tierd status`, whether the daemon is running or not.
-
-Builds the document of `tierd status` from the local and the remote state of every partition.
-"""
+"""Builds the document of `tierd status` from the local and the remote state of every partition."""
 
 import asyncio
 from collections.abc import Mapping
@@ -22,7 +19,7 @@ from tierd.storage.external.followed_log import FollowedLog
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionStatus:
-    """The field names are the JSON keys. None means unknown or not applicable."""
+    """One row of `tierd status`, online or offline. Field names are JSON keys; None is unknown or not applicable."""
 
     topic: str
     topic_id: str | None

@@ -71,8 +71,7 @@ class SweepState:
     active_ms: int | None = None
     """The last sweep that saw any activity."""
     window_start_ms: int | None = None
-    """Start of the window in which the receive rate of a partial request is measured; None if there is no such
-    request."""
+    """Start of the window that measures the receive rate of a partial request; None if there is none."""
     window_start_bytes: int = 0
     """Bytes received at the start of that window."""
     api_key: int | None = None
@@ -317,10 +316,10 @@ class Connection:
                 frame = self.incoming.frames.next_frame()
                 if frame is None:
                     return
-                answer = self.serve(frame, self)
-                if type(answer) is bytes:
-                    ready.append(answer)
-                elif answer is not None and not self._start_response(answer, ready):
+                response = self.serve(frame, self)
+                if type(response) is bytes:
+                    ready.append(response)
+                elif response is not None and not self._start_response(response, ready):
                     return
             self._yielded = True
             self._host.loop.call_soon(self._resume_after_yield)
@@ -338,15 +337,15 @@ class Connection:
         self._pause_s, self._throttled = 0.0, True
         self._task.add_done_callback(self._on_request_done)
 
-    def _start_response(self, answer: Reply | Coroutine[Any, Any, Reply | None], ready: list[bytes]) -> bool:
+    def _start_response(self, response: Reply | Coroutine[Any, Any, Reply | None], ready: list[bytes]) -> bool:
         """Send a response with records, or start a coroutine. Return False if later frames must wait for it."""
         if ready:
             self._flush(ready)
             ready.clear()
-        if isinstance(answer, (bytes, list)):
-            state = self.outgoing.send(answer)
+        if isinstance(response, (bytes, list)):
+            state = self.outgoing.send(response)
             return (state is SendResult.DONE and not self._writing) or self._after_send(state)
-        self._task = self._host.loop.create_task(answer)
+        self._task = self._host.loop.create_task(response)
         self._task.add_done_callback(self._on_request_done)
         return False
 

@@ -45,47 +45,39 @@ class Listeners:
             )
             for name, endpoint in self._endpoints.items()
         ]
-        self._renewal = CredentialReloader([file for source in self._renewable for file in source.files], self._renew)
+        self._reloader = CredentialReloader(
+            [file for source in self._reloadable for file in source.files], self._reload
+        )
         self.addresses: dict[str, tuple[str, int]] = {}
         """The bound address of each open listener. The first is that of `listener.address`."""
 
     def open(self, server: Server) -> tuple[str, int]:
         """Start listening and return the address of the first listener. Raise StartRefused."""
-        for entrance in self._entrances:
-            endpoint = self._endpoints[entrance.name]
-            self.addresses[entrance.name] = host, port = server.listen(endpoint.host, endpoint.port, entrance)
-            fields = {"listener": entrance.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
+        for listener in self._entrances:
+            endpoint = self._endpoints[listener.name]
+            self.addresses[listener.name] = host, port = server.listen(endpoint.host, endpoint.port, listener)
+            fields = {"listener": listener.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
             log.info("listening", extra=fields)
-            if entrance.sasl is not None and entrance.sasl.requires_password and entrance.sasl.users.is_empty():
-                log.warning(
-                    "no user can log in yet; add one with `tierd users add NAME`", extra={"listener": entrance.name}
-                )
-        self._renewal.start()
-        self._renewal.look()  # The files may have changed during log recovery, which can take minutes.
+            if listener.sasl is not None and listener.sasl.requires_password and listener.sasl.users.is_empty():
+                log.warning("no user can log in yet; run `tierd users add NAME`", extra={"listener": listener.name})
+        self._reloader.start()
+        self._reloader.look()  # The files may have changed during log recovery, which can take minutes.
         return self.addresses[self._entrances[0].name]
 
     def close(self) -> None:
         """Stop watching the certificate and key files. The server closes the sockets."""
-        self._renewal.close()
+        self._reloader.close()
 
     @property
-    def _renewable(self) -> "list[TlsListenerConfig | TokenValidator]":
-        found: list[TlsListenerConfig | TokenValidator] = [
-            security.tls for security in self._entrances if security.tls is not None
-        ]
-        return [
-            *found,
-            *(
-                security.sasl.tokens
-                for security in self._entrances
-                if security.sasl is not None and security.sasl.tokens
-            ),
-        ]
+    def _reloadable(self) -> "list[TlsListenerConfig | TokenValidator]":
+        certificates = [listener.tls for listener in self._entrances if listener.tls is not None]
+        sasl_configs = [listener.sasl for listener in self._entrances if listener.sasl is not None]
+        return [*certificates, *(sasl.tokens for sasl in sasl_configs if sasl.tokens)]
 
-    def _renew(self) -> None:
+    def _reload(self) -> None:
         """Reload all certificates and keys, then raise TierdError for those that failed. Any thread."""
         errors: dict[str, None] = {}
-        for source in self._renewable:
+        for source in self._reloadable:
             try:
                 source.renew()
             except TierdError as error:

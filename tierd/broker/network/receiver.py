@@ -33,7 +33,7 @@ class ReceiveResult(Enum):
 
 
 class Receiver(Generic[Owner]):
-    """Event loop thread only. The type parameter identifies the connection in the memory pool."""
+    """Owns the frame buffer of a connection, which *Owner* identifies in the memory pool. Event loop thread only."""
 
     has_buffered_input = False
     """Whether input is buffered in user space, where it triggers no socket event."""
@@ -56,16 +56,16 @@ class Receiver(Generic[Owner]):
             return self._wait_for_memory()
         space = frames.space()
         try:
-            got = self._sock.recv_into(space)
+            count = self._sock.recv_into(space)
         except (BlockingIOError, InterruptedError):
             return ReceiveResult.NOTHING
         except OSError:
             return ReceiveResult.END
-        if got == 0:
+        if count == 0:
             return ReceiveResult.END
-        self.received_bytes += got
-        frames.received(got)
-        return ReceiveResult.FULL if got == len(space) else ReceiveResult.SOME
+        self.received_bytes += count
+        frames.received(count)
+        return ReceiveResult.FULL if count == len(space) else ReceiveResult.SOME
 
     def update_reservation(self) -> bool:
         """Report the buffer size to the pool after the frames were taken. Return whether memory may have been freed.

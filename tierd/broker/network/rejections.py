@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 
 
 class RejectionLog:
-    """Event loop thread only."""
+    """Logs connection events up to a limit per minute. Event loop thread only."""
 
     def __init__(self, clock: Clock) -> None:
         self._budget = LogRateLimiter(clock)

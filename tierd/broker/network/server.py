@@ -55,7 +55,7 @@ class Server:
         self._serve = serve
         self._limits = limits
         self._clock = clock
-        self._readers = readers
+        self.readers = readers
         self.counters = counters or Counters()
         self.read_failed = read_failed
         self._connections: dict[Connection, None] = {}
@@ -79,10 +79,6 @@ class Server:
         self.loop: asyncio.AbstractEventLoop
 
     @property
-    def readers(self) -> Executor:
-        return self._readers
-
-    @property
     def connections(self) -> int:
         return len(self._connections)
 
@@ -99,9 +95,7 @@ class Server:
         if self._sweeper is None:
             self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
             if self._max_connections < self._limits.max_connections:
-                log.warning(
-                    "connection limit reduced to fit the open file limit", extra={"most": self._max_connections}
-                )
+                log.warning("the open file limit lowers the connection limit", extra={"most": self._max_connections})
         return bound
 
     async def stop(self, grace_s: float) -> None:
@@ -199,8 +193,8 @@ class Server:
         if sasl is None:
             connection = kind(sock, peer, session, self, self._serve, max_bytes)
         else:
-            gate = SaslAuthenticator(self._serve, sasl, max_bytes)
-            connection = kind(sock, peer, session, self, gate, min(sasl.settings.max_receive_bytes, max_bytes))
+            authenticator = SaslAuthenticator(self._serve, sasl, max_bytes)
+            connection = kind(sock, peer, session, self, authenticator, min(sasl.settings.max_receive_bytes, max_bytes))
             connection.authenticated = False
         self._connections[connection] = None
         connection.start()
@@ -243,20 +237,20 @@ class Server:
                 over_bytes -= unsent[connection]
 
     def _check_connection(self, connection: Connection, now_ms: int) -> None:
-        swept = connection.sweep_state
-        if swept.active_ms is None or connection.transferred_bytes != swept.transferred_bytes or connection.waiting:
-            swept.active_ms, swept.transferred_bytes = now_ms, connection.transferred_bytes
-        if swept.first_seen_ms is None:
-            swept.first_seen_ms = now_ms
-        idle_for_ms = now_ms - swept.active_ms
+        state = connection.sweep_state
+        if state.active_ms is None or connection.transferred_bytes != state.transferred_bytes or connection.waiting:
+            state.active_ms, state.transferred_bytes = now_ms, connection.transferred_bytes
+        if state.first_seen_ms is None:
+            state.first_seen_ms = now_ms
+        idle_for_ms = now_ms - state.active_ms
         if connection.has_peer_closed():
             self._close(connection, "the peer has disconnected")
-        elif not connection.authenticated and now_ms - swept.first_seen_ms > AUTHENTICATION_TIMEOUT_MS:
+        elif not connection.authenticated and now_ms - state.first_seen_ms > AUTHENTICATION_TIMEOUT_MS:
             self._close(connection, f"not authenticated in {AUTHENTICATION_TIMEOUT_MS // 1000} s")
         elif idle_for_ms > self._limits.idle_ms:
             self._close(connection, "the client did not read its response" if connection.busy else "idle")
         elif connection.busy or connection.incoming.frames.pending_bytes == 0:
-            swept.window_start_ms = None
+            state.window_start_ms = None
             if idle_for_ms > SWEEP_S * 1000:
                 connection.trim()
         elif self._is_too_slow(connection, now_ms):
@@ -264,17 +258,17 @@ class Server:
 
     def _is_too_slow(self, connection: Connection, now_ms: int) -> bool:
         """Check the receive rate of a partial request: over STALLED_MS if it holds contended memory, else idle_ms."""
-        swept = connection.sweep_state
-        if swept.window_start_ms is not None:
-            elapsed_ms = now_ms - swept.window_start_ms
+        state = connection.sweep_state
+        if state.window_start_ms is not None:
+            elapsed_ms = now_ms - state.window_start_ms
             contended = self.memory_pool.waiting and self.memory_pool.has_allocation(connection)
             if elapsed_ms < (STALLED_MS if contended else self._limits.idle_ms):
                 return False
-            window_bytes = connection.incoming.received_bytes - swept.window_start_bytes
+            window_bytes = connection.incoming.received_bytes - state.window_start_bytes
             held_back = self.memory_pool.is_waiting(connection) and connection.incoming.unread_bytes > 0
             if window_bytes * 1000 < MIN_RECEIVE_BYTES_S * elapsed_ms and not held_back:
                 return True
-        swept.window_start_ms, swept.window_start_bytes = now_ms, connection.incoming.received_bytes
+        state.window_start_ms, state.window_start_bytes = now_ms, connection.incoming.received_bytes
         return False
 
     def _close(self, connection: Connection, reason: str) -> None:
@@ -292,8 +286,8 @@ class _SweepResult(NamedTuple):
 
 def _waits(connection: Connection, now_ms: int) -> Iterator[PendingRequest]:
     """Yield the connection's request in progress, if any."""
-    swept, work = connection.sweep_state, connection.request_task
-    if swept.request_task is not work:
-        swept.request_task, swept.request_seen_ms = work, now_ms
-    if work is not None:
-        yield PendingRequest(swept.api_key, (now_ms - swept.request_seen_ms) / 1000, work.get_coro())
+    state, task = connection.sweep_state, connection.request_task
+    if state.request_task is not task:
+        state.request_task, state.request_seen_ms = task, now_ms
+    if task is not None:
+        yield PendingRequest(state.api_key, (now_ms - state.request_seen_ms) / 1000, task.get_coro())

@@ -18,8 +18,7 @@ log = logging.getLogger(__name__)
 
 
 def log_nonzero_starts(topic: str, logs: Mapping[int, Log]) -> None:
-    """Log adopted partitions that start above offset 0: their older records may be in a bucket that is not
-    configured."""
+    """Log adopted partitions that start above offset 0, because their older records may be in a bucket."""
     above = [f"{topic}-{number} from {part.local_start}" for number, part in sorted(logs.items()) if part.local_start]
     if above:
         log.error(
@@ -75,24 +74,21 @@ def check_unregistered_partitions(
         row = rows.get(topic)
         known: dict[int, Log] = {}
         unregistered: dict[int, Log] = {}
-        for number, partition_log in logs.items():
-            registered = (
-                partition_log.name in checkpointed[data_dirs.of(partition_log).path]
-                if row is None
-                else PartitionId(row.id, number) in placements
-            )
-            (known if registered else unregistered)[number] = partition_log
+        for number, part in logs.items():
+            if row is None:
+                registered = part.name in checkpointed[data_dirs.of(part).path]
+            else:
+                registered = PartitionId(row.id, number) in placements
+            (known if registered else unregistered)[number] = part
         if not unregistered:
             continue
         originals = _CopyDetector(known.values())
         hole = _first_missing_number(row, logs) if row is not None and not data_dirs.offline else None
-        for number, partition_log in sorted(unregistered.items()):
-            if (other := originals.find_original(partition_log)) is not None:
-                _refuse(data_dirs, partition_log, f"the same records as {other.directory}")
+        for number, part in sorted(unregistered.items()):
+            if (other := originals.find_original(part)) is not None:
+                _refuse(data_dirs, part, f"the same records as {other.directory}")
             if hole is not None and number > hole:
-                _refuse(
-                    data_dirs, partition_log, f"a partition number that skips {topic}-{hole} and is not in the registry"
-                )
+                _refuse(data_dirs, part, f"a partition number that skips {topic}-{hole} and is not in the registry")
 
 
 def _first_missing_number(row: TopicRow, logs: Mapping[int, Log]) -> int | None:
@@ -154,7 +150,5 @@ def topics_without_id(
         logs = {number: copies[0] for number, copies in sorted(numbers.items()) if len(copies) == 1}
         if logs and topic not in known:
             placeholder_id = next(iter(logs.values())).topic_id
-            yield (
-                TopicRow(id=placeholder_id, name=topic, partitions=max(numbers) + 1, created_ms=now_ms, adopted=True),
-                logs,
-            )
+            row = TopicRow(id=placeholder_id, name=topic, partitions=max(numbers) + 1, created_ms=now_ms, adopted=True)
+            yield row, logs

@@ -80,7 +80,7 @@ class LogRemoval:
             try:
                 write()
             except (DiskFull, OSError) as full:
-                # Harmless: creating a partition with the same name first removes the stale entry.
+                # Harmless: a stale entry is removed before a partition with the same name is created.
                 log.error("cannot write checkpoint", extra={"why": str(full)})
         removed = []
         for directory, rows in self.parts.items():

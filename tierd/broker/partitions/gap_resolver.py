@@ -45,9 +45,7 @@ class GapResolver:
         try:
             intact = await self._tier.whole(partition.id, local_log.local_start, stop)
         except (RemoteUnavailable, CorruptFile) as error:
-            log.warning(
-                "cannot check the bucket for lost offsets", extra={"partition": str(partition), "why": str(error)}
-            )
+            log.warning("cannot check the bucket for a gap", extra={"partition": str(partition), "why": str(error)})
             return False
         if intact:
             self._decide(candidates, min(candidates[0][0], local_log.local_start), stop)
@@ -83,8 +81,7 @@ class GapResolver:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Without remote data, resolve immediately: the coordinators would take an empty read for the end of the
-        log."""
+        """Without remote data, resolve immediately: a coordinator would take an empty read for the end of the log."""
         if self._tier is None or self._partition.remote is None:
             self._decide(self._partition.log.found_gaps, 0, 0)
         elif self._task is None or self._task.done():

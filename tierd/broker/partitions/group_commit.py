@@ -24,16 +24,12 @@ Waiter = tuple[int, "asyncio.Future[None]"]
 
 
 class GroupCommitter:
-    """Event loop thread only."""
+    """Routes each flush request to the flusher of its data directory. Event loop thread only."""
 
     def __init__(
-        self,
-        counters: Counters,
-        *,
-        committed: Callable[[Partition], None],
-        broken: Callable[[BaseException], None],
+        self, counters: Counters, committed: Callable[[Partition], None], broken: Callable[[BaseException], None]
     ) -> None:
-        """*committed* is called after each flush, *broken* with an unexpected error that must terminate the daemon."""
+        """*committed* is called after each flush, *broken* with an unexpected error that must end the daemon."""
         self._counters = counters
         self._committed = committed
         self._broken = broken
@@ -96,8 +92,7 @@ class _DirectoryFlusher:
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _round(self, pending: dict[Partition, list[Waiter]]) -> bool:
-        """Flush the partitions and complete their waiters. Return False if any flush was postponed to the next
-        round."""
+        """Flush the partitions and complete their waiters. Return False if a flush was postponed to the next round."""
         loop = asyncio.get_running_loop()
         jobs: list[tuple[Partition, FlushJob | None]] = [(p, p.log.unflushed(active=True)) for p in pending]
         # Submit all jobs at once, so that the thread does not wait for the event loop between them.
@@ -137,9 +132,7 @@ class _DirectoryFlusher:
                 waiter.set_result(None)
                 self._counters.committed_requests += 1
             else:
-                waiter.set_exception(
-                    StorageFailed(local_log.failed or f"{local_log.directory}: the log could not be flushed")
-                )
+                waiter.set_exception(StorageFailed(local_log.failed or f"{local_log.directory}: flush failed"))
 
 
 def _consume_exception(done: "asyncio.Future[None]") -> None:

@@ -18,7 +18,7 @@ Failed = dict[Partition, DiskFull | OSError]
 
 
 class LogStartUpdater:
-    """Event loop thread only. An update continues if its caller is cancelled."""
+    """Runs log start updates, which continue even if their caller is cancelled. Event loop thread only."""
 
     def __init__(self, data_dirs: DataDirs) -> None:
         self._data_dirs = data_dirs

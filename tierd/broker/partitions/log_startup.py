@@ -20,23 +20,23 @@ SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 
 
 async def begin_partition(
-    partition: Partition, epoch: int, tier: RemoteTier | None, *, over: bool, start_known: bool
+    partition: Partition, epoch: int, tier: RemoteTier | None, *, diverged: bool, start_known: bool
 ) -> None:
-    """Begin leader epoch *epoch* at or above the remote end offset. With *over*, discard the divergent local log.
+    """Begin leader epoch *epoch* at or above the remote end offset. A *diverged* local log is discarded.
 
     *start_known* says whether a checkpoint has the log start offset. Raise RemoteUnavailable, CorruptFile, DiskFull or
     OSError.
     """
     local_log, copied_to = partition.log, partition.copied_to
     first, seed = local_log.log_end, None
-    if copied_to is not None and (copied_to > first or over):
+    if copied_to is not None and (copied_to > first or diverged):
         assert tier is not None
         fields = {"partition": str(partition), "log_end": first, "copied_to": copied_to}
-        if over:
+        if diverged:
             log.warning("the local log has diverged from the bucket", extra=fields)
         elif not partition.restored:
             log.warning("the local log is behind the bucket", extra=fields)
-        first, seed = copied_to, await _fetch_seed(partition, tier, retry=over)
+        first, seed = copied_to, await _fetch_seed(partition, tier, retry=diverged)
     elif local_log.forgetful and copied_to is not None and tier is not None:
         await restore_producer_state(partition, copied_to, tier)
     if partition.remote is not None:
@@ -44,7 +44,7 @@ async def begin_partition(
         first = max(first, partition.remote.log_start or 0)
     gaps = GapResolver(partition, tier)
     await gaps.resolve()
-    local_log.begin(epoch, first, seed, over=over)
+    local_log.begin(epoch, first, seed, over=diverged)
     gaps.start_watching()
     await flush_to_log_end(partition)
     resolve_log_start(partition, known=start_known)
@@ -63,11 +63,7 @@ async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) ->
                     f"{partition}: the local log is behind the bucket, and its producer state cannot be read from "
                     f"there: {error}; start again when the bucket is reachable"
                 ) from error
-            log.warning(
-                "retrying to read producer state from the bucket: %s",
-                error,
-                extra={"partition": str(partition), "pause_s": pause_s},
-            )
+            log.warning("retrying the bucket: %s", error, extra={"partition": str(partition), "pause_s": pause_s})
         await asyncio.sleep(pause_s)
 
 
@@ -78,19 +74,15 @@ def is_behind_remote(partition: Partition) -> bool:
 
 def defer_startup(partition: Partition) -> None:
     """Keep the partition read-only until `begin_partition`. Readers do not skip gaps that the bucket may fill."""
-    partition.log.on_loss = _ignore_loss
+    partition.log.on_loss = lambda: None  # Gaps that reads find are resolved when the log begins.
     log.warning(
         "partition rejects writes until the bucket is reachable, because it may hold newer records than the disk",
         extra={"partition": str(partition), "log_end": partition.log.log_end, "copied_to": partition.copied_to},
     )
 
 
-def _ignore_loss() -> None:
-    """Gaps that reads find are resolved when the log begins."""
-
-
 async def restore_producer_state(partition: Partition, copied_to: int, tier: RemoteTier) -> None:
-    """Restore the producer state and leader epochs that the disk has lost from the bucket. If that fails, earlier
+    """Read the producer state and leader epochs that the disk has lost back from the bucket. If that fails, earlier
     producers are treated as new, as in Kafka."""
     fields: dict[str, object] = {"partition": str(partition), "copied_to": copied_to}
     try:

@@ -195,8 +195,7 @@ class PartitionManager:
         if len(ids) > 1:
             raise StartRefused(
                 f"topic {name} has several ids: {', '.join(sorted(map(str, ids)))}; a partition directory or the "
-                "state directory belongs to an earlier topic of that name; move it away, or pass the matching "
-                "--state"
+                "state directory belongs to another topic of that name; move it away, or pass the matching --state"
             )
         if row is None:
             row = TopicRow(
@@ -260,16 +259,16 @@ class PartitionManager:
                 if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind_remote(partition):
                     self.waiting.add(partition.id)  # Its producer state must come from the bucket.
                 if partition.id not in self.waiting:
-                    await self._begin_now(partition, tier, over=partition.id in outside)
+                    await self._begin_now(partition, tier, diverged=partition.id in outside)
                 if partition.id in self.waiting:
                     defer_startup(partition)
                     partition.notify_tierer(tier)
 
-    async def _begin_now(self, partition: Partition, tier: RemoteTier | None, *, over: bool) -> None:
+    async def _begin_now(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool) -> None:
         try:
-            await self._try_begin(partition, tier, over=over)
+            await self._try_begin(partition, tier, diverged=diverged)
         except RemoteUnavailable as error:
-            if over:
+            if diverged:
                 raise
             log.warning("cannot initialize partition from the bucket: %s", error, extra={"partition": str(partition)})
             self.waiting.add(partition.id)
@@ -296,10 +295,10 @@ class PartitionManager:
         if failed:
             raise failed[0]
 
-    async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, over: bool = False) -> None:
+    async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool = False) -> None:
         try:
             known = partition.name in self._checkpointed_starts
-            await begin_partition(partition, self.epoch, tier, over=over, start_known=known)
+            await begin_partition(partition, self.epoch, tier, diverged=diverged, start_known=known)
         except (DiskFull, OSError) as error:
             data_dir = self.data_dirs.of(partition.log)
             if data_dir.directory is None or len(self.directories) == 1:
@@ -326,6 +325,10 @@ class PartitionManager:
             LogCreation(TopicPartition(topic.name, number), topic.id, topic.settings, self.epoch, data_dirs)
             for number, data_dirs in zip(numbers, self.data_dirs.emptiest_first(len(numbers)), strict=True)
         ]
+
+    def placements_of(self, topic: Topic, logs: Iterable[Log]) -> dict[PartitionId, str]:
+        """Return the registry placements of newly created logs."""
+        return {PartitionId(topic.id, new.name.partition): self.data_dirs.of(new).id or "" for new in logs}
 
     def add_logs(self, topic: Topic, logs: Iterable[Log], tier: RemoteTier | None) -> None:
         """Start serving newly created logs whose placements are in the registry."""

@@ -27,7 +27,7 @@ class MoveRecovery:
 
 
 def recover_interrupted_moves(registry: Registry, data_dirs: DataDirs) -> MoveRecovery:
-    """Raise OSError."""
+    """Finish or undo each move that the registry lists. Raise OSError."""
     recovery = MoveRecovery()
     for row in registry.moves():
         source, target = data_dirs.by_id(row.source), data_dirs.by_id(row.target)
@@ -94,8 +94,5 @@ def check_duplicate_partitions(data_dirs: DataDirs) -> None:
     for data_dir in data_dirs:
         for name in data_dir.directory.logs if data_dir.directory is not None and data_dir.online else ():
             if name in found:
-                raise StartRefused(
-                    f"{name} is in {found[name].path} and in {data_dir.path}; move the outdated copy out of its data "
-                    "directory"
-                )
+                raise StartRefused(f"{name} is in {found[name].path} and in {data_dir.path}; move the stale copy away")
             found[name] = data_dir

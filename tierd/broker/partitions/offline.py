@@ -22,7 +22,7 @@ NO_DIRECTORY = ""
 
 
 class OfflinePartitions:
-    """Event loop thread only, except for the callback that `watch` installs."""
+    """The set of offline partitions. Event loop thread only, except for the callback that `watch` installs."""
 
     def __init__(self, registry: Registry, data_dirs: DataDirs) -> None:
         self._registry = registry
@@ -85,12 +85,8 @@ class OfflinePartitions:
     def save_placements(self, parts: Iterable[tuple[PartitionId, Log]]) -> None:
         """Write the placements of the partitions found to the registry, and remove those that no longer exist."""
         current = {part: self._data_dirs.of(found).id or "" for part, found in parts}
-        self._registry.place(
-            {part: placement for part, placement in current.items() if self._placements.get(part) != placement}
-        )
-        lost = [
-            part for part, placement in self._placements.items() if part not in current and part not in self._offline
-        ]
+        self._registry.place({part: dir_id for part, dir_id in current.items() if self._placements.get(part) != dir_id})
+        lost = [part for part in self._placements if part not in current and part not in self._offline]
         self._registry.unplace(part for part in lost if self._is_online(self._placements[part]))
         self._placements = {}
 

@@ -2,17 +2,20 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
-from tierd.base.errors import CorruptFile
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.tasks import iter_yielding
 from tierd.remote.status.views import RemotePartition
+from tierd.storage.errors import RepairInProgress
 from tierd.storage.log.log import Log
-from tierd.storage.view import PartitionView
+from tierd.storage.view import PartitionView, SegmentView
 
 REMOTE_UNAVAILABLE_MS = 30_000
 """After remote reads have gone unanswered for this long, fetches return KAFKA_STORAGE_ERROR instead of no records."""
+_SEGMENTS_PER_YIELD = 16
 
 log = logging.getLogger(__name__)
 
@@ -105,8 +108,24 @@ class Partition:
             self.log.on_loss()
         return new_start
 
+    async def validate_expiring(self, segments: Iterable[SegmentView]) -> bool:
+        """Validate segments before retention deletes them, so that a corrupt time index cannot expire one early.
+
+        Return False if a repair is in progress. Stop if the partition is deleted or goes offline.
+        """
+        async for segment in iter_yielding(segments, _SEGMENTS_PER_YIELD):
+            if self.deleted or self.offline:
+                break
+            try:
+                self.log.settled(segment.base)
+            except RepairInProgress:
+                return False
+            except (TierdError, OSError):
+                continue  # An expired segment is deleted even if it is damaged.
+        return True
+
     def notify_tierer(self, tier: RemoteTier | None) -> None:
-        """Send the partition's state to the tierer. An unreadable partition is not sent, so the tierer leaves it be."""
+        """Send the partition's state to the tierer. An unreadable partition is not sent, so it stays unchanged."""
         if tier is None or self.deleted or self.offline:
             return
         try:
@@ -133,12 +152,9 @@ class Partition:
 
     def is_remote_unavailable(self, now_ms: int) -> bool:
         """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
-        pending_since_ms, attempt_age_ms = self.remote_pending_since_ms, now_ms - self.remote_attempt_ms
-        return (
-            pending_since_ms is not None
-            and now_ms - pending_since_ms > REMOTE_UNAVAILABLE_MS
-            and attempt_age_ms <= REMOTE_UNAVAILABLE_MS
-        )
+        if self.remote_pending_since_ms is None:
+            return False
+        return now_ms - self.remote_pending_since_ms > REMOTE_UNAVAILABLE_MS >= now_ms - self.remote_attempt_ms
 
     @property
     def has_id(self) -> bool:

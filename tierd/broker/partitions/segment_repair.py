@@ -20,12 +20,12 @@ class SegmentRepairer:
     """Runs the repairs of all data directories from construction until `close`. Event loop thread only."""
 
     def __init__(
-        self, partitions: PartitionManager, tier: RemoteTier | None, broken: Callable[[BaseException], None]
+        self, partitions: PartitionManager, tier: RemoteTier | None, on_error: Callable[[BaseException], None]
     ) -> None:
         self._partitions = partitions
         self._tier = tier
         self._thread = ThreadPoolExecutor(1, "repairs")
-        self._tasks = BackgroundTasks(broken)
+        self._tasks = BackgroundTasks(on_error)
         for directory in partitions.directories:
             directory.repairs.hand_over = partial(self._begin, directory.repairs)
 

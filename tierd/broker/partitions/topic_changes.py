@@ -19,7 +19,7 @@ _T = TypeVar("_T")
 
 
 class TopicChangeQueue:
-    """Event loop thread only."""
+    """Provides the lock, the threads and the tasks for topic changes. Event loop thread only."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()

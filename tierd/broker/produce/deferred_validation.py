@@ -26,7 +26,7 @@ MAX_QUEUED_BYTES: Final = 64 * 1024 * 1024
 
 _Result = TypeVar("_Result")
 Append = Callable[[memoryview, RecordValidator], Coroutine[Any, Any, _Result]]
-"""Appends a batch with the given record validator. It is called again if it raises to request a slow validation."""
+"""Appends a batch with the given record validator. If it raises ValidationDeferred, it is called again."""
 
 
 class AppendQueueFull(TierdError):
@@ -44,7 +44,7 @@ class ThreadValidator:
 
 
 class DeferredAppendQueue(Generic[_Result]):
-    """Event loop thread only. The type parameter is the result of an append."""
+    """Holds one chain of pending appends per partition. Event loop thread only."""
 
     def __init__(self, validator: BatchValidator) -> None:
         self._validator = validator
@@ -54,11 +54,7 @@ class DeferredAppendQueue(Generic[_Result]):
         self._queued_bytes = 0
 
     def put(
-        self,
-        partition: Partition,
-        batch: memoryview,
-        rules: RecordChecks | None,
-        append: Append[_Result],
+        self, partition: Partition, batch: memoryview, rules: RecordChecks | None, append: Append[_Result]
     ) -> "asyncio.Future[_Result]":
         """Queue a copy of *batch*: validate it against *rules*, if given, and *append* it after the earlier batches.
 
@@ -93,9 +89,7 @@ class DeferredAppendQueue(Generic[_Result]):
         while True:
             try:
                 return await append(batch, validate)
-            except (
-                ValidationDeferred
-            ) as error:  # The batch was queued only for ordering, or the topic's settings have changed.
+            except ValidationDeferred as error:  # It was queued only for ordering, or the settings have changed.
                 validate = _cached_verdict(error.look, await self._validator.look(batch, error.look))
 
     def _on_done(self, partition: Partition, task: "asyncio.Task[_Result]", size_bytes: int) -> None:

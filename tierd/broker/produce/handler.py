@@ -2,11 +2,6 @@
 
 It normally responds as soon as the batches are in the page cache, like a single Kafka broker. The response waits only
 for a transaction check, a group commit that the topic's settings require, or the validation of a large batch.
-
-The Produce handler: appends one batch per partition on the event loop.
-
-It normally responds as soon as the batches are in the page cache, like a single Kafka broker. The response waits only
-for a transaction check, a group commit that the topic's settings require, or the validation of a large batch.
 """
 
 import asyncio
@@ -87,8 +82,8 @@ class ProduceContext:
         if self.acks == _ACKS_ALL or (self.acks and always):
             self.pending_flushes = [*self.pending_flushes, (row, committed)]
 
-    def add_deferred(self, row: PartitionProduced, late: asyncio.Future[DeferredResult]) -> None:
-        self.deferred = [*self.deferred, (row, late)]
+    def add_deferred(self, row: PartitionProduced, result: asyncio.Future[DeferredResult]) -> None:
+        self.deferred = [*self.deferred, (row, result)]
 
     async def respond_when_done(self, correlation_id: int, topics: TopicResponses) -> bytes | None:
         """Respond after all appends and flushes. A batch whose append or flush failed gets an error entry."""
@@ -135,7 +130,7 @@ _ERROR_MESSAGES = {
 
 
 class ProduceHandler:
-    """Event loop thread only."""
+    """Handles Produce requests. Event loop thread only."""
 
     def __init__(
         self,
@@ -165,7 +160,7 @@ class ProduceHandler:
         header: RequestHeader,
         frame: memoryview,
         position: int,
-        shapes: ProduceTemplateCache,
+        templates: ProduceTemplateCache,
         hold_frame: Callable[[], None],
     ) -> HandlerResult:
         """Append the batches and respond. With acks=0, return None, or raise CloseQuietly on failure.
@@ -173,7 +168,7 @@ class ProduceHandler:
         Call *hold_frame* if the frame must stay valid until the response is ready.
         """
         request = decode_produce(frame, position, header.version, self._partitions.names)
-        shapes.learn(frame, header, request)
+        templates.learn(frame, header, request)
         denied = {} if self._authorizer is None else denied_partitions(self._authorizer.for_request(header), request)
         if request.transactional_id is None:
             return self._append_all(header, request, denied)
@@ -189,8 +184,8 @@ class ProduceHandler:
         self, header: RequestHeader, request: ProduceRequest, query: VerificationQuery, errors: PartitionErrors
     ) -> bytes | None:
         found = await self._txn_check.verify(query, header.version)
-        answer = self._append_all(header, request, {**errors, **found})
-        return answer if answer is None or isinstance(answer, bytes) else await answer
+        response = self._append_all(header, request, {**errors, **found})
+        return response if response is None or isinstance(response, bytes) else await response
 
     def _append_all(
         self, header: RequestHeader, request: ProduceRequest, errors: PartitionErrors
@@ -225,26 +220,26 @@ class ProduceHandler:
         return context.respond(correlation_id, responses)
 
     def try_fast_path(
-        self, frame: memoryview, shapes: ProduceTemplateCache, session: Session
+        self, frame: memoryview, templates: ProduceTemplateCache, session: Session
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
         """Handle a request with a layout that this connection has used before; None if it needs the normal path."""
-        found = shapes.match(frame)
+        found = templates.match(frame)
         if found is None or self._claim_lost:
             return None
-        shape, records = found
-        topic, name = shape.topic, shape.transactional_id
-        if shape.topic_id is not None and self._partitions.names.get(shape.topic_id) != topic:
+        template, records = found
+        topic, name = template.topic, template.transactional_id
+        if template.topic_id is not None and self._partitions.names.get(template.topic_id) != topic:
             return None
-        if self._authorizer is not None and not may_write(self._authorizer.permissions(session), shape):
+        if self._authorizer is not None and not may_write(self._authorizer.permissions(session), template):
             return None
-        if name is not None and not self._txn_check.is_in_open_transaction(topic, shape.partition, records):
+        if name is not None and not self._txn_check.is_in_open_transaction(topic, template.partition, records):
             return None
-        context = ProduceContext(frame[3], shape.acks, name, self._clock.now_ms())
-        row = self._append(context, topic, shape.partition, records)
+        context = ProduceContext(frame[3], template.acks, name, self._clock.now_ms())
+        row = self._append(context, topic, template.partition, records)
         if row.error or row.base_offset is None or row.log_start is None or context.pending_flushes:
             header, _ = parse_request_header(frame)
-            return self._respond(context, header.correlation_id, [(shape.topic_id or topic, [row])])
-        return shape.answer(frame, row.base_offset, row.log_append_time_ms, row.log_start)
+            return self._respond(context, header.correlation_id, [(template.topic_id or topic, [row])])
+        return template.answer(frame, row.base_offset, row.log_append_time_ms, row.log_start)
 
     @property
     def _claim_lost(self) -> bool:
@@ -282,7 +277,7 @@ class ProduceHandler:
         """Queue the batch for a deferred append, and return a placeholder for its response entry."""
         topic, index = partition.name.topic, partition.name.partition
 
-        async def append(batch: memoryview, looking: RecordValidator) -> DeferredResult:
+        async def append(batch: memoryview, validate: RecordValidator) -> DeferredResult:
             if context.transactional_id is not None:
                 # The transaction may have ended meanwhile. Nothing is awaited between this check and the append.
                 error_code = await self._txn_check.check_batch(
@@ -295,7 +290,7 @@ class ProduceHandler:
             if self._claim_lost:
                 return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), []
             forked = context.fork
-            row = self._write(forked, partition, batch, looking)
+            row = self._write(forked, partition, batch, validate)
             return row, [committed for _, committed in forked.pending_flushes]
 
         try:
@@ -307,12 +302,12 @@ class ProduceHandler:
         return row
 
     def _write(
-        self, context: ProduceContext, partition: Partition, records: memoryview, looking: RecordValidator
+        self, context: ProduceContext, partition: Partition, records: memoryview, validate: RecordValidator
     ) -> PartitionProduced:
-        """Append now. An exception that requests a slow validation propagates; other errors become error entries."""
+        """Append now. ValidationDeferred propagates; other errors become error entries."""
         local_log, index, transactional = partition.log, partition.id.partition, context.transactional_id is not None
         try:
-            done = local_log.append(records, now_ms=context.now_ms, in_transaction=transactional, looking=looking)
+            done = local_log.append(records, now_ms=context.now_ms, in_transaction=transactional, looking=validate)
         except ValidationDeferred:
             raise
         except TransactionRefused as error:
@@ -322,9 +317,8 @@ class ProduceHandler:
         except AppendRefused as error:
             return produce_error_row(index, error, local_log.log_start)
         except (TierdError, OSError) as error:
-            return PartitionProduced(
-                index, self._partitions.handle_error(partition, error, "append failed"), message=str(error)
-            )
+            code = self._partitions.handle_error(partition, error, "append failed")
+            return PartitionProduced(index, code, message=str(error))
         self._counters.produced_bytes += len(records)
         self._appended(partition)
         row = PartitionProduced(index, 0, done.first_offset, done.log_append_time_ms, local_log.log_start)

@@ -25,7 +25,7 @@ PartitionErrors = Mapping[TopicPartition, ErrorCode]
 
 
 class TransactionCheck:
-    """Event loop thread only."""
+    """Decides which batches need the coordinator's confirmation, and gets it. Event loop thread only."""
 
     def __init__(self, partitions: PartitionManager, verifier: TransactionVerifier) -> None:
         self._partitions = partitions
@@ -51,8 +51,8 @@ class TransactionCheck:
             return None, dict.fromkeys(names, ErrorCode.INVALID_PRODUCER_ID_MAPPING)
         if not to_verify:
             return None, errors
-        question = VerificationQuery(request.transactional_id, *producers.pop(), tuple(to_verify))
-        return None if self._verifier.covers(question) else question, errors
+        query = VerificationQuery(request.transactional_id, *producers.pop(), tuple(to_verify))
+        return None if self._verifier.covers(query) else query, errors
 
     def is_in_open_transaction(self, topic: str, index: int, batch: memoryview) -> bool:
         """Return whether the partition already knows the batch's transaction, so that no check is needed."""
@@ -62,9 +62,9 @@ class TransactionCheck:
         producer_id, epoch, _ = _PRODUCER.unpack_from(batch, _PRODUCER_AT)
         return partition.log.in_transaction(producer_id, epoch)
 
-    async def verify(self, question: VerificationQuery, version: int) -> PartitionErrors:
+    async def verify(self, query: VerificationQuery, version: int) -> PartitionErrors:
         """Return the partitions that must be rejected. The others may be appended to until the next await."""
-        found = await self._verifier.verify(question, add=version >= _ADDS_PARTITIONS_FROM)
+        found = await self._verifier.verify(query, add=version >= _ADDS_PARTITIONS_FROM)
         return {name: translate_error(error, ApiKey.PRODUCE, version) for name, error in found.items()}
 
     async def check_batch(
@@ -72,9 +72,9 @@ class TransactionCheck:
     ) -> ErrorCode | None:
         """Return the error code for one batch, or None if it may be appended before the next await."""
         request = ProduceRequest(transactional_id, 0, 0, [(topic, [(index, batch)])])
-        question, errors = self.prepare(request, version)
-        if question is not None:
-            errors = {**errors, **await self.verify(question, version)}
+        query, errors = self.prepare(request, version)
+        if query is not None:
+            errors = {**errors, **await self.verify(query, version)}
         return errors.get(TopicPartition(topic, index))
 
     def _transactional(self, request: ProduceRequest) -> Iterator[tuple[TopicPartition, Log, tuple[int, int, int]]]:

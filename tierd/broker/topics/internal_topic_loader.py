@@ -1,7 +1,4 @@
-"""Loads the internal topics on first use, and reports corruption with its offset.
-
-Loads the partitions of an internal topic on first use.
-"""
+"""Loads the partitions of an internal topic on first use, and reports corruption with its offset."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
@@ -60,10 +57,9 @@ class ReplayableLog(Protocol):
     """The read side of an internal topic. Event loop thread only."""
 
     def replay(self, partition: int) -> AsyncIterator[bytes]:
-        """Yield all batches from the log start to the log end, in chunks of about 1 MiB. Raise TierdError or
-        OSError."""
+        """Yield all batches of the partition, in chunks of about 1 MiB. Raise TierdError or OSError."""
 
-    def report_load_errors(self, partition: int, wrong: Iterable[str]) -> None:
+    def report_load_errors(self, partition: int, errors: Iterable[str]) -> None:
         """Set the partition's load errors, which the problem list shows. An empty list clears them."""
 
 

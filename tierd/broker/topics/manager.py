@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
-from tierd.base.ids import ID_BYTES, PartitionId, Uuid
+from tierd.base.ids import ID_BYTES, Uuid
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.registry import TopicRow
@@ -41,7 +41,7 @@ class TopicError(TierdError):
 
 
 class TopicManager:
-    """Event loop thread only."""
+    """Validates and applies topic changes. Event loop thread only."""
 
     def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, clock: Clock) -> None:
         self._partitions = partitions
@@ -129,17 +129,14 @@ class TopicManager:
 
     async def _create_partitions(self, topic: Topic, numbers: Sequence[int]) -> None:
         """Create partitions. Raise DiskFull or OSError, keeping those that were created."""
-        registry, data_dirs = self._partitions.registry, self._partitions.data_dirs
+        registry = self._partitions.registry
         for at in range(0, len(numbers), _CREATE_BATCH):
             jobs = self._partitions.plan_creation(topic, numbers[at : at + _CREATE_BATCH])
             done = await asyncio.gather(*(self._changes.in_thread(job.run) for job in jobs), return_exceptions=True)
             created = [result for result in done if isinstance(result, Log)]
             failed = [result for result in done if isinstance(result, BaseException)]
-            placements = {
-                PartitionId(topic.id, result.name.partition): data_dirs.of(result).id or "" for result in created
-            }
             try:
-                await self._changes.in_thread(registry.place, placements)
+                await self._changes.in_thread(registry.place, self._partitions.placements_of(topic, created))
             finally:
                 self._partitions.add_logs(topic, created, self._tier)
             if self._partitions.topic(topic.name) is not topic:
@@ -190,7 +187,8 @@ class TopicManager:
             log.info("topic deleted", extra={"topic": topic.name, "topic_id": str(topic.id)})
 
     async def add_partitions(self, name: str, partitions: int, *, check_only: bool = False) -> None:
-        """Raise the partition count. Raise TopicError, DiskFull or OSError, keeping the partitions created so far."""
+        """Increase the partition count. Raise TopicError, DiskFull or OSError, keeping the partitions already
+        created."""
         await self._changes.run_shielded(self._grow(name, partitions, check_only))
 
     async def _grow(self, name: str, partitions: int, check_only: bool) -> None:
@@ -199,10 +197,8 @@ class TopicManager:
             if topic is None:
                 raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
             _check_writable(topic)
-            old_count, numbers = (
-                topic.row.partitions,
-                [*_missing_partitions(topic), *range(topic.row.partitions, partitions)],
-            )
+            old_count = topic.row.partitions
+            numbers = [*_missing_partitions(topic), *range(old_count, partitions)]
             if (reason := _growth_problem(topic, partitions)) is not None:
                 raise TopicError(ErrorCode.INVALID_PARTITIONS, reason)
             if check_only:

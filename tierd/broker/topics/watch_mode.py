@@ -2,11 +2,6 @@
 
 Topics are identified by id, so a topic that Kafka deleted and recreated is a different one. The name belongs to the
 topic that Kafka has now. Event loop thread only.
-
-Serves topics in watch mode: joins the bucket's segments and the Kafka broker's local files into one log.
-
-Topics are identified by id, so a topic that Kafka deleted and recreated is a different one. The name belongs to the
-topic that Kafka has now. Event loop thread only.
 """
 
 import asyncio
@@ -133,9 +128,8 @@ class WatchedTopics:
     def _names(self) -> dict[Uuid, str]:
         """Return the name under which each topic is served. A superseded topic is served as `name.id`."""
         local_names = {topic_id: next(iter(parts.values())).name.topic for topic_id, parts in self._local.items()}
-        holders = {
-            name: topic_id for topic_id, name in local_names.items()
-        }  # The newer wins while Kafka deletes the older.
+        # While Kafka is still deleting the older of two topics with one name, the newer one wins.
+        holders = {name: topic_id for topic_id, name in local_names.items()}
         names = {topic_id: topic.name for topic_id, topic in self._bucket.items()} | local_names
         return {
             topic_id: name if holders.get(name, topic_id) == topic_id else f"{name}.{topic_id}"
@@ -149,10 +143,8 @@ class WatchedTopics:
         )
         counts = [max(replica.topic_partitions, number + 1) for number, replica in replicas.items()]
         count = max(len(archived), len(served), *counts, 0)  # The partition count never decreases.
-        partitions = (
-            *archived,
-            *(_empty_partition(PartitionId(topic_id, number)) for number in range(len(archived), count)),
-        )
+        missing = [_empty_partition(PartitionId(topic_id, number)) for number in range(len(archived), count)]
+        partitions = (*archived, *missing)
         if topic is None:
             return ArchivedTopic(name=name, topic_id=topic_id, created_ms=0, config={}, partitions=partitions)
         return replace(topic, name=name, partitions=partitions)

@@ -1,4 +1,4 @@
-"""A plain blocking client; what it sends and gets are kio's entities."""
+"""A minimal blocking Kafka client, built on kio's request and response classes."""
 
 import dataclasses
 import select
@@ -19,10 +19,10 @@ T0 = 1_700_000_000_000
 
 
 class Client:
-    """One blocking connection; requests from plain values, answers as kio entities."""
+    """One blocking connection. Requests are built from plain values; responses are kio entities."""
 
     def __init__(self, address: tuple[str, int], host: str = "") -> None:
-        """*host*: the address that it comes from, of those that this machine has."""
+        """*host* is the local address to connect from."""
         self._sock = socket.create_connection(address, source_address=(host, 0))
         self._sock.settimeout(60)
         self._number = 0
@@ -56,26 +56,26 @@ class Client:
         return self._exactly(int.from_bytes(self._exactly(4), "big"))
 
     def has_answer(self) -> bool:
-        """Whether an answer has begun to come."""
-        look = select.poll()  # select itself knows descriptors below 1024 only, and tests before this may hold more
-        look.register(self._sock, select.POLLIN)
-        return bool(look.poll(0))
+        """Return whether a response has started to arrive."""
+        poller = select.poll()  # select() handles only descriptors below 1024.
+        poller.register(self._sock, select.POLLIN)
+        return bool(poller.poll(0))
 
     def closed(self) -> bool:
-        """Whether the other side has closed without another byte."""
+        """Return whether the peer has closed the connection without sending more."""
         try:
             return self._sock.recv(1) == b""
         except ConnectionResetError:
             return True
 
     def hear_all(self) -> bytes:
-        """Say no more, and listen until the other side has closed."""
+        """Shut down the sending side, and read until the peer closes."""
         self._sock.shutdown(socket.SHUT_WR)
-        heard = b""
+        received = b""
         with suppress(ConnectionResetError):
             while more := self._sock.recv(65536):
-                heard += more
-        return heard
+                received += more
+        return received
 
     def _exactly(self, size: int) -> bytes:
         data = b""
@@ -86,23 +86,23 @@ class Client:
             data += more
         return data
 
-    # The usual requests.
+    # Common requests.
 
     def create(self, topic: str, partitions: int = 1, **config: str) -> Any:
         configs = [{"name": name.replace("_", "."), "value": value} for name, value in config.items()]
-        asked = {
+        request = {
             "name": topic,
             "num_partitions": partitions,
             "replication_factor": 1,
             "assignments": (),
             "configs": configs,
         }
-        return self.call(19, 7, topics=[asked], timeout=5000, validate_only=False).topics[0]
+        return self.call(19, 7, topics=[request], timeout=5000, validate_only=False).topics[0]
 
     def produce(self, topic: str, records: bytes | None, partition: int = 0, *, version: int = 9, **fields: Any) -> Any:
         data = [{"name": topic, "partition_data": [{"index": partition, "records": records}]}]
-        asked = {"transactional_id": None, "acks": -1, "timeout": 5000, "topic_data": data, **fields}
-        return self.call(0, version, **asked).responses[0].partition_responses[0]
+        request = {"transactional_id": None, "acks": -1, "timeout": 5000, "topic_data": data, **fields}
+        return self.call(0, version, **request).responses[0].partition_responses[0]
 
     def fetch(self, topic: str, offset: int, partition: int = 0, *, version: int = 12, **fields: Any) -> Any:
         return self.fetch_many(
@@ -121,12 +121,12 @@ class Client:
                     {
                         "partition": partition,
                         "fetch_offset": offset,
-                        "partition_max_bytes": most,
+                        "partition_max_bytes": max_bytes,
                         "current_leader_epoch": -1,
                     }
                 ],
             }
-            for topic, partition, offset, most in wanted
+            for topic, partition, offset, max_bytes in wanted
         ]
         limits = {"max_wait": 0, "min_bytes": 1, "max_bytes": 1 << 26, "isolation_level": 0, **fields}
         self.send(1, version, replica_id=-1, session_epoch=-1, topics=topics, **limits)
@@ -135,8 +135,8 @@ class Client:
         return [partition for topic in self.answer(1, version).responses for partition in topic.partitions]
 
     def list_offsets(self, topic: str, timestamp: int, *, version: int = 8, **fields: Any) -> Any:
-        asked = [{"partition_index": 0, "timestamp": timestamp, "current_leader_epoch": -1}]
-        topics = [{"name": topic, "partitions": asked}]
+        request = [{"partition_index": 0, "timestamp": timestamp, "current_leader_epoch": -1}]
+        topics = [{"name": topic, "partitions": request}]
         return self.call(2, version, replica_id=-1, topics=topics, **fields).topics[0].partitions[0]
 
 
@@ -156,7 +156,7 @@ def request_frame(key: int, version: int, number: int, /, **fields: Any) -> byte
 
 
 def build(schema: Any, fields: dict[str, Any]) -> Any:
-    """As `make_response`, for requests; fields that this version lacks are left out."""
+    """Like `make_response`, but for requests. Fields that this version lacks are ignored."""
     values = {}
     for shape in field_specs(schema):
         if shape.name in fields:
@@ -167,14 +167,14 @@ def build(schema: Any, fields: dict[str, Any]) -> Any:
 
 
 def _filled(shape: FieldSpec, value: Any) -> Any:
-    def one(item: Any) -> Any:
+    def convert(item: Any) -> Any:
         return (
             build(shape.entity, item)
             if shape.entity is not None and isinstance(item, dict)
             else _convert_element(shape, item)
         )
 
-    return tuple(map(one, value)) if shape.array and value is not None else one(value)
+    return tuple(map(convert, value)) if shape.array and value is not None else convert(value)
 
 
 def batch(count: int = 3, *, t0: int = T0, step: int = 1, size: int = 20, **fields: Any) -> bytes:
@@ -183,7 +183,7 @@ def batch(count: int = 3, *, t0: int = T0, step: int = 1, size: int = 20, **fiel
 
 
 def offsets_of(records: bytes | None) -> list[int]:
-    """Offsets of all records in what a fetch returned."""
+    """Return the offsets of all fetched records."""
     raw = memoryview(records or b"")
     return [
         record.offset

@@ -1,4 +1,4 @@
-"""A broker in this process, and a client of it; a test file may have a broker of its own kind."""
+"""An in-process broker and a client connected to it. A test file may override `broker`."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A bucket made of one file, for brokers in the test's process."""
+"""A fake remote tier, stored in one file, for in-process brokers."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSeed, LogSlice, Partiti
 
 @dataclass
 class FileTier:
-    """A RemoteTier whose bucket is whatever `hold` was shown; reads can be delayed or refused."""
+    """A RemoteTier that contains the batches passed to `hold`. Reads can be delayed or made to fail."""
 
     path: Path
     claim: Claim = field(default_factory=lambda: Claim(state=ClaimState.HELD, epoch=1))
@@ -30,10 +30,10 @@ class FileTier:
     gate: asyncio.Event | None = None
     fails: type[Exception] | None = None
     broken: PartitionId | None = None
-    """Reads of it fail in a way that nobody knows."""
+    """Reads of this partition fail with an unexpected error."""
     reads: int = 0
     asked: int = 0
-    """For times."""
+    """The number of timestamp lookups."""
     out: int = 0
 
     def hold(self, log: Log, stop: int) -> RemotePartition:
@@ -69,7 +69,7 @@ class FileTier:
         if self.gate is not None:
             await self.gate.wait()
         if self.fails is not None:
-            raise self.fails("the bucket is away")
+            raise self.fails("the bucket is unavailable")
         if part == self.broken:
             raise CallFailed("PermissionError: the cache")
         spans: list[FileSpan] = []
@@ -86,9 +86,9 @@ class FileTier:
             os.close(fd)
             return EMPTY_SLICE
         self.out += 1
-        return LogSlice(tuple(spans), length, (), end, lambda: self._back(fd))
+        return LogSlice(tuple(spans), length, (), end, lambda: self._release(fd))
 
-    def _back(self, fd: int) -> None:
+    def _release(self, fd: int) -> None:
         os.close(fd)
         self.out -= 1
 
@@ -111,7 +111,7 @@ class FileTier:
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
         if self.fails is not None:
-            raise self.fails("the bucket is away")
+            raise self.fails("the bucket is unavailable")
         best = max(self._records(part, start, stop), key=lambda record: record.timestamp_ms, default=None)
         return None if best is None else TimestampOffset(best.offset, best.timestamp_ms, 1)
 
@@ -120,7 +120,7 @@ class FileTier:
 
     async def publish_head(self, part: PartitionId) -> None:
         if self.fails is not None:
-            raise self.fails("the bucket is away")
+            raise self.fails("the bucket is unavailable")
         self.heads.append(part)
 
     def partition_changed(self, view: PartitionView) -> None:
@@ -136,7 +136,7 @@ class FileTier:
 
     async def status(self) -> dict[PartitionId, RemoteStatus]:
         if self.fails is not None:
-            raise self.fails("the bucket is away")
+            raise self.fails("the bucket is unavailable")
         return {
             part: RemoteStatus(remote=self.remote(part), oldest_uncopied_ms=None, waiting=None)
             for part in self.partitions

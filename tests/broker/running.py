@@ -1,4 +1,4 @@
-"""A broker on a loop in a thread, over real log directories."""
+"""A broker with real data directories, whose event loop runs in a thread."""
 
 import asyncio
 import threading
@@ -37,7 +37,7 @@ def settings(root: Path, *, remote: bool = False, **overrides: Any) -> Settings:
 
 
 class Running:
-    """The broker and its parts; `on_loop` runs something on its loop and waits for it."""
+    """The broker and its components. `run` and `call` execute on its event loop and wait for the result."""
 
     def __init__(self, config: Settings, tier: RemoteTier | None, clock: Clock) -> None:
         self.config = config
@@ -72,7 +72,7 @@ class Running:
                 reserve_bytes=0,
             )
             for path in self.config.data_dirs
-            if path.absolute() not in [home.path for home in self.unusable]
+            if path.absolute() not in [data_dir.path for data_dir in self.unusable]
         ]
         self.partitions = PartitionManager(
             self.registry, self.directories, defaults, self.clock, unusable=self.unusable
@@ -103,7 +103,7 @@ class Running:
         assert not self.problems, self.problems
 
     def end(self) -> None:
-        """End the loop and its thread."""
+        """Stop the event loop and its thread."""
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
@@ -126,7 +126,7 @@ class Running:
         return found.log
 
     def give_to_tier(self, topic: str, stop: int, partition: int = 0) -> None:
-        """Hold the segments below *stop* in the bucket and drop them from the disk."""
+        """Copy the segments below *stop* to the fake tier and evict them."""
         assert isinstance(self.tier, FileTier)
         tier = self.tier
         found = self.partitions.get(topic, partition)

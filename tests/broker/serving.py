@@ -1,4 +1,4 @@
-"""The real server on loopback, with a handler of the test's own; asyncio's streams as clients."""
+"""The real server on the loopback interface, with a custom frame handler and asyncio stream clients."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -16,7 +16,7 @@ Handler = Callable[[memoryview, Connection], HandlerResult]
 
 
 def limited(**given: int) -> Listener:
-    """The listener's settings, with numbers that would be too small outside of tests, too."""
+    """Return listener settings without validation, so that tests can use very small limits."""
     return Listener.model_construct(**given)
 
 
@@ -31,7 +31,7 @@ async def serving(handler: Handler, **limits: int) -> AsyncIterator[tuple[Server
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Let the loop go on until it is so; the test's timeout ends a wait in vain."""
+    """Yield to the event loop until *condition* holds. The test's timeout bounds the wait."""
     while not condition():
         await asyncio.sleep(0)
 

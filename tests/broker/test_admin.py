@@ -1,4 +1,4 @@
-"""DeleteRecords, CreatePartitions and topic settings at run time, on the wire."""
+"""DeleteRecords, CreatePartitions and the config APIs."""
 
 from pathlib import Path
 from typing import Any
@@ -21,8 +21,8 @@ SET, DELETE, APPEND, SUBTRACT = range(4)
 
 def delete_records(client: Client, topic: str, offset: int, timeout_ms: int = 1000) -> tuple[int, int]:
     """(error, low watermark) of partition 0."""
-    asked = [{"name": topic, "partitions": [{"partition_index": 0, "offset": offset}]}]
-    row = client.call(ApiKey.DELETE_RECORDS, 2, topics=asked, timeout=timeout_ms).topics[0].partitions[0]
+    request = [{"name": topic, "partitions": [{"partition_index": 0, "offset": offset}]}]
+    row = client.call(ApiKey.DELETE_RECORDS, 2, topics=request, timeout=timeout_ms).topics[0].partitions[0]
     return row.error_code, row.low_watermark
 
 
@@ -30,27 +30,29 @@ def alter(
     client: Client, topic: str, *changes: tuple[str, int, str | None], check: bool = False
 ) -> tuple[int, str | None]:
     configs = [{"name": name, "config_operation": how, "value": value} for name, how, value in changes]
-    asked = [{"resource_type": TOPIC, "resource_name": topic, "configs": configs}]
-    row = client.call(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, resources=asked, validate_only=check).responses[0]
+    request = [{"resource_type": TOPIC, "resource_name": topic, "configs": configs}]
+    row = client.call(ApiKey.INCREMENTAL_ALTER_CONFIGS, 1, resources=request, validate_only=check).responses[0]
     return row.error_code, row.error_message
 
 
 def describe(client: Client, kind: int, name: str) -> dict[str, tuple[str | None, int]]:
-    asked = [{"resource_type": kind, "resource_name": name, "configuration_keys": None}]
-    answer = client.call(ApiKey.DESCRIBE_CONFIGS, 4, resources=asked, include_synonyms=True, include_documentation=True)
+    request = [{"resource_type": kind, "resource_name": name, "configuration_keys": None}]
+    answer = client.call(
+        ApiKey.DESCRIBE_CONFIGS, 4, resources=request, include_synonyms=True, include_documentation=True
+    )
     assert answer.results[0].error_code == ErrorCode.NONE, answer.results[0].error_message
     return {row.name: (row.value, row.config_source) for row in answer.results[0].configs}
 
 
-def test_deleted_records_are_gone_for_readers_and_stay_gone(tmp_path: Path) -> None:
+def test_deleted_records_stay_deleted_after_restart(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t")
         for _ in range(4):
             client.produce("t", batch(10))
         assert delete_records(client, "t", 41) == (ErrorCode.OFFSET_OUT_OF_RANGE, -1)
-        assert delete_records(client, "nobody", 0) == (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)
+        assert delete_records(client, "unknown", 0) == (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)
         assert delete_records(client, "t", 15) == (ErrorCode.NONE, 15)
-        assert delete_records(client, "t", 3) == (ErrorCode.NONE, 15)  # never back
+        assert delete_records(client, "t", 3) == (ErrorCode.NONE, 15)  # It never moves backward.
         assert client.fetch("t", 14).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
         assert client.list_offsets("t", -2).offset == 15
     with running(tmp_path) as broker, Client(broker.address) as client:
@@ -59,7 +61,7 @@ def test_deleted_records_are_gone_for_readers_and_stay_gone(tmp_path: Path) -> N
         assert delete_records(client, "t", -1) == (ErrorCode.NONE, 40)
 
 
-def test_a_compacted_topic_refuses_to_delete_records(tmp_path: Path) -> None:
+def test_compacted_topic_rejects_delete_records(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("c", **{"cleanup.policy": "compact"})
         assert delete_records(client, "c", 0) == (ErrorCode.POLICY_VIOLATION, -1)
@@ -73,7 +75,7 @@ def unpublished(broker: Running) -> int | None:
     return found
 
 
-def test_the_answer_waits_for_the_buckets_head_but_not_for_ever(tmp_path: Path) -> None:
+def test_delete_records_waits_for_the_head_until_its_timeout(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "bucket")
     with running(tmp_path, tier) as broker, Client(broker.address) as client:
         client.create("t")
@@ -86,7 +88,7 @@ def test_the_answer_waits_for_the_buckets_head_but_not_for_ever(tmp_path: Path) 
         assert unpublished(broker) == 7
 
 
-def test_a_head_that_a_full_disk_held_up_is_written_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_head_update_is_retried_after_disk_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delete_records_api, "_RETRY_DELAY_S", 0.01)
     tier = FileTier(tmp_path / "bucket")
     with running(tmp_path, tier) as broker, Client(broker.address) as client:
@@ -99,13 +101,13 @@ def test_a_head_that_a_full_disk_held_up_is_written_later(tmp_path: Path, monkey
 
 
 def grow(client: Client, count: int, *, check: bool = False) -> int:
-    asked = [{"name": "t", "count": count, "assignments": None}]
-    answer = client.call(ApiKey.CREATE_PARTITIONS, 3, topics=asked, timeout=1000, validate_only=check)
+    request = [{"name": "t", "count": count, "assignments": None}]
+    answer = client.call(ApiKey.CREATE_PARTITIONS, 3, topics=request, timeout=1000, validate_only=check)
     code: int = answer.results[0].error_code
     return code
 
 
-def test_a_topic_grows_and_keeps_its_size_over_a_restart(tmp_path: Path) -> None:
+def test_added_partitions_survive_restart(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", 2)
         assert grow(client, 5, check=True) == ErrorCode.NONE
@@ -118,19 +120,19 @@ def test_a_topic_grows_and_keeps_its_size_over_a_restart(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("count", [3, 5])
-def test_partitions_without_room_are_made_when_they_are_asked_for_again(
+def test_retry_creates_partitions_that_failed_with_disk_full(
     tmp_path: Path, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", 1)
         make = broker.directories[0].make
 
-        def full_at_the_first(tp: TopicPartition, *rest: Any) -> Any:
+        def fail_partition_1(tp: TopicPartition, *rest: Any) -> Any:
             if tp.partition == 1:
-                raise DiskFull("no room")
+                raise DiskFull("no space")
             return make(tp, *rest)
 
-        monkeypatch.setattr(broker.directories[0], "make", full_at_the_first)
+        monkeypatch.setattr(broker.directories[0], "make", fail_partition_1)
         assert grow(client, 3) == grow(client, 3) == ErrorCode.KAFKA_STORAGE_ERROR
         assert client.produce("t", batch(), 2).error_code == ErrorCode.NONE
         monkeypatch.undo()
@@ -141,7 +143,7 @@ def test_partitions_without_room_are_made_when_they_are_asked_for_again(
         assert grow(client, count) == ErrorCode.INVALID_PARTITIONS
 
 
-def test_settings_change_at_once_and_are_remembered(tmp_path: Path) -> None:
+def test_config_changes_apply_immediately_and_persist(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t")
         assert describe(client, TOPIC, "t")["max.message.bytes"][1] == 5  # built in
@@ -155,7 +157,7 @@ def test_settings_change_at_once_and_are_remembered(tmp_path: Path) -> None:
         assert client.produce("t", batch(3)).error_code == ErrorCode.NONE
 
 
-def test_lists_get_and_lose_words(tmp_path: Path) -> None:
+def test_append_and_subtract_on_list_settings(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", **{"cleanup.policy": "delete"})
         assert alter(client, "t", ("cleanup.policy", APPEND, "compact"))[0] == ErrorCode.NONE
@@ -168,8 +170,8 @@ def test_lists_get_and_lose_words(tmp_path: Path) -> None:
         assert (settings.deletes, settings.compacted) == (False, False)
 
 
-def test_a_word_is_added_to_a_list_that_the_topic_has_not_set(tmp_path: Path) -> None:
-    """As in Kafka: with compact alone retention would have stopped."""
+def test_append_extends_the_default_value_of_a_list(tmp_path: Path) -> None:
+    """As in Kafka. Setting the policy to just `compact` would disable retention."""
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t")
         assert alter(client, "t", ("cleanup.policy", APPEND, "compact"))[0] == ErrorCode.NONE
@@ -178,7 +180,7 @@ def test_a_word_is_added_to_a_list_that_the_topic_has_not_set(tmp_path: Path) ->
         assert describe(client, TOPIC, "t")["cleanup.policy"][0] == "compact"
 
 
-def test_what_cannot_be_is_refused_in_kafkas_words(tmp_path: Path) -> None:
+def test_invalid_changes_are_rejected_with_kafkas_messages(tmp_path: Path) -> None:
     with running(tmp_path, FileTier(tmp_path / "bucket")) as broker, Client(broker.address) as client:
         client.create("t")
         unknown = alter(client, "t", ("bogus.key", SET, "1"))
@@ -191,24 +193,24 @@ def test_what_cannot_be_is_refused_in_kafkas_words(tmp_path: Path) -> None:
         code, text = alter(client, "t", ("remote.storage.enable", SET, "false"))
         assert code == ErrorCode.INVALID_CONFIG
         assert "remote.log.copy.disable" in (text or "")
-        assert alter(client, "nobody", ("retention.ms", SET, "1"))[0] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        assert alter(client, "unknown", ("retention.ms", SET, "1"))[0] == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         twice = alter(client, "t", ("retention.ms", SET, "1"), ("retention.ms", SET, "2"))
         assert twice[0] == ErrorCode.INVALID_REQUEST
 
 
-def test_the_older_alter_gives_all_settings_at_once(tmp_path: Path) -> None:
+def test_legacy_alter_configs_replaces_all_overrides(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", **{"retention.ms": "5000"})
         configs = [{"name": "segment.ms", "value": "60000"}]
-        asked = [{"resource_type": TOPIC, "resource_name": "t", "configs": configs}]
-        assert client.call(ApiKey.ALTER_CONFIGS, 2, resources=asked, validate_only=False).responses[0].error_code == 0
-        shown = describe(client, TOPIC, "t")
-        assert (shown["segment.ms"], shown["retention.ms"][1]) == (("60000", 1), 5)
+        request = [{"resource_type": TOPIC, "resource_name": "t", "configs": configs}]
+        assert client.call(ApiKey.ALTER_CONFIGS, 2, resources=request, validate_only=False).responses[0].error_code == 0
+        described = describe(client, TOPIC, "t")
+        assert (described["segment.ms"], described["retention.ms"][1]) == (("60000", 1), 5)
 
 
-def test_the_daemons_settings_are_shown_without_secrets(tmp_path: Path) -> None:
+def test_broker_configs_are_described_without_secrets(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
-        shown = describe(client, BROKER, "1")
-        assert shown["advertised.listeners"][0] == "PLAINTEXT://{}:{}".format(*broker.address)
-        assert shown["num.partitions"][0] == "1"
-        assert shown["remote.s3.secret.access.key"][0] is None
+        described = describe(client, BROKER, "1")
+        assert described["advertised.listeners"][0] == "PLAINTEXT://{}:{}".format(*broker.address)
+        assert described["num.partitions"][0] == "1"
+        assert described["remote.s3.secret.access.key"][0] is None

@@ -1,4 +1,4 @@
-"""Partition directories that are not what their names say."""
+"""Adoption of copied, renamed and missing partition directories."""
 
 import shutil
 from pathlib import Path
@@ -14,9 +14,7 @@ from tierd.base.errors import StartRefused
 
 @pytest.mark.parametrize("name", ["t.bak-0", "a-1"])
 @pytest.mark.parametrize("registry", [True, False])
-def test_a_copy_of_a_partition_under_another_name_is_refused_and_named(
-    tmp_path: Path, name: str, registry: bool
-) -> None:
+def test_directory_copied_to_another_topic_name_prevents_startup(tmp_path: Path, name: str, registry: bool) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t")
     shutil.copytree(tmp_path / "data" / "t-0", tmp_path / "data" / name)
@@ -34,8 +32,8 @@ def test_a_copy_of_a_partition_under_another_name_is_refused_and_named(
         assert client.produce("t", batch()).base_offset == 0
 
 
-def _refused(root: Path, match: str) -> None:
-    """Twice: what the end of the first start writes makes no stranger known."""
+def _assert_startup_fails(root: Path, match: str) -> None:
+    """Start twice, to check that the checkpoints of the first attempt do not register the copy."""
     for _ in range(2):
         started = Running(settings(root), None, FakeClock())
         with pytest.raises(StartRefused, match=match):
@@ -52,7 +50,7 @@ def _forget_registry(root: Path) -> None:
 
 @pytest.mark.parametrize("registry", [True, False])
 @pytest.mark.parametrize("number", [1, 5])
-def test_a_copy_of_a_partition_under_another_number_is_refused_and_named(
+def test_directory_copied_to_another_partition_number_prevents_startup(
     tmp_path: Path, number: int, registry: bool
 ) -> None:
     original, copy = tmp_path / "data" / "t-0", tmp_path / "data" / f"t-{number}"
@@ -64,23 +62,23 @@ def test_a_copy_of_a_partition_under_another_number_is_refused_and_named(
     if not registry:
         _forget_registry(tmp_path)
     (tmp_path / "copy").rename(copy)
-    _refused(tmp_path, rf"t-{number} has the same records as \S+t-0; if it is a copy")
+    _assert_startup_fails(tmp_path, rf"t-{number} has the same records as \S+t-0; if it is a copy")
     shutil.rmtree(copy)
     with running(tmp_path) as started:
         assert len(started.partitions.topic("t").partitions) == 1  # type: ignore[union-attr]
 
 
-def test_a_number_that_leaves_some_out_is_refused_of_a_topic_that_was_made_here(tmp_path: Path) -> None:
+def test_hole_in_partition_numbers_prevents_startup(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t")
     shutil.copytree(tmp_path / "data" / "t-0", tmp_path / "data" / "t-2")
-    _refused(tmp_path, "t-2 has a partition number that skips t-1 and is not in the registry")
-    (tmp_path / "data" / "t-2").rename(tmp_path / "data" / "t-1")  # the registry may be older than this one
+    _assert_startup_fails(tmp_path, "t-2 has a partition number that skips t-1 and is not in the registry")
+    (tmp_path / "data" / "t-2").rename(tmp_path / "data" / "t-1")  # Allowed: the registry may just be out of date.
     with running(tmp_path) as started:
         assert sorted(started.partitions.topic("t").partitions) == [0, 1]  # type: ignore[union-attr]
 
 
-def test_a_topic_whose_making_was_cut_off_is_made_whole(tmp_path: Path) -> None:
+def test_interrupted_topic_creation_is_completed_at_startup(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t", partitions=6)
         started.call(lambda: started.registry.unplace(started.registry.placements()))
@@ -90,7 +88,7 @@ def test_a_topic_whose_making_was_cut_off_is_made_whole(tmp_path: Path) -> None:
         assert sorted(started.partitions.topic("t").partitions) == list(range(6))  # type: ignore[union-attr]
 
 
-def test_numbers_may_be_missing_where_a_cluster_had_the_others(tmp_path: Path) -> None:
+def test_adopted_topic_may_lack_partitions(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t", partitions=6)
         for number in range(6):
@@ -107,7 +105,7 @@ def test_numbers_may_be_missing_where_a_cluster_had_the_others(tmp_path: Path) -
         assert sorted(started.partitions.topic("t").partitions) == [3, 5]  # type: ignore[union-attr]
 
 
-def test_an_adopted_partition_whose_folder_is_gone_goes_on_from_the_bucket(tmp_path: Path) -> None:
+def test_missing_adopted_partition_continues_from_the_bucket(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         client.create("t", internal_segment_bytes="1000")
@@ -121,5 +119,7 @@ def test_an_adopted_partition_whose_folder_is_gone_goes_on_from_the_bucket(tmp_p
     with running(tmp_path, tier) as started, Client(started.address) as client:
         partition = started.partitions.get("t", 0)
         assert partition is not None
-        assert (partition.copied_to, started.partitions.waiting) == (end, {partition.id}), "for its producers"
+        assert (partition.copied_to, started.partitions.waiting) == (end, {partition.id}), (
+            "it waits for its producer state"
+        )
         assert client.fetch("t", 0).error_code == 0

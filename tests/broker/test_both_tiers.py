@@ -1,4 +1,4 @@
-"""Fetch and ListOffsets over a socket while the old part is in a bucket: one log, whatever the bucket does."""
+"""Fetch and ListOffsets when the older part of the log is only in the bucket."""
 
 import asyncio
 import threading
@@ -35,14 +35,14 @@ def local_start(broker: Running, topic: str = "t") -> int:
     return broker.log(topic).local_start
 
 
-def test_reads_cross_the_seam_without_gap_or_repeat(tiered: Running) -> None:
+def test_reads_cross_the_tier_boundary_without_gaps_or_duplicates(tiered: Running) -> None:
     assert local_start(tiered) >= 30
     with Client(tiered.address) as client:
-        for most in (1, 700, 1 << 20):
+        for max_bytes in (1, 700, 1 << 20):
             seen: list[int] = []
             offset = 0
             while offset < 60:
-                got = client.fetch("t", offset, partition_max_bytes=most)
+                got = client.fetch("t", offset, partition_max_bytes=max_bytes)
                 assert (got.error_code, got.high_watermark, got.log_start_offset) == (0, 60, 0)
                 new = [found for found in offsets_of(got.records) if found >= offset]
                 assert new, f"nothing at {offset}"
@@ -53,7 +53,7 @@ def test_reads_cross_the_seam_without_gap_or_repeat(tiered: Running) -> None:
     assert tiered.tier.out == 0
 
 
-def test_times_over_both_tiers(tiered: Running) -> None:
+def test_list_offsets_covers_both_tiers(tiered: Running) -> None:
     with Client(tiered.address) as client:
         assert client.list_offsets("t", -2).offset == 0
         assert client.list_offsets("t", -4).offset == local_start(tiered)
@@ -66,8 +66,8 @@ def test_times_over_both_tiers(tiered: Running) -> None:
         assert client.list_offsets("t", T0 + 10_000).offset == -1
 
 
-def test_the_largest_time_may_lie_in_the_bucket(tmp_path: Path) -> None:
-    """Records are not in the order of their times; of two that are equal the first one counts."""
+def test_largest_timestamp_may_be_remote(tmp_path: Path) -> None:
+    """Timestamps are not monotonic. On a tie, the first record wins."""
     times = [T0, T0 + 500, *[T0 + n for n in range(16)], T0 + 500, T0]
     with running(tmp_path, FileTier(tmp_path / "held")) as started, Client(started.address) as client:
         client.create("t", **SMALL)
@@ -83,7 +83,7 @@ def test_the_largest_time_may_lie_in_the_bucket(tmp_path: Path) -> None:
         assert client.list_offsets("t", -3).offset >= 60
 
 
-def test_partitions_of_one_fetch_are_read_side_by_side_under_one_limit(tmp_path: Path) -> None:
+def test_remote_partitions_are_read_concurrently_within_one_budget(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "held")
     names = [f"t{n}" for n in range(4)]
     size = len(batch())
@@ -104,8 +104,8 @@ def test_partitions_of_one_fetch_are_read_side_by_side_under_one_limit(tmp_path:
         assert tier.reads == 3
 
 
-def test_a_time_is_not_waited_for_until_the_client_gives_up(tiered: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert list_offsets.REMOTE_WAIT_S <= 10, "Java's clients give a connection up after 30 s"
+def test_remote_timestamp_lookup_times_out_before_the_client(tiered: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert list_offsets.REMOTE_WAIT_S <= 10, "Java clients drop the connection after 30 s"
     monkeypatch.setattr(list_offsets, "REMOTE_WAIT_S", 0.2)
     assert isinstance(tiered.tier, FileTier)
     tiered.tier.gate = asyncio.Event()
@@ -115,20 +115,20 @@ def test_a_time_is_not_waited_for_until_the_client_gives_up(tiered: Running, mon
         assert client.list_offsets("t", T0, version=10, timeout=50).error_code == ErrorCode.REQUEST_TIMED_OUT
 
 
-def test_a_slow_bucket_gives_an_empty_answer_and_the_read_is_kept(tiered: Running) -> None:
+def test_slow_remote_read_returns_empty_and_is_reused(tiered: Running) -> None:
     tier = tiered.tier
     assert isinstance(tier, FileTier)
     tier.gate = asyncio.Event()
     with Client(tiered.address) as client:
         for _ in range(3):
             assert not client.fetch("t", 0, max_wait=10).records
-        assert tier.reads == 1, "later fetches join the one that is under way"
+        assert tier.reads == 1, "later fetches join the read in flight"
         tiered.call(tier.gate.set)
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
         assert tier.reads == 1
 
 
-def test_a_read_that_nobody_comes_for_is_released(tiered: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unclaimed_remote_read_is_released(tiered: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_reads, "KEEP_S", 0.05)
     tier = tiered.tier
     assert isinstance(tier, FileTier)
@@ -144,7 +144,7 @@ def test_a_read_that_nobody_comes_for_is_released(tiered: Running, monkeypatch: 
             client.list_offsets("t", -1)
 
 
-def test_a_stop_releases_what_is_under_way(tmp_path: Path) -> None:
+def test_shutdown_releases_remote_reads_in_flight(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         client.create("t", **SMALL)
@@ -158,7 +158,7 @@ def test_a_stop_releases_what_is_under_way(tmp_path: Path) -> None:
     assert tier.out == 0
 
 
-def test_local_data_is_not_held_back_by_a_slow_bucket(tiered: Running) -> None:
+def test_slow_bucket_does_not_delay_local_data(tiered: Running) -> None:
     tier = tiered.tier
     assert isinstance(tier, FileTier)
     tier.gate = asyncio.Event()
@@ -171,7 +171,7 @@ def test_local_data_is_not_held_back_by_a_slow_bucket(tiered: Running) -> None:
     tiered.call(tier.gate.set)
 
 
-def test_an_absent_bucket_is_silence_at_first_and_an_error_after_30_s(tmp_path: Path) -> None:
+def test_unavailable_bucket_gives_empty_responses_then_errors_after_30_s(tmp_path: Path) -> None:
     from kit.clock import FakeClock
 
     clock = FakeClock()
@@ -194,14 +194,14 @@ def test_an_absent_bucket_is_silence_at_first_and_an_error_after_30_s(tmp_path: 
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
 
 
-def test_corrupt_remote_data_is_an_error_of_that_partition_alone(tiered: Running) -> None:
+def test_corrupt_remote_data_fails_only_its_partition(tiered: Running) -> None:
     assert isinstance(tiered.tier, FileTier)
 
-    class Rotten(CorruptFile):
+    class Corrupt(CorruptFile):
         def __init__(self, why: str) -> None:
             super().__init__("bucket", 0, why)
 
-    tiered.tier.fails = Rotten
+    tiered.tier.fails = Corrupt
     with Client(tiered.address) as client:
         client.create("fresh")
         client.produce("fresh", batch())
@@ -210,27 +210,27 @@ def test_corrupt_remote_data_is_an_error_of_that_partition_alone(tiered: Running
         assert (new.error_code, offsets_of(new.records)) == (0, [0, 1, 2])
 
 
-def of_both_tiers(client: Client) -> list[tuple[str, int, int, int]]:
-    """What to fetch: a partition that begins in the bucket, and one that is here, with four batches."""
+def remote_and_local_partitions(client: Client) -> list[tuple[str, int, int, int]]:
+    """Return a fetch of one partition that starts in the bucket and one with four local batches."""
     client.create("fresh")
     for _ in range(4):
         client.produce("fresh", batch())
     return [("t", 0, 0, 1 << 20), ("fresh", 0, 0, 1 << 20)]
 
 
-def test_budget_spans_tiers(tiered: Running) -> None:
+def test_byte_budget_covers_both_tiers(tiered: Running) -> None:
     size = len(batch())
     with Client(tiered.address) as client:
-        wanted = of_both_tiers(client)
+        wanted = remote_and_local_partitions(client)
         old, new = client.fetch_many(wanted, max_bytes=5 * size)
         assert len(new.records) + len(old.records or b"") <= 5 * size
 
 
 def test_neither_tier_starves_the_other(tiered: Running) -> None:
-    """The client's order decides who comes first when not everything fits."""
+    """The order in the request decides which partition gets the budget."""
     size = len(batch())
     with Client(tiered.address) as client:
-        wanted = of_both_tiers(client)
+        wanted = remote_and_local_partitions(client)
         old, new = client.fetch_many(wanted, max_bytes=2 * size)
         assert (len(old.records), len(new.records or b"")) == (2 * size, 0)
         new, old = client.fetch_many(wanted[::-1], max_bytes=2 * size)
@@ -239,9 +239,9 @@ def test_neither_tier_starves_the_other(tiered: Running) -> None:
         assert (len(old.records), len(new.records)) == (size, 3 * size)
 
 
-def test_a_lost_claim_stops_produce_and_keeps_reads(tiered: Running) -> None:
+def test_fenced_broker_rejects_produce_and_serves_fetch(tiered: Running) -> None:
     assert isinstance(tiered.tier, FileTier)
-    lost = Claim(state=ClaimState.LOST, epoch=1, detail="somebody else")
+    lost = Claim(state=ClaimState.LOST, epoch=1, detail="another instance")
     tiered.tier.claim = lost
     tiered.call(lambda: tiered.local.claim_changed(lost))
     with Client(tiered.address) as client:
@@ -249,7 +249,7 @@ def test_a_lost_claim_stops_produce_and_keeps_reads(tiered: Running) -> None:
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
 
 
-def test_log_start_moves_for_readers(tiered: Running) -> None:
+def test_moved_log_start_is_visible_to_consumers(tiered: Running) -> None:
     part = tiered.partitions.get("t", 0)
     assert part is not None
     assert tiered.run(tiered.local.move_log_start(part.id, 9)) == 9
@@ -259,22 +259,22 @@ def test_log_start_moves_for_readers(tiered: Running) -> None:
         assert client.list_offsets("t", -2).offset == 9
 
 
-def test_a_time_whose_record_leaves_the_disk_while_the_bucket_is_asked_is_found(tiered: Running) -> None:
+def test_timestamp_lookup_finds_a_record_evicted_during_the_lookup(tiered: Running) -> None:
     tier, log = tiered.tier, tiered.log("t")
     assert isinstance(tier, FileTier)
     tier.gate = asyncio.Event()
-    seam = log.local_start
-    with Client(tiered.address) as client, ThreadPoolExecutor(1) as asking:
-        found = asking.submit(client.list_offsets, "t", T0 + 10 * (seam // 3))
+    boundary = log.local_start
+    with Client(tiered.address) as client, ThreadPoolExecutor(1) as threads:
+        found = threads.submit(client.list_offsets, "t", T0 + 10 * (boundary // 3))
         while not tier.asked:
             threading.Event().wait(0.01)
         tiered.give_to_tier("t", log.closed()[-1].next_base)
         tiered.call(tier.gate.set)
-        assert found.result(60).offset == seam
+        assert found.result(60).offset == boundary
 
 
-def test_a_read_that_fails_in_a_way_of_its_own_is_an_error_of_that_partition_alone(tiered: Running) -> None:
-    """The disk of the read cache has failed, say: the connection stays, and nothing that was read stays out."""
+def test_unexpected_remote_error_fails_only_its_partition(tiered: Running) -> None:
+    """For example, a disk error in the read cache. The connection stays open and no slice is leaked."""
     tier = tiered.tier
     assert isinstance(tier, FileTier)
     with Client(tiered.address) as client:

@@ -1,4 +1,4 @@
-"""Which partition is cleaned, with what, and what happens around it; the worker is one that works in a thread."""
+"""Scheduling of log compaction, with a worker that runs in a thread."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -29,7 +29,7 @@ TOPIC = Uuid(bytes(range(16)))
 
 
 class ThreadWorker:
-    """Cleans in a thread of this process. *before* sees each job first."""
+    """Cleans in a thread. `before` is called with each job first."""
 
     def __init__(self) -> None:
         self.jobs: list[CleanJob] = []
@@ -51,26 +51,26 @@ class ThreadWorker:
 
 
 class Tier:
-    """As much of a RemoteTier as cleaning needs."""
+    """The part of RemoteTier that the cleaner uses."""
 
     def __init__(self) -> None:
         self.claim = Claim(state=ClaimState.HELD, epoch=1)
-        self.told: list[tuple[bool, int | None]] = []
+        self.notifications: list[tuple[bool, int | None]] = []
         self.remote: RemotePartition | None = None
-        self.away = False
+        self.unavailable = False
 
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
-        assert self.told[-1][0], "it must have been told before"
-        if self.away:
+        assert self.notifications[-1][0], "the tierer must be notified first"
+        if self.unavailable:
             raise RemoteUnavailable("S3 503")
         return self.remote
 
     def partition_changed(self, view: PartitionView) -> None:
-        self.told.append((view.cleaning, view.cleaned_to))
+        self.notifications.append((view.cleaning, view.cleaned_to))
 
 
 class Bench:
-    """Some partitions with histories, and a Cleaning over them."""
+    """Partitions filled with random histories, and a LogCleaner for them."""
 
     def __init__(self, root: Path, *settings: TopicSettings, tier: Tier | None = None) -> None:
         place = Place(root)
@@ -79,8 +79,8 @@ class Bench:
         self.partitions: list[Partition] = []
         self.waiting: set[PartitionId] = set()
         self.histories: list[History] = []
-        for number, one in enumerate(settings):
-            log = self.directory.create(TopicPartition("t", number), TOPIC, one)
+        for number, topic_settings in enumerate(settings):
+            log = self.directory.create(TopicPartition("t", number), TOPIC, topic_settings)
             log.begin(0, 0)
             history = History(Random(number), clock_ms=self.clock.now_ms())
             history.write(log, 30 + 10 * number)
@@ -102,7 +102,7 @@ class Bench:
         )
 
     def __iter__(self) -> Any:
-        """What the cleaning looks at whenever it has nothing in hand."""
+        """The cleaner iterates over this whenever it looks for work."""
         if not self._until():
             return iter(self.partitions)
         self.cleaning.stop()
@@ -112,7 +112,7 @@ class Bench:
         raise AssertionError(error)
 
     def drive(self, until: Callable[[], bool] = lambda: False) -> None:
-        """Run until a look finds *until*, or something stops the cleaning."""
+        """Run the cleaner until *until* holds at the start of a scan, or until it is stopped."""
         self._until = until
 
         async def run() -> None:
@@ -129,14 +129,14 @@ def cleaned(partition: Partition) -> bool:
     return partition.log.compaction.cleaned_to == partition.log.view().active_base
 
 
-def test_a_lost_transaction_index_holds_nothing_up(tmp_path: Path) -> None:
+def test_missing_transaction_index_does_not_block_compaction(tmp_path: Path) -> None:
     bench = Bench(tmp_path, COMPACTED)
     [partition] = bench.partitions
     log, indexes = partition.log, sorted(partition.log.directory.glob("*.txnindex"))
     assert indexes
-    for segment, path in ((one, one.path(Suffix.TXN_INDEX)) for one in log._segments.closed):
+    for segment, path in ((closed, closed.path(Suffix.TXN_INDEX)) for closed in log._segments.closed):
         path.unlink(missing_ok=True)
-        segment.has_txn_index = False  # as a start finds it that has no list either
+        segment.has_txn_index = False  # As after a startup without the list of transaction indexes.
         log._context.indexes.forget(segment)
     bench.drive(lambda: cleaned(partition))
     assert bench.counters.cleanings_failed == 0
@@ -145,7 +145,7 @@ def test_a_lost_transaction_index_holds_nothing_up(tmp_path: Path) -> None:
     assert {key: value for key, value in left.items() if value is not None} == bench.histories[0].known()
 
 
-def test_all_compacted_partitions_get_clean_and_no_other(tmp_path: Path) -> None:
+def test_only_compacted_partitions_are_cleaned(tmp_path: Path) -> None:
     bench = Bench(tmp_path, COMPACTED, replace(COMPACTED, cleanup_policy=frozenset({"delete"})), COMPACTED)
     first, plain, last = bench.partitions
     bench.drive(lambda: cleaned(first) and cleaned(last))
@@ -155,7 +155,7 @@ def test_all_compacted_partitions_get_clean_and_no_other(tmp_path: Path) -> None
     assert sorted(map(str, bench.changed)) == ["t-0", "t-2"]
 
 
-def test_what_cannot_be_cleaned_rests_and_holds_nobody_up(tmp_path: Path) -> None:
+def test_failing_partition_backs_off_and_does_not_block_others(tmp_path: Path) -> None:
     bench = Bench(tmp_path, COMPACTED, COMPACTED)
     bad, good = bench.partitions
 
@@ -169,7 +169,7 @@ def test_what_cannot_be_cleaned_rests_and_holds_nobody_up(tmp_path: Path) -> Non
     assert bad.log.compaction.cleaned_to is None
 
 
-def test_a_partition_deleted_meanwhile_is_left_alone(tmp_path: Path) -> None:
+def test_partition_deleted_during_cleaning_is_not_swapped(tmp_path: Path) -> None:
     bench = Bench(tmp_path, COMPACTED)
     [partition] = bench.partitions
 
@@ -198,39 +198,39 @@ def with_tier(root: Path, known: RemotePartition | None) -> Bench:
     return bench
 
 
-def test_the_tierer_is_told_before_and_after(tmp_path: Path) -> None:
+def test_tierer_is_notified_before_and_after_cleaning(tmp_path: Path) -> None:
     bench = with_tier(tmp_path, remote(None, None))
     bench.drive(lambda: cleaned(bench.partitions[0]))
     assert bench.tier is not None
     end = bench.partitions[0].log.compaction.cleaned_to
-    assert bench.tier.told == [(True, None), (False, end)]
+    assert bench.tier.notifications == [(True, None), (False, end)]
     assert not bench.worker.jobs[0].keep_deletes
 
 
-def test_a_new_partition_that_the_bucket_never_spoke_of_is_asked_for(tmp_path: Path) -> None:
+def test_partition_without_remote_state_is_cleaned(tmp_path: Path) -> None:
     bench = with_tier(tmp_path, remote(None, None))
     bench.partitions[0].remote = None
     bench.drive(lambda: cleaned(bench.partitions[0]))
     assert len(bench.worker.jobs) == 1
 
 
-def test_nothing_below_the_copied_end_is_cleaned_and_deletes_stay(tmp_path: Path) -> None:
+def test_uploaded_range_is_not_cleaned_and_tombstones_are_kept(tmp_path: Path) -> None:
     bench = with_tier(tmp_path, remote(0, 0))
     copied_to = bench.partitions[0].log.closed()[1].base
     assert bench.tier is not None
-    bench.tier.remote = remote(0, copied_to)  # a copy ended while it was waited for
+    bench.tier.remote = remote(0, copied_to)  # An upload finished during the wait.
     bench.drive(lambda: cleaned(bench.partitions[0]))
     [job] = bench.worker.jobs
     assert job.sources[0].base == copied_to
     assert job.keep_deletes
 
 
-def test_without_word_from_the_bucket_nothing_is_cleaned(tmp_path: Path) -> None:
-    for number, prepare in enumerate((_pending, _away)):
+def test_nothing_is_cleaned_while_the_remote_state_is_unknown(tmp_path: Path) -> None:
+    for number, prepare in enumerate((_pending, _unavailable)):
         bench = with_tier(tmp_path / str(number), remote(0, 0))
         prepare(bench)
-        looks = iter(range(20))
-        bench.drive(lambda looks=looks: next(looks, None) is None)  # type: ignore[misc]
+        scans = iter(range(20))
+        bench.drive(lambda scans=scans: next(scans, None) is None)  # type: ignore[misc]
         assert not bench.worker.jobs
         assert bench.counters.cleanings_failed == 0
 
@@ -240,12 +240,12 @@ def _pending(bench: Bench) -> None:
     bench.tier.claim = Claim(state=ClaimState.PENDING, epoch=1)
 
 
-def _away(bench: Bench) -> None:
+def _unavailable(bench: Bench) -> None:
     assert bench.tier is not None
-    bench.tier.away = True
+    bench.tier.unavailable = True
 
 
-def test_stopping_gives_up_what_is_under_way(tmp_path: Path) -> None:
+def test_stop_aborts_the_cleaning_in_progress(tmp_path: Path) -> None:
     bench = Bench(tmp_path, COMPACTED)
 
     async def forever(job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:

@@ -1,4 +1,4 @@
-"""Two real clients against the broker in process: idempotent produce, groups, seek, times; before and over the seam."""
+"""confluent-kafka and kafka-python against an in-process broker, before and after eviction."""
 
 import time
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ def tiered(tmp_path: Path) -> Iterator[Running]:
 
 
 def evict(broker: Running, topic: str) -> None:
-    """All but the active segment into the bucket."""
+    """Move all closed segments to the bucket."""
     stop = max(segment.next_base for segment in broker.log(topic).closed())
     assert stop > COUNT // 2
     broker.give_to_tier(topic, stop)
@@ -55,8 +55,7 @@ def test_kafka_python(tiered: Running) -> None:
             evict(tiered, topic)
 
 
-def test_cooperative_members_give_up_only_what_moves(tiered: Running) -> None:
-    """What stays with the first is never taken from it."""
+def test_cooperative_rebalance_revokes_only_moved_partitions(tiered: Running) -> None:
     with Client(tiered.address) as client:
         assert client.create("shared", 6).error_code == 0
     config = {
@@ -69,17 +68,17 @@ def test_cooperative_members_give_up_only_what_moves(tiered: Running) -> None:
     revoked: list[int] = []
     first, second = Consumer(config), Consumer(config)
     first.subscribe(["shared"], on_revoke=lambda _, places: revoked.extend(place.partition for place in places))
-    patience = time.monotonic() + 60
+    deadline = time.monotonic() + 60
     try:
-        while len(first.assignment()) < 6 and time.monotonic() < patience:
+        while len(first.assignment()) < 6 and time.monotonic() < deadline:
             first.poll(0.05)
         second.subscribe(["shared"])
-        while (len(first.assignment()), len(second.assignment())) != (3, 3) and time.monotonic() < patience:
+        while (len(first.assignment()), len(second.assignment())) != (3, 3) and time.monotonic() < deadline:
             first.poll(0.05)
             second.poll(0.05)
         mine, other = ({place.partition for place in member.assignment()} for member in (first, second))
         assert (mine | other, mine & other) == (set(range(6)), set())
-        assert sorted(revoked) == sorted(other), "only what the second reads now"
+        assert sorted(revoked) == sorted(other), "only the partitions that moved to the second member"
     finally:
         first.close()
         second.close()

@@ -29,7 +29,7 @@ def client(broker: Running) -> Iterator[Client]:
 
 
 @pytest.mark.parametrize("version", range(3))
-def test_the_cluster_is_one_broker(broker: Running, client: Client, version: int) -> None:
+def test_describe_cluster_returns_one_broker(broker: Running, client: Client, version: int) -> None:
     answer = client.call(CLUSTER, version, include_cluster_authorized_operations=False)
     assert answer.error_code == ErrorCode.NONE
     (node,) = answer.brokers
@@ -40,7 +40,7 @@ def test_the_cluster_is_one_broker(broker: Running, client: Client, version: int
     assert answer.cluster_authorized_operations == 8096  # as a Kafka without an authorizer
 
 
-def test_there_are_no_controllers_to_speak_to(client: Client) -> None:
+def test_describe_cluster_rejects_other_endpoint_types(client: Client) -> None:
     for kind, error in ((2, ErrorCode.MISMATCHED_ENDPOINT_TYPE), (7, ErrorCode.UNSUPPORTED_ENDPOINT_TYPE)):
         answer = client.call(CLUSTER, 2, endpoint_type=kind)
         assert (answer.error_code, answer.brokers) == (error, ())
@@ -52,7 +52,7 @@ def quorum(client: Client, version: int, *asked: tuple[str, int]) -> Any:
 
 
 @pytest.mark.parametrize("version", range(3))
-def test_the_quorum_is_one_node(broker: Running, client: Client, version: int) -> None:
+def test_describe_quorum_returns_one_voter(broker: Running, client: Client, version: int) -> None:
     answer = quorum(client, version, ("__cluster_metadata", 0))
     (topic,) = answer.topics
     (part,) = topic.partitions
@@ -65,7 +65,7 @@ def test_the_quorum_is_one_node(broker: Running, client: Client, version: int) -
 
 
 @pytest.mark.parametrize("asked", [[("a", 0)], [("__cluster_metadata", 1)], [("a", 0), ("__cluster_metadata", 0)]])
-def test_nothing_else_has_a_quorum(client: Client, asked: list[tuple[str, int]]) -> None:
+def test_describe_quorum_rejects_other_partitions(client: Client, asked: list[tuple[str, int]]) -> None:
     answer = quorum(client, 1, *asked)
     codes = [part.error_code for topic in answer.topics for part in topic.partitions]
     assert (answer.error_code, codes) == (0, [ErrorCode.UNKNOWN_TOPIC_OR_PARTITION] * len(asked))
@@ -77,11 +77,11 @@ def described(client: Client, *names: str, limit: int = 2000, after: Any = None)
     )
 
 
-def shown(answer: Any) -> list[tuple[str, list[int]]]:
+def partition_numbers(answer: Any) -> list[tuple[str, list[int]]]:
     return [(topic.name, [part.partition_index for part in topic.partitions]) for topic in answer.topics]
 
 
-def test_topics_are_described_as_kafka_does(broker: Running, client: Client) -> None:
+def test_describe_topic_partitions_matches_kafka(broker: Running, client: Client) -> None:
     answer = described(client, "b")
     (topic,) = answer.topics
     (part,) = topic.partitions
@@ -92,7 +92,7 @@ def test_topics_are_described_as_kafka_does(broker: Running, client: Client) -> 
     assert (part.eligible_leader_replicas, part.last_known_elr, answer.next_cursor) == ((), (), None)
 
 
-def test_those_that_are_not_there_are_named(client: Client) -> None:
+def test_unknown_and_invalid_topics_get_error_entries(client: Client) -> None:
     answer = described(client, "zz", "a", "no such/name")
     assert [(topic.name, topic.error_code) for topic in answer.topics] == [
         ("a", ErrorCode.NONE),
@@ -103,12 +103,12 @@ def test_those_that_are_not_there_are_named(client: Client) -> None:
 
 @pytest.mark.parametrize("names", [(), ("c", "b", "a")])
 @pytest.mark.parametrize("limit", range(-1, 10))
-def test_page_by_page_everything_comes_once(client: Client, names: tuple[str, ...], limit: int) -> None:
+def test_pagination_returns_every_partition_once(client: Client, names: tuple[str, ...], limit: int) -> None:
     seen: list[tuple[str, int]] = []
     after, pages = None, 0
     while True:
         answer = described(client, *names, limit=limit, after=after)
-        found = [(name, part) for name, parts in shown(answer) for part in parts]
+        found = [(name, part) for name, parts in partition_numbers(answer) for part in parts]
         assert 0 < len(found) <= max(limit, 1)
         seen, pages = seen + found, pages + 1
         if answer.next_cursor is None:
@@ -118,11 +118,13 @@ def test_page_by_page_everything_comes_once(client: Client, names: tuple[str, ..
     assert pages <= -(-8 // max(limit, 1))
 
 
-def test_a_topic_that_went_between_two_pages_is_passed_over(client: Client) -> None:
-    assert shown(described(client, after={"topic_name": "bb", "partition_index": 2})) == [("c", [0, 1, 2, 3])]
+def test_topic_deleted_between_pages_is_skipped(client: Client) -> None:
+    assert partition_numbers(described(client, after={"topic_name": "bb", "partition_index": 2})) == [
+        ("c", [0, 1, 2, 3])
+    ]
 
 
-def test_a_cursor_that_makes_no_sense_is_refused(client: Client) -> None:
+def test_invalid_cursor_is_rejected(client: Client) -> None:
     for after in ({"topic_name": "b", "partition_index": 0}, {"topic_name": "a", "partition_index": -1}):
         assert [topic.error_code for topic in described(client, "a", "c", after=after).topics] == [
             ErrorCode.INVALID_REQUEST,

@@ -1,4 +1,4 @@
-"""Sockets on loopback against the real server: order, limits, backpressure, the end."""
+"""Connections to the real server: response order, limits, backpressure and shutdown."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ from tierd.broker.network.sender import Reply
 from tierd.broker.network.server import Server
 
 
-def test_answers_come_in_order_however_the_bytes_arrive() -> None:
+def test_responses_are_ordered_however_requests_are_fragmented() -> None:
     async def scenario() -> None:
         async with serving(echo) as (_, host, port), client(host, port) as (reader, writer):
             bodies = [b"%d" % n * (n % 50) for n in range(300)]
@@ -32,13 +32,13 @@ def test_answers_come_in_order_however_the_bytes_arrive() -> None:
     run(scenario())
 
 
-def test_a_waiting_request_holds_back_the_ones_behind_it() -> None:
+def test_pending_request_blocks_later_requests() -> None:
     async def scenario() -> None:
-        let_go = asyncio.Event()
+        proceed = asyncio.Event()
         seen: list[bytes] = []
 
         async def later(body: bytes) -> Reply:
-            await let_go.wait()
+            await proceed.wait()
             return [framed(body)]
 
         def handler(frame: memoryview, connection: Connection) -> HandlerResult:
@@ -52,18 +52,18 @@ def test_a_waiting_request_holds_back_the_ones_behind_it() -> None:
             writer.write(framed(b"c"))
             await asyncio.sleep(0)
             assert seen == [b"a", b"wait"]
-            let_go.set()
+            proceed.set()
             assert [await answer_of(reader) for _ in range(3)] == [b"wait", b"b", b"c"]
 
     run(scenario())
 
 
-def test_a_peer_that_leaves_cancels_its_waiting_request() -> None:
+def test_disconnect_cancels_the_pending_request() -> None:
     async def scenario() -> None:
-        cancelled, begun = asyncio.Event(), asyncio.Event()
+        cancelled, started = asyncio.Event(), asyncio.Event()
 
         async def forever() -> Reply:
-            begun.set()
+            started.set()
             try:
                 await asyncio.Event().wait()
             finally:
@@ -73,16 +73,16 @@ def test_a_peer_that_leaves_cancels_its_waiting_request() -> None:
         async with serving(lambda frame, connection: forever()) as (_, host, port):
             async with client(host, port) as (_, writer):
                 writer.write(framed(b"x"))
-                await begun.wait()
+                await started.wait()
             await cancelled.wait()
 
     run(scenario())
 
 
-def test_a_request_that_somebody_else_cancels_leaves_no_client_waiting() -> None:
+def test_externally_cancelled_request_closes_the_connection() -> None:
     async def scenario() -> None:
-        told: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
+        reported: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
 
         async def given_up() -> Reply:
             raise asyncio.CancelledError
@@ -90,12 +90,12 @@ def test_a_request_that_somebody_else_cancels_leaves_no_client_waiting() -> None
         async with serving(lambda frame, connection: given_up()) as (_, host, port), client(host, port) as (reader, w):
             w.write(framed(b"x"))
             assert await reader.read() == b""
-        assert ["request of" in context["message"] for context in told] == [True]
+        assert ["request of" in context["message"] for context in reported] == [True]
 
     run(scenario())
 
 
-def test_no_answer_means_none(tmp_path: Path) -> None:
+def test_handler_may_send_no_response(tmp_path: Path) -> None:
     async def scenario() -> None:
         def handler(frame: memoryview, connection: Connection) -> HandlerResult:
             return None if bytes(frame) == b"quiet" else echo(frame, connection)
@@ -108,7 +108,7 @@ def test_no_answer_means_none(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", [b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff", b"GET / HTTP/1.1\r\n"])
-def test_a_frame_beyond_the_limit_closes_the_connection(first: bytes) -> None:
+def test_oversized_frame_closes_the_connection(first: bytes) -> None:
     async def scenario() -> None:
         async with serving(echo, max_frame_bytes=1000) as (served, host, port), client(host, port) as (reader, writer):
             writer.write(first)
@@ -118,7 +118,7 @@ def test_a_frame_beyond_the_limit_closes_the_connection(first: bytes) -> None:
     run(scenario())
 
 
-def test_one_connection_too_many_is_closed_and_counted() -> None:
+def test_connection_above_the_limit_is_closed_and_counted() -> None:
     async def scenario() -> None:
         async with serving(echo, max_connections=1) as (served, host, port), client(host, port) as (reader, writer):
             writer.write(framed(b"here"))
@@ -132,14 +132,14 @@ def test_one_connection_too_many_is_closed_and_counted() -> None:
     run(scenario())
 
 
-def test_large_requests_share_the_buffer_limit_and_all_get_through() -> None:
+def test_large_requests_all_complete_within_the_memory_limit() -> None:
     async def scenario() -> None:
         body = b"x" * 3_000_000
-        most = 0
+        peak_bytes = 0
 
         def measured(frame: memoryview, connection: Connection) -> HandlerResult:
-            nonlocal most
-            most = max(most, served.buffered_bytes)
+            nonlocal peak_bytes
+            peak_bytes = max(peak_bytes, served.buffered_bytes)
             return [framed(b"%d" % len(frame))]
 
         limits = {"max_frame_bytes": 3_100_000, "max_in_flight_bytes": 5_000_000}
@@ -155,7 +155,7 @@ def test_large_requests_share_the_buffer_limit_and_all_get_through() -> None:
             while served.connections:
                 await asyncio.sleep(0)
             assert served.buffered_bytes == 0
-            assert most <= served.memory_pool.bound_bytes <= 5_000_000
+            assert peak_bytes <= served.memory_pool.bound_bytes <= 5_000_000
 
     run(scenario())
 
@@ -163,24 +163,24 @@ def test_large_requests_share_the_buffer_limit_and_all_get_through() -> None:
 def test_idle_connections_are_closed_and_busy_ones_are_not() -> None:
     async def scenario() -> None:
         clock = FakeClock()
-        let_go, begun = asyncio.Event(), asyncio.Event()
+        proceed, started = asyncio.Event(), asyncio.Event()
 
         async def later() -> Reply:
-            begun.set()
-            await let_go.wait()
+            started.set()
+            await proceed.wait()
             return [framed(b"done")]
 
         served = Server(lambda frame, connection: later(), limited(idle_ms=1000), clock, READERS)
         at = served.listen("127.0.0.1", 0)
         async with client(*at) as (idle, idle_writer), client(*at) as (busy, writer):
             writer.write(framed(b"x"))
-            await begun.wait()
+            await started.wait()
             assert served.accepted == 2
             served._sweep()
             clock.advance(1001)
             served._sweep()
             assert await idle.read() == b""
-            let_go.set()
+            proceed.set()
             assert await answer_of(busy) == b"done"
             idle_writer.close()
         await served.stop(0)
@@ -188,7 +188,7 @@ def test_idle_connections_are_closed_and_busy_ones_are_not() -> None:
     run(scenario())
 
 
-def test_stalled_large_requests_make_room_for_others() -> None:
+def test_stalled_large_request_is_closed_when_others_need_memory() -> None:
     async def scenario() -> None:
         clock = FakeClock()
         limits = limited(max_in_flight_bytes=200_000)
@@ -211,24 +211,24 @@ def test_stalled_large_requests_make_room_for_others() -> None:
     run(scenario())
 
 
-def test_stop_lets_answers_out_and_takes_no_more() -> None:
+def test_stop_sends_pending_responses_and_accepts_no_more_requests() -> None:
     async def scenario() -> None:
-        let_go, begun = asyncio.Event(), asyncio.Event()
+        proceed, started = asyncio.Event(), asyncio.Event()
 
         async def later() -> Reply:
-            begun.set()
-            await let_go.wait()
+            started.set()
+            await proceed.wait()
             return [framed(b"last words")]
 
         served = Server(lambda frame, connection: later(), limited(), FakeClock(), READERS)
         at = served.listen("127.0.0.1", 0)
         async with client(*at) as (idle, idle_writer), client(*at) as (reader, writer):
             writer.write(framed(b"x") + framed(b"y"))
-            await begun.wait()
+            await started.wait()
             stopping = asyncio.create_task(served.stop(10))
             assert await idle.read() == b""
             idle_writer.close()
-            let_go.set()
+            proceed.set()
             assert await answer_of(reader) == b"last words"
             assert await reader.read() == b""
             await stopping
@@ -238,7 +238,7 @@ def test_stop_lets_answers_out_and_takes_no_more() -> None:
     run(scenario())
 
 
-def test_a_bug_in_a_handler_costs_the_connection_and_is_reported() -> None:
+def test_handler_bug_closes_the_connection_and_is_reported() -> None:
     async def scenario() -> None:
         reported: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: reported.append(context))
@@ -258,7 +258,7 @@ def test_a_bug_in_a_handler_costs_the_connection_and_is_reported() -> None:
     run(scenario())
 
 
-def test_sweep_interval_is_short_beside_the_stall_limit() -> None:
+def test_sweep_interval_is_below_the_stall_timeout() -> None:
     assert server.SWEEP_S * 1000 < server.STALLED_MS
 
 
@@ -267,7 +267,7 @@ def take_all_descriptors(stack: ExitStack) -> None:
         stack.callback(os.close, os.open("/dev/null", os.O_RDONLY))
 
 
-def test_without_descriptors_the_listener_pauses_and_goes_on_later(caplog: pytest.LogCaptureFixture) -> None:
+def test_acceptor_pauses_while_out_of_file_descriptors(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         async with serving(echo) as (served, host, port):

@@ -1,4 +1,4 @@
-"""Produce, Fetch and ListOffsets over a socket against real logs, every version."""
+"""Produce, Fetch and ListOffsets against local logs, in every version."""
 
 import threading
 
@@ -13,7 +13,7 @@ SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 
 @pytest.mark.parametrize("produce", range(3, 13))
 @pytest.mark.parametrize("fetch", [4, 7, 11, 12])
-def test_what_went_in_comes_out_in_every_version(client: Client, produce: int, fetch: int) -> None:
+def test_produced_batches_are_fetched_unchanged_in_every_version(client: Client, produce: int, fetch: int) -> None:
     client.create("t")
     sent = [batch(n + 1, t0=T0 + n) for n in range(5)]
     firsts = [client.produce("t", raw, version=produce).base_offset for raw in sent]
@@ -21,12 +21,12 @@ def test_what_went_in_comes_out_in_every_version(client: Client, produce: int, f
     got = client.fetch("t", 0, version=fetch)
     assert (got.error_code, got.high_watermark, got.last_stable_offset) == (0, 15, 15)
     assert offsets_of(got.records) == list(range(15))
-    # All but base offset and leader epoch is as it was sent.
+    # Only the base offset and the leader epoch are changed.
     assert sent[0][17:] == bytes(got.records)[17 : len(sent[0])]
 
 
 @pytest.mark.parametrize("version", [0, 1, 2])
-def test_old_produce_versions_are_refused_but_answered(client: Client, version: int) -> None:
+def test_old_produce_versions_get_unsupported_version(client: Client, version: int) -> None:
     client.create("t")
     frame = bytes.fromhex("0000") + version.to_bytes(2, "big") + bytes.fromhex("00000001 ffff ffff 000003e8 00000001")
     frame += bytes.fromhex("0001") + b"t" + bytes.fromhex("00000001 00000000 00000000")
@@ -36,7 +36,7 @@ def test_old_produce_versions_are_refused_but_answered(client: Client, version: 
     assert int.from_bytes(answer[19:21], "big") == ErrorCode.UNSUPPORTED_VERSION
 
 
-def test_refusals_of_single_partitions(broker: Running, client: Client) -> None:
+def test_produce_error_codes(broker: Running, client: Client) -> None:
     client.create("t")
     good = batch()
     bad_crc = bytearray(good)
@@ -52,7 +52,7 @@ def test_refusals_of_single_partitions(broker: Running, client: Client) -> None:
             "t", batch(producer_id=9, producer_epoch=0, base_sequence=0, attributes=0x10)
         ),
         ErrorCode.INVALID_PRODUCER_ID_MAPPING: client.produce(
-            "t", batch(producer_id=9, producer_epoch=0, base_sequence=0, attributes=0x10), transactional_id="nobody"
+            "t", batch(producer_id=9, producer_epoch=0, base_sequence=0, attributes=0x10), transactional_id="unknown"
         ),
         ErrorCode.INVALID_TXN_STATE: _not_added(client),
         ErrorCode.UNSUPPORTED_COMPRESSION_TYPE: client.produce("t", batch(codec=4), version=6),
@@ -73,21 +73,21 @@ def _gap(client: Client) -> object:
 
 
 def _not_added(client: Client) -> object:
-    """Its coordinator knows the producer, but no transaction that writes there."""
-    made = client.call(22, 4, transactional_id="x", transaction_timeout=60_000, producer_id=-1, producer_epoch=-1)
-    assert made.error_code == ErrorCode.NONE
-    ids = {"producer_id": made.producer_id, "producer_epoch": made.producer_epoch}
+    """Produce to a partition that was not added to the producer's transaction."""
+    producer = client.call(22, 4, transactional_id="x", transaction_timeout=60_000, producer_id=-1, producer_epoch=-1)
+    assert producer.error_code == ErrorCode.NONE
+    ids = {"producer_id": producer.producer_id, "producer_epoch": producer.producer_epoch}
     return client.produce("t", batch(**ids, base_sequence=0, attributes=0x10), transactional_id="x")
 
 
-def test_a_duplicate_is_answered_with_the_first_offset(broker: Running, client: Client) -> None:
+def test_duplicate_batch_returns_the_original_offset(broker: Running, client: Client) -> None:
     client.create("t")
     raw = batch(producer_id=7, producer_epoch=0, base_sequence=0)
     assert [client.produce("t", raw).base_offset for _ in range(3)] == [0, 0, 0]
     assert broker.log("t").log_end == 3
 
 
-def test_acks_0_is_silent_and_a_failure_closes(broker: Running, client: Client) -> None:
+def test_acks_0_has_no_response_and_failure_closes_the_connection(broker: Running, client: Client) -> None:
     client.create("t")
     data = [{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}]
     client.send(0, 9, transactional_id=None, acks=0, timeout=100, topic_data=data)
@@ -96,7 +96,7 @@ def test_acks_0_is_silent_and_a_failure_closes(broker: Running, client: Client) 
     assert client.closed()
 
 
-def test_fetch_edges(client: Client) -> None:
+def test_fetch_at_and_beyond_the_log_bounds(client: Client) -> None:
     client.create("t")
     client.produce("t", batch(5))
     beyond, below = client.fetch("t", 6), client.fetch("t", -1)
@@ -108,10 +108,10 @@ def test_fetch_edges(client: Client) -> None:
     assert (at_end.error_code, at_end.high_watermark, at_end.records or b"") == (0, 5, b"")
     assert client.fetch("nope", 0).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert client.fetch("t", 0, isolation_level=1).aborted_transactions == ()
-    assert offsets_of(client.fetch("t", 3).records) == [0, 1, 2, 3, 4], "the whole batch that holds it"
+    assert offsets_of(client.fetch("t", 3).records) == [0, 1, 2, 3, 4], "the whole batch that contains the offset"
 
 
-def test_one_budget_for_all_partitions_and_the_first_batch_whole(client: Client) -> None:
+def test_byte_budget_is_shared_and_the_first_batch_may_exceed_it(client: Client) -> None:
     client.create("a")
     client.create("b")
     size = len(batch(3))
@@ -135,10 +135,10 @@ def test_an_append_wakes_a_waiting_fetch(broker: Running, client: Client) -> Non
         later.start()
         (got,) = other.fetched()
         assert offsets_of(got.records) == [0, 1, 2]
-        later.join()  # its answer comes after the fetch's: the client is closed only then
+        later.join()  # The Produce response comes after the Fetch response; wait before closing.
 
 
-def test_a_fetch_waits_for_min_bytes_or_its_time(broker: Running, client: Client) -> None:
+def test_fetch_waits_for_min_bytes_or_max_wait(broker: Running, client: Client) -> None:
     client.create("t")
     size = len(batch())
     with Client(broker.address) as other:
@@ -150,7 +150,7 @@ def test_a_fetch_waits_for_min_bytes_or_its_time(broker: Running, client: Client
     assert not client.fetch("t", 9, max_wait=30).records
 
 
-def test_a_waiting_fetch_hears_of_a_deletion(broker: Running, client: Client) -> None:
+def test_topic_deletion_wakes_a_waiting_fetch(broker: Running, client: Client) -> None:
     client.create("t")
     with Client(broker.address) as other:
         other.send_fetch([("t", 0, 0, 1 << 20)], max_wait=20_000)
@@ -178,17 +178,14 @@ def test_list_offsets(client: Client) -> None:
         assert client.list_offsets("t", -1, version=version).offset == 30
 
 
-def test_leader_epochs_fence_old_and_unknown_ones(broker: Running, client: Client) -> None:
+def test_fetch_rejects_stale_and_unknown_leader_epochs(broker: Running, client: Client) -> None:
     client.create("t")
     epoch = broker.log("t").leader_epoch
     for known, expected in ((epoch - 1, 74), (epoch, 0), (epoch + 1, 75)):
         if known < 0:
             continue
-        asked = [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 100, "current_leader_epoch": known}]
+        request = [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 100, "current_leader_epoch": known}]
         fetched = client.call(
-            1, 12, replica_id=-1, session_epoch=-1, max_bytes=100, topics=[{"topic": "t", "partitions": asked}]
+            1, 12, replica_id=-1, session_epoch=-1, max_bytes=100, topics=[{"topic": "t", "partitions": request}]
         )
         assert fetched.responses[0].partitions[0].error_code == expected
-
-
-# Both tiers.

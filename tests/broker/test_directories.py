@@ -1,4 +1,4 @@
-"""Several data directories: where partitions go, and what a failing disk takes with it."""
+"""Multiple data directories: partition placement and disk failures."""
 
 import errno
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ METADATA, DELETE, ALTER_DIRS, DESCRIBE_DIRS = 3, 20, 34, 35
 
 
 class Broker(Running):
-    """Over the directories a and b of *root*, on a disk that can be made to fail."""
+    """A broker with the data directories a and b, on a disk that can be made to fail."""
 
     def __init__(self, root: Path, *, without: Path | None = None) -> None:
         super().__init__(settings(root, data_dirs=(root / "a", root / "b")), None, SystemClock())
@@ -36,13 +36,13 @@ class Broker(Running):
             self.unusable = [unusable_data_dir(without, None, "no such disk")]
 
     def places(self) -> dict[str, str]:
-        """Partition -> name of its directory."""
+        """Return the name of each partition's data directory."""
         return self.call(
             lambda: {str(p): self.partitions.data_dirs.of(p.log).path.name for p in sorted(self.partitions, key=str)}
         )
 
     def in_directory(self, name: str) -> list[int]:
-        """Numbers of the partitions of the topic t there."""
+        """Return the numbers of the partitions of topic t in that directory."""
         return [int(p.rpartition("-")[2]) for p, place in self.places().items() if place == name and p[:2] == "t-"]
 
 
@@ -69,8 +69,8 @@ def leaders(client: Client, topic: str) -> dict[int, tuple[int, int]]:
 
 
 def list_offsets(client: Client, number: int) -> int:
-    asked = [{"partition_index": number, "timestamp": -1, "current_leader_epoch": -1}]
-    topics = [{"name": "t", "partitions": asked}]
+    request = [{"partition_index": number, "timestamp": -1, "current_leader_epoch": -1}]
+    topics = [{"name": "t", "partitions": request}]
     return int(client.call(2, 8, replica_id=-1, topics=topics).topics[0].partitions[0].error_code)
 
 
@@ -83,7 +83,7 @@ def fail(broker: Broker, name: str, *steps: str) -> None:
     broker.call(lambda: broker.faults.fail(errno.EIO, *steps, below=path))
 
 
-def test_each_partition_goes_where_the_fewest_are(broker: Broker, client: Client) -> None:
+def test_new_partition_goes_to_the_directory_with_the_fewest(broker: Broker, client: Client) -> None:
     client.create("one")
     client.create("t", 5)
     counts = list(broker.places().values())
@@ -95,73 +95,73 @@ def test_a_failing_disk_takes_only_its_own_partitions_offline(tmp_path: Path) ->
         client.create("t", 4)
         for number in range(4):
             assert client.produce("t", batch(3), number).error_code == 0
-        ours, others = broker.in_directory("a"), broker.in_directory("b")
+        in_a, in_b = broker.in_directory("a"), broker.in_directory("b")
         fail(broker, "a")
-        assert client.produce("t", batch(3), ours[0]).error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        assert client.produce("t", batch(3), in_a[0]).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         broker.call(lambda: None)
-        for number in ours:
+        for number in in_a:
             assert client.produce("t", batch(3), number).error_code == ErrorCode.KAFKA_STORAGE_ERROR
             assert client.fetch("t", 0, number).error_code == ErrorCode.KAFKA_STORAGE_ERROR
             assert list_offsets(client, number) == ErrorCode.KAFKA_STORAGE_ERROR
             assert leaders(client, "t")[number] == (ErrorCode.LEADER_NOT_AVAILABLE, -1)
-        for number in others:
+        for number in in_b:
             assert client.produce("t", batch(3), number).base_offset == 3
             assert offsets_of(client.fetch("t", 0, number).records) == list(range(6))
             assert leaders(client, "t")[number] == (0, 1)
         assert (dirs(client)["a"].error_code, dirs(client)["b"].error_code) == (ErrorCode.KAFKA_STORAGE_ERROR, 0)
         client.create("later", 2)
         assert {place for name, place in broker.places().items() if "later" in name} == {"b"}
-        shown = broker.run(broker.broker.status())
-        (a, b) = shown["directories"]
+        status = broker.run(broker.broker.status())
+        (a, b) = status["directories"]
         assert (a["state"], b["state"]) == ("offline", "online")
         assert "Input/output error" in a["reason"]
         assert (a["free_bytes"], a["partitions"], b["partitions"]) == (None, 2, 4)
-        rows = {(row["topic"], row["partition"]): row for row in shown["partitions"]}
-        assert {number for (topic, number), row in rows.items() if topic == "t" and row["offline"]} == set(ours)
-        assert rows["t", ours[0]]["directory"] == str(tmp_path / "a")
-        assert rows["t", ours[0]]["log_end"] == 3
-        assert rows["t", others[0]]["offline"] is None
+        rows = {(row["topic"], row["partition"]): row for row in status["partitions"]}
+        assert {number for (topic, number), row in rows.items() if topic == "t" and row["offline"]} == set(in_a)
+        assert rows["t", in_a[0]]["directory"] == str(tmp_path / "a")
+        assert rows["t", in_a[0]]["log_end"] == 3
+        assert rows["t", in_b[0]]["offline"] is None
     with started(tmp_path) as broker, Client(broker.address) as client:
         assert leaders(client, "t") == dict.fromkeys(range(4), (0, 1))
-        for number in ours:
+        for number in in_a:
             assert offsets_of(client.fetch("t", 0, number).records) == [0, 1, 2]
             assert client.produce("t", batch(3), number).base_offset == 3
 
 
-def test_metadata_names_the_replicas_of_an_offline_partition(broker: Broker, client: Client) -> None:
+def test_metadata_lists_offline_replicas(broker: Broker, client: Client) -> None:
     client.create("t", 2)
-    (ours,) = broker.in_directory("a")
+    (in_a,) = broker.in_directory("a")
     fail(broker, "a")
-    client.produce("t", batch(), ours)
+    client.produce("t", batch(), in_a)
     broker.call(lambda: None)
     answer = client.call(METADATA, 12, topics=None)
-    row = next(p for p in answer.topics[0].partitions if p.partition_index == ours)
+    row = next(p for p in answer.topics[0].partitions if p.partition_index == in_a)
     assert (row.replica_nodes, row.isr_nodes, row.offline_replicas) == ((1,), (1,), (1,))
     assert row.leader_epoch == 0
 
 
-def test_a_long_poll_hears_of_the_outage(broker: Broker, client: Client) -> None:
+def test_disk_failure_wakes_a_waiting_fetch(broker: Broker, client: Client) -> None:
     client.create("t", 2)
-    (ours,) = broker.in_directory("a")
-    client.send_fetch([("t", ours, 0, 1 << 20)], max_wait=20_000)
+    (in_a,) = broker.in_directory("a")
+    client.send_fetch([("t", in_a, 0, 1 << 20)], max_wait=20_000)
     with Client(broker.address) as other:
         fail(broker, "a")
-        other.produce("t", batch(), ours)
+        other.produce("t", batch(), in_a)
     assert client.fetched()[0].error_code == ErrorCode.KAFKA_STORAGE_ERROR
 
 
-def test_a_read_that_fails_counts(broker: Broker, client: Client) -> None:
+def test_read_error_takes_the_directory_offline(broker: Broker, client: Client) -> None:
     client.create("t", 2)
-    (ours,) = broker.in_directory("a")
-    partition = broker.partitions.get("t", ours)
+    (in_a,) = broker.in_directory("a")
+    partition = broker.partitions.get("t", in_a)
     assert partition is not None
     error = OSError(errno.EIO, "Input/output error")
     broker.call(lambda: broker.partitions.check_disk_error(partition, error))
     broker.call(lambda: None)
-    assert client.fetch("t", 0, ours).error_code == ErrorCode.KAFKA_STORAGE_ERROR
+    assert client.fetch("t", 0, in_a).error_code == ErrorCode.KAFKA_STORAGE_ERROR
 
 
-def test_when_the_last_directory_fails_the_daemon_ends(tmp_path: Path) -> None:
+def test_daemon_stops_when_the_last_directory_fails(tmp_path: Path) -> None:
     broker = Broker(tmp_path)
     broker.start()
     with Client(broker.address) as client:
@@ -182,25 +182,25 @@ def test_when_the_last_directory_fails_the_daemon_ends(tmp_path: Path) -> None:
     broker.end()
 
 
-# A start without one of them.
+# Startup with an unusable directory.
 
 
-def test_a_start_without_a_directory_makes_nothing_of_it_anew(tmp_path: Path) -> None:
+def test_partitions_of_an_unusable_directory_are_not_recreated(tmp_path: Path) -> None:
     with started(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", 4)
         for number in range(4):
             client.produce("t", batch(3), number)
-        ours = broker.in_directory("a")
+        in_a = broker.in_directory("a")
     with started(tmp_path, without=tmp_path / "a") as broker, Client(broker.address) as client:
         for number in range(4):
-            code = ErrorCode.KAFKA_STORAGE_ERROR if number in ours else 0
+            code = ErrorCode.KAFKA_STORAGE_ERROR if number in in_a else 0
             assert client.produce("t", batch(3), number).error_code == code
-            assert leaders(client, "t")[number] == ((5, -1) if number in ours else (0, 1))
+            assert leaders(client, "t")[number] == ((5, -1) if number in in_a else (0, 1))
         client.create("new", 2)
-        shown = broker.run(broker.broker.status())
-        row = next(r for r in shown["partitions"] if r["topic"] == "t" and r["partition"] == ours[0])
+        status = broker.run(broker.broker.status())
+        row = next(r for r in status["partitions"] if r["topic"] == "t" and r["partition"] == in_a[0])
         assert (row["log_end"], row["offline"]) == (None, f"{tmp_path / 'a'} is offline: no such disk")
-        assert shown["directories"][-1] == {
+        assert status["directories"][-1] == {
             "path": str(tmp_path / "a"),
             "id": None,
             "state": "offline",
@@ -210,16 +210,16 @@ def test_a_start_without_a_directory_makes_nothing_of_it_anew(tmp_path: Path) ->
         }
     with started(tmp_path) as broker, Client(broker.address) as client:
         for number in range(4):
-            expected = list(range(3 if number in ours else 6))
+            expected = list(range(3 if number in in_a else 6))
             assert offsets_of(client.fetch("t", 0, number).records) == expected
 
 
-def test_a_topic_deleted_while_its_directory_is_away_does_not_come_back(tmp_path: Path) -> None:
+def test_topic_deleted_while_its_directory_is_offline_stays_deleted(tmp_path: Path) -> None:
     with started(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", 2)
     with started(tmp_path, without=tmp_path / "a") as broker, Client(broker.address) as client:
-        asked = [{"name": "t", "topic_id": None}]
-        assert client.call(DELETE, 6, topics=asked, timeout=1000).responses[0].error_code == 0
+        request = [{"name": "t", "topic_id": None}]
+        assert client.call(DELETE, 6, topics=request, timeout=1000).responses[0].error_code == 0
         assert client.create("t", 2).error_code == 0
         assert broker.places() == {"t-0": "b", "t-1": "b"}
         client.produce("t", batch(3))
@@ -230,15 +230,15 @@ def test_a_topic_deleted_while_its_directory_is_away_does_not_come_back(tmp_path
     assert not list((tmp_path / "a").glob("t-?"))
 
 
-def test_an_adopted_topic_is_not_forgotten_with_its_directory(tmp_path: Path) -> None:
-    """Kafka may have spread its partitions unevenly; the registry knows which of them were there."""
+def test_adopted_partition_in_an_unusable_directory_is_reported_offline(tmp_path: Path) -> None:
+    """Kafka may have spread the partitions unevenly; the registry knows which were in that directory."""
     with started(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", 2)
     (tmp_path / "state" / "registry.sqlite").unlink()
     with started(tmp_path) as broker, Client(broker.address) as client:
-        (ours,) = broker.in_directory("a")
+        (in_a,) = broker.in_directory("a")
     with started(tmp_path, without=tmp_path / "a") as broker, Client(broker.address) as client:
-        assert client.produce("t", batch(), ours).error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        assert client.produce("t", batch(), in_a).error_code == ErrorCode.KAFKA_STORAGE_ERROR
 
 
 def opened(root: Path, name: str, registry: Registry) -> LogDirectory:
@@ -253,7 +253,7 @@ def opened(root: Path, name: str, registry: Registry) -> LogDirectory:
     )
 
 
-def test_a_partition_in_two_directories_is_refused_with_both_named(tmp_path: Path) -> None:
+def test_partition_in_two_directories_prevents_startup(tmp_path: Path) -> None:
     registry = Registry.open(tmp_path / "registry.sqlite")
     topic, layers = Uuid(b"t" * 16), TopicDefaults(tiering=False)
     both = [opened(tmp_path, name, registry) for name in "ab"]
@@ -266,7 +266,7 @@ def test_a_partition_in_two_directories_is_refused_with_both_named(tmp_path: Pat
     registry.close()
 
 
-def test_a_partition_moved_by_hand_is_found(tmp_path: Path) -> None:
+def test_manually_moved_partition_is_found(tmp_path: Path) -> None:
     with started(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", 2)
         (number,) = broker.in_directory("a")

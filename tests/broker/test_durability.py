@@ -1,4 +1,4 @@
-"""acks=all that waits for the disk: when it is answered, what others see meanwhile, how many share an fsync."""
+"""Durable acknowledgements: when Produce responds, what consumers see meanwhile, and how fsyncs are shared."""
 
 import asyncio
 import errno
@@ -25,21 +25,21 @@ DISK = {"tierd_acks_durability": "disk"}
 
 
 class SlowDisk(PosixDisk):
-    """Each fsync of a `.log` waits until it is let through; closed at first only when asked."""
+    """Each fsync of a `.log` file waits for an event, which is initially set."""
 
     def __init__(self) -> None:
-        self.open_door = threading.Event()
-        self.open_door.set()
+        self.unblocked = threading.Event()
+        self.unblocked.set()
         self.syncing = threading.Semaphore(0)
         self.syncs: list[Path] = []
         self.without_descriptors = 0
-        """So many of them find that the process may open no more files."""
+        """The number of fsyncs that fail with EMFILE."""
 
     def fsync_file(self, path: Path) -> None:
         if path.suffix == ".log":
             self.syncs.append(path)
             self.syncing.release()
-            assert self.open_door.wait(60)
+            assert self.unblocked.wait(60)
             if self.without_descriptors:
                 self.without_descriptors -= 1
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(path))
@@ -53,27 +53,29 @@ def disk() -> SlowDisk:
 
 @pytest.fixture
 def broker(tmp_path: Path, disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> Iterator[Running]:
-    """Housekeeping is asleep: only who waits makes anything durable."""
+    """Housekeeping is disabled, so only group commits flush."""
     monkeypatch.setattr(housekeeping, "BUSY_TICK_S", 3600)
     started = Running(settings(tmp_path), None, FakeClock())
     started.disk = disk
     started.start()
     yield started
-    disk.open_door.set()
+    disk.unblocked.set()
     started.stop()
 
 
-def begun(broker: Running, client: Client, disk: SlowDisk, **config: str) -> None:
-    """Topic `t` with three records that are on the disk; from now on fsync hangs."""
+def create_and_block(broker: Running, client: Client, disk: SlowDisk, **config: str) -> None:
+    """Create topic `t` with three durable records, then block all fsyncs."""
     client.create("t", **config)
     assert client.produce("t", batch()).error_code == 0
-    disk.open_door.clear()
+    disk.unblocked.clear()
     while disk.syncing.acquire(blocking=False):
         pass
 
 
-def test_disk_is_answered_after_fsync_and_nobody_sees_more(broker: Running, client: Client, disk: SlowDisk) -> None:
-    begun(broker, client, disk, **DISK)
+def test_disk_durability_responds_and_exposes_records_only_after_fsync(
+    broker: Running, client: Client, disk: SlowDisk
+) -> None:
+    create_and_block(broker, client, disk, **DISK)
     assert broker.log("t").recovery_point == 3
     with Client(broker.address) as producer, ThreadPoolExecutor(1) as threads:
         answer = threads.submit(producer.produce, "t", batch(t0=T0 + 100))
@@ -87,14 +89,14 @@ def test_disk_is_answered_after_fsync_and_nobody_sees_more(broker: Running, clie
             assert (ahead.error_code, ahead.records or b"") == (0, b"")
             assert client.list_offsets("t", -1, isolation_level=isolation).offset == 3
         assert client.list_offsets("t", T0 + 100).offset == -1
-        disk.open_door.set()
+        disk.unblocked.set()
         assert answer.result(60).base_offset == 3
     assert broker.log("t").recovery_point == 6
     assert client.list_offsets("t", -1).offset == 6
     assert offsets_of(client.fetch("t", 3).records) == [3, 4, 5]
 
 
-def test_a_flush_without_descriptors_is_tried_again(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_flush_is_retried_when_out_of_file_descriptors(broker: Running, client: Client, disk: SlowDisk) -> None:
     client.create("t", **DISK)
     disk.without_descriptors = 2
     assert client.produce("t", batch()).error_code == 0
@@ -103,30 +105,30 @@ def test_a_flush_without_descriptors_is_tried_again(broker: Running, client: Cli
     assert broker.log("t").recovery_point == 3
 
 
-def test_cache_is_answered_at_once(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_cache_durability_responds_without_fsync(broker: Running, client: Client, disk: SlowDisk) -> None:
     client.create("t")
-    disk.open_door.clear()
+    disk.unblocked.clear()
     assert client.produce("t", batch()).error_code == 0
     assert client.list_offsets("t", -1).offset == 3
     assert disk.syncs == []
 
 
-def test_a_waiting_fetch_hears_of_the_disk(broker: Running, client: Client, disk: SlowDisk) -> None:
-    begun(broker, client, disk, **DISK)
+def test_flush_wakes_a_waiting_fetch(broker: Running, client: Client, disk: SlowDisk) -> None:
+    create_and_block(broker, client, disk, **DISK)
     with Client(broker.address) as producer, Client(broker.address) as consumer, ThreadPoolExecutor(1) as threads:
         consumer.send_fetch([("t", 0, 3, 1000)], max_wait=20_000)
         answer = threads.submit(producer.produce, "t", batch())
         assert disk.syncing.acquire(timeout=60)
-        disk.open_door.set()
+        disk.unblocked.set()
         assert offsets_of(consumer.fetched()[0].records) == [3, 4, 5]
         assert answer.result(60).error_code == 0
 
 
 @pytest.mark.parametrize("acks", [0, 1])
-def test_other_acks_do_not_wait_but_are_seen_no_earlier(
+def test_acks_0_and_1_do_not_wait_but_records_stay_hidden_until_fsync(
     acks: int, broker: Running, client: Client, disk: SlowDisk
 ) -> None:
-    begun(broker, client, disk, **DISK)
+    create_and_block(broker, client, disk, **DISK)
     if acks:
         assert client.produce("t", batch(), acks=1).base_offset == 3
     else:
@@ -134,24 +136,24 @@ def test_other_acks_do_not_wait_but_are_seen_no_earlier(
         assert disk.syncing.acquire(timeout=60)
     assert client.list_offsets("t", -1).offset == 3
     client.send_fetch([("t", 0, 3, 1000)], max_wait=20_000)
-    disk.open_door.set()
+    disk.unblocked.set()
     assert offsets_of(client.fetched()[0].records) == [3, 4, 5]
 
 
-def test_one_fsync_answers_all_who_wait(broker: Running, client: Client, disk: SlowDisk) -> None:
-    """While the first is being synced the others come: they share the second."""
-    begun(broker, client, disk, **DISK)
+def test_waiting_requests_share_one_fsync(broker: Running, client: Client, disk: SlowDisk) -> None:
+    """Requests that arrive during the first fsync share the second."""
+    create_and_block(broker, client, disk, **DISK)
     before = len(disk.syncs)
     with ThreadPoolExecutor(20) as threads:
         clients = [Client(broker.address) for _ in range(20)]
         first = threads.submit(clients[0].produce, "t", batch())
         assert disk.syncing.acquire(timeout=60)
-        others = [threads.submit(one.produce, "t", batch()) for one in clients[1:]]
-        until("what is waited for", lambda: broker.log("t").log_end == 3 + 20 * 3)
-        disk.open_door.set()
+        others = [threads.submit(producer.produce, "t", batch()) for producer in clients[1:]]
+        until("all appends", lambda: broker.log("t").log_end == 3 + 20 * 3)
+        disk.unblocked.set()
         firsts = {done.result(60).base_offset for done in (first, *others)}
-        for one in clients:
-            one.__exit__()
+        for producer in clients:
+            producer.__exit__()
     assert firsts == set(range(3, 63, 3))
     assert len(disk.syncs) - before == 2
     counters = broker.broker.counters
@@ -159,7 +161,7 @@ def test_one_fsync_answers_all_who_wait(broker: Running, client: Client, disk: S
     assert (counters.committed_requests, counters.commits) == (21, 3)
 
 
-def test_several_partitions_share_a_round(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_partitions_of_one_request_share_a_commit_round(broker: Running, client: Client, disk: SlowDisk) -> None:
     client.create("t", partitions=3, **DISK)
     data = [{"name": "t", "partition_data": [{"index": index, "records": batch()} for index in range(3)]}]
     rows = client.call(0, 9, acks=-1, topic_data=data).responses[0].partition_responses
@@ -168,25 +170,27 @@ def test_several_partitions_share_a_round(broker: Running, client: Client, disk:
 
 
 @pytest.mark.parametrize("version", [9, 12])
-def test_a_duplicate_waits_for_what_it_repeats(version: int, broker: Running, client: Client, disk: SlowDisk) -> None:
-    begun(broker, client, disk, **DISK)
+def test_duplicate_waits_until_the_original_is_durable(
+    version: int, broker: Running, client: Client, disk: SlowDisk
+) -> None:
+    create_and_block(broker, client, disk, **DISK)
     raw = batch(producer_id=7, producer_epoch=0, base_sequence=0)
     with Client(broker.address) as one, Client(broker.address) as two, ThreadPoolExecutor(2) as threads:
         first = threads.submit(one.produce, "t", raw, version=version)
         assert disk.syncing.acquire(timeout=60)
         again = threads.submit(two.produce, "t", raw, version=version)
-        until("what is waited for", lambda: broker.broker.counters.requests[0] >= 3)
+        until("the duplicate", lambda: broker.broker.counters.requests[0] >= 3)
         assert not again.done()
-        disk.open_door.set()
+        disk.unblocked.set()
         assert first.result(60).base_offset == again.result(20).base_offset == 3
     assert broker.log("t").log_end == 6
 
 
 @pytest.mark.parametrize(("messages", "waits"), [(1, [True, True, True]), (6, [False, True, False])])
-def test_flush_messages_is_kept_before_the_answer(
+def test_flush_messages_is_honored_before_the_response(
     messages: int, waits: list[bool], broker: Running, client: Client, disk: SlowDisk
 ) -> None:
-    """As in Kafka: the append that makes so many unflushed records flushes them first."""
+    """As in Kafka, the append that reaches the count flushes before it is acknowledged."""
     client.create("t", flush_messages=str(messages))
     for waited in waits:
         before = len(disk.syncs)
@@ -195,11 +199,11 @@ def test_flush_messages_is_kept_before_the_answer(
         assert (broker.log("t").recovery_point == broker.log("t").log_end) is waited
 
 
-def test_the_setting_may_change_at_any_time(broker: Running, client: Client, disk: SlowDisk) -> None:
-    begun(broker, client, disk)
+def test_changing_durability_never_lowers_the_high_watermark(broker: Running, client: Client, disk: SlowDisk) -> None:
+    create_and_block(broker, client, disk)
     log = broker.log("t")
     assert client.produce("t", batch()).error_code == 0
-    assert log.high_watermark == 6, "seen, and never taken back"
+    assert log.high_watermark == 6, "visible records stay visible"
     plain = log.settings
     broker.call(lambda: setattr(log, "settings", replace(plain, tierd_acks_durability="disk")))
     assert log.high_watermark == 6
@@ -207,27 +211,32 @@ def test_the_setting_may_change_at_any_time(broker: Running, client: Client, dis
     assert (log.high_watermark, log.log_end) == (6, 9)
     broker.call(lambda: setattr(log, "settings", plain))
     assert log.high_watermark == 9
-    disk.open_door.set()
+    disk.unblocked.set()
 
 
 @pytest.mark.parametrize(("name", "value"), [("flush.ms", "5000"), ("tierd.acks.durability", "disk")])
-def test_what_settings_come_to_ask_for_is_flushed_without_an_append(
+def test_new_flush_settings_apply_without_another_append(
     broker: Running, client: Client, name: str, value: str
 ) -> None:
     client.create("t")
     client.produce("t", batch(3))
-    tidy, clock, log, topic = broker.broker.housekeeping, broker.clock, broker.log("t"), broker.partitions.topic("t")
+    maintenance, clock, log, topic = (
+        broker.broker.housekeeping,
+        broker.clock,
+        broker.log("t"),
+        broker.partitions.topic("t"),
+    )
     assert isinstance(clock, FakeClock)
     assert topic is not None
-    broker.run(tidy.step())
+    broker.run(maintenance.step())
     assert log.recovery_point < log.log_end
     broker.run(broker.broker.topics.reconfigure(topic, {name: value}))
     clock.advance(20_000)
-    broker.run(tidy.step())
+    broker.run(maintenance.step())
     assert log.recovery_point == log.log_end
 
 
-def test_a_failing_disk_refuses_what_it_has_not(tmp_path: Path) -> None:
+def test_fsync_failure_rejects_the_unflushed_batch(tmp_path: Path) -> None:
     broker = Running(settings(tmp_path), None, FakeClock())
     broker.disk = disk = FailingDisk()
     broker.start()
@@ -247,19 +256,19 @@ def test_a_failing_disk_refuses_what_it_has_not(tmp_path: Path) -> None:
     broker.end()
 
 
-def test_a_client_that_goes_while_it_waits_takes_nothing_along(broker: Running, client: Client, disk: SlowDisk) -> None:
-    begun(broker, client, disk, **DISK)
-    gone = Client(broker.address)
-    gone.send(0, 9, acks=-1, topic_data=[{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}])
+def test_disconnect_during_a_commit_loses_no_records(broker: Running, client: Client, disk: SlowDisk) -> None:
+    create_and_block(broker, client, disk, **DISK)
+    leaver = Client(broker.address)
+    leaver.send(0, 9, acks=-1, topic_data=[{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}])
     assert disk.syncing.acquire(timeout=60)
-    gone.__exit__()
-    until("what is waited for", lambda: broker.broker.server.connections == 1)
-    disk.open_door.set()
+    leaver.__exit__()
+    until("the disconnect", lambda: broker.broker.server.connections == 1)
+    disk.unblocked.set()
     assert client.produce("t", batch()).base_offset == 6
     assert offsets_of(client.fetch("t", 3).records) == [3, 4, 5, 6, 7, 8]
 
 
-def test_after_a_kill_nothing_is_seen_that_is_not_on_the_disk(tmp_path: Path, disk: SlowDisk) -> None:
+def test_records_are_flushed_at_startup_after_an_unclean_shutdown(tmp_path: Path, disk: SlowDisk) -> None:
     broker = Running(settings(tmp_path), None, FakeClock())
     broker.start()
     with Client(broker.address) as client:
@@ -274,18 +283,18 @@ def test_after_a_kill_nothing_is_seen_that_is_not_on_the_disk(tmp_path: Path, di
     again.stop()
 
 
-def test_the_loop_is_free_while_the_disk_works(broker: Running, client: Client, disk: SlowDisk) -> None:
-    begun(broker, client, disk, **DISK)
+def test_event_loop_stays_responsive_during_fsync(broker: Running, client: Client, disk: SlowDisk) -> None:
+    create_and_block(broker, client, disk, **DISK)
     with Client(broker.address) as producer, ThreadPoolExecutor(1) as threads:
         answer = threads.submit(producer.produce, "t", batch())
         assert disk.syncing.acquire(timeout=60)
         broker.run(asyncio.sleep(0))
         assert client.call(3, 12, topics=None).brokers
-        disk.open_door.set()
+        disk.unblocked.set()
         answer.result(60)
 
 
-def test_committed_offsets_wait_too_where_their_topic_asks_for_it(tmp_path: Path, disk: SlowDisk) -> None:
+def test_offset_commit_waits_for_fsync_if_its_topic_requires_it(tmp_path: Path, disk: SlowDisk) -> None:
     durable = {"__consumer_offsets": {"tierd.acks.durability": "disk"}}
     broker = Running(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
     broker.disk = disk
@@ -293,58 +302,58 @@ def test_committed_offsets_wait_too_where_their_topic_asks_for_it(tmp_path: Path
     with Client(broker.address) as client, ThreadPoolExecutor(1) as threads:
         client.create("t")
         rows = [{"partition_index": 0, "committed_offset": 0, "committed_metadata": None}]
-        asked = {"group_id": "g", "generation_id_or_member_epoch": -1, "topics": [{"name": "t", "partitions": rows}]}
-        assert client.call(8, 8, **asked).topics[0].partitions[0].error_code == 0
-        disk.open_door.clear()
+        request = {"group_id": "g", "generation_id_or_member_epoch": -1, "topics": [{"name": "t", "partitions": rows}]}
+        assert client.call(8, 8, **request).topics[0].partitions[0].error_code == 0
+        disk.unblocked.clear()
         while disk.syncing.acquire(blocking=False):
             pass
-        answer = threads.submit(client.call, 8, 8, **asked)
+        answer = threads.submit(client.call, 8, 8, **request)
         assert disk.syncing.acquire(timeout=60)
         assert not answer.done()
-        disk.open_door.set()
+        disk.unblocked.set()
         assert answer.result(60).topics[0].partitions[0].error_code == 0
     broker.stop()
 
 
-def test_who_leaves_while_the_disk_is_waited_for_takes_no_answer_from_others(tmp_path: Path, disk: SlowDisk) -> None:
-    """All groups wait for the same: one client's end gave up what the others waited for, and none was answered."""
+def test_disconnect_does_not_cancel_the_shared_flush_of_other_groups(tmp_path: Path, disk: SlowDisk) -> None:
+    """All groups await the same futures, so cancelling one waiter must not cancel them."""
     durable = {"__consumer_offsets": {"tierd.acks.durability": "disk"}}
     broker = Running(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
     broker.disk = disk
     broker.start()
     rows = [{"partition_index": 0, "committed_offset": 0, "committed_metadata": None}]
-    asked = {"group_id": "g", "generation_id_or_member_epoch": -1, "topics": [{"name": "t", "partitions": rows}]}
+    request = {"group_id": "g", "generation_id_or_member_epoch": -1, "topics": [{"name": "t", "partitions": rows}]}
     waiting = broker.broker.components.offsets._unsettled
     with Client(broker.address) as stays:
         stays.create("t")
-        assert stays.call(8, 8, **asked).topics[0].partitions[0].error_code == 0
-        disk.open_door.clear()
+        assert stays.call(8, 8, **request).topics[0].partitions[0].error_code == 0
+        disk.unblocked.clear()
         with Client(broker.address) as leaves:
-            stays.send(8, 8, **asked)
-            until("what is waited for", lambda: len(waiting) == 1)
-            leaves.send(8, 8, **asked)
-            until("what is waited for", lambda: len(waiting) == 2)
-        until("what is waited for", lambda: broker.broker.server.connections == 1)
-        disk.open_door.set()
+            stays.send(8, 8, **request)
+            until("the first commit", lambda: len(waiting) == 1)
+            leaves.send(8, 8, **request)
+            until("the second commit", lambda: len(waiting) == 2)
+        until("the disconnect", lambda: broker.broker.server.connections == 1)
+        disk.unblocked.set()
         assert stays.answer(8, 8).topics[0].partitions[0].error_code == 0
     broker.stop()
 
 
-def test_what_is_not_on_the_disk_yet_is_read_all_the_same_once_it_is(tmp_path: Path, disk: SlowDisk) -> None:
-    """Groups and transactions are made of all that is in the log, not of what clients may see of it."""
+def test_replay_waits_for_unflushed_records(tmp_path: Path, disk: SlowDisk) -> None:
+    """Coordinators must load the whole log, including records above the high watermark."""
     durable = {"__consumer_offsets": {"tierd.acks.durability": "disk"}}
     broker = Running(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
     broker.disk = disk
     broker.start()
     topic = broker.broker.components.offsets
     broker.run(topic.ensure())
-    disk.open_door.clear()
+    disk.unblocked.clear()
     broker.call(lambda: topic.append(0, batch()))
 
     async def read() -> list[bytes]:
         return [piece async for piece in topic.replay(0)]
 
     reading = asyncio.run_coroutine_threadsafe(read(), broker._loop)
-    disk.open_door.set()
+    disk.unblocked.set()
     assert len(reading.result(60)) == 1
     broker.stop()

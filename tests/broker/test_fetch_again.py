@@ -1,4 +1,4 @@
-"""The short way through Fetch answers as the usual way does, or leaves it to that."""
+"""The Fetch fast path either responds like the normal path or declines."""
 
 import asyncio
 import random
@@ -19,20 +19,20 @@ from tierd.storage.view import LogSlice
 from tierd.wire.header import parse_request_header
 
 SMALL = {"internal_segment_bytes": "6000", "index_interval_bytes": "300"}
-MOST = (0, 1, 60, 300, 700, 2000, 5900, 1 << 20, 2**31 - 1)
+MAX_BYTES_VALUES = (0, 1, 60, 300, 700, 2000, 5900, 1 << 20, 2**31 - 1)
 
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    """Topics `t`, of which the oldest segments are only in the bucket, and `u`, all local; batches of all sizes."""
+    """Topic `t`, whose oldest segments are only remote, and topic `u`, which is local. Batch sizes vary."""
     root: Path = tmp_path_factory.mktemp("again")
-    dice = random.Random(1)
+    rng = random.Random(1)
     with running(root, FileTier(root / "held")) as started:
         with Client(started.address) as client:
             for topic in ("t", "u"):
                 client.create(topic, **SMALL)
                 for _ in range(120):
-                    assert client.produce(topic, batch(dice.randint(1, 40))).error_code == 0
+                    assert client.produce(topic, batch(rng.randint(1, 40))).error_code == 0
         started.give_to_tier("t", started.log("t").closed()[3].base)
         yield started
 
@@ -44,23 +44,25 @@ def frame_of(offset: int, **fields: Any) -> memoryview:
         "partition_max_bytes": fields.pop("partition_max_bytes", 1 << 20),
         "current_leader_epoch": fields.pop("epoch", -1),
     }
-    asked = {"max_wait": 0, "min_bytes": 1, "max_bytes": 1 << 20, "rack_id": "", **fields}
-    number, version = asked.pop("number", 7), asked.pop("version", 12)
-    asked |= {"replica_id": -1} if version < 15 else {}
-    topic = {"topic": asked.pop("topic", "t")} if version < 13 else {"topic_id": asked.pop("topic_id")}
+    random_request = {"max_wait": 0, "min_bytes": 1, "max_bytes": 1 << 20, "rack_id": "", **fields}
+    number, version = random_request.pop("number", 7), random_request.pop("version", 12)
+    random_request |= {"replica_id": -1} if version < 15 else {}
+    topic = (
+        {"topic": random_request.pop("topic", "t")} if version < 13 else {"topic_id": random_request.pop("topic_id")}
+    )
     topics = [{**topic, "partitions": [row]}]
     return memoryview(
-        bytearray(request_frame(1, version, number, topics=topics, forgotten_topics_data=(), **asked)[4:])
+        bytearray(request_frame(1, version, number, topics=topics, forgotten_topics_data=(), **random_request)[4:])
     )
 
 
-def usual(broker: Running, frame: memoryview, connection: Any) -> Any:
+def normal_path(broker: Running, frame: memoryview, connection: Any) -> Any:
     header, position = parse_request_header(frame)
     return broker.broker.components.fetch(header, frame, position, connection)
 
 
-def shown(reply: Any) -> Any:
-    """Bytes and places of an answer, which is released; None when it is still to be waited for."""
+def contents(reply: Any) -> Any:
+    """Return the bytes and spans of a response and release it. Return None if the response is still pending."""
     if asyncio.iscoroutine(reply):
         reply.close()
         return None
@@ -73,51 +75,51 @@ def shown(reply: Any) -> Any:
     return parts
 
 
-def asked(dice: random.Random, broker: Running) -> dict[str, Any]:
-    topic, version = dice.choice("tu"), dice.choice([12, 13, 14, 15, 17, 18])
+def random_request(rng: random.Random, broker: Running) -> dict[str, Any]:
+    topic, version = rng.choice("tu"), rng.choice([12, 13, 14, 15, 17, 18])
     known = broker.partitions.topic(topic)
     assert known is not None
     return {
         "version": version,
         **({"topic": topic} if version < 13 else {"topic_id": uuid.UUID(bytes=known.id.raw)}),
-        "partition": dice.choice([0, 0, 0, 0, 1]),
-        "partition_max_bytes": dice.choice(MOST),
-        "max_bytes": dice.choice(MOST),
-        "min_bytes": dice.choice([0, 1, 1, 1, 500, 1 << 20]),
-        "max_wait": dice.choice([0, 100]),
-        "isolation_level": dice.choice([0, 1]),
-        "epoch": dice.choice([-1, -1, 0, 1, 5]),
+        "partition": rng.choice([0, 0, 0, 0, 1]),
+        "partition_max_bytes": rng.choice(MAX_BYTES_VALUES),
+        "max_bytes": rng.choice(MAX_BYTES_VALUES),
+        "min_bytes": rng.choice([0, 1, 1, 1, 500, 1 << 20]),
+        "max_wait": rng.choice([0, 100]),
+        "isolation_level": rng.choice([0, 1]),
+        "epoch": rng.choice([-1, -1, 0, 1, 5]),
     }
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_both_ways_answer_alike(served: Running, seed: int) -> None:
-    dice = random.Random(seed)
+def test_fast_and_normal_path_agree(served: Running, seed: int) -> None:
+    rng = random.Random(seed)
 
     def compare() -> int:
-        short = 0
+        fast_hits = 0
         for _ in range(15):
             end = served.log("t").log_end
-            kind, connection = asked(dice, served), SimpleNamespace(fetched=None, session=NO_SESSION)
-            shown(usual(served, frame_of(0, **kind), connection))
+            kind, connection = random_request(rng, served), SimpleNamespace(fetch_fast_path=None, session=NO_SESSION)
+            contents(normal_path(served, frame_of(0, **kind), connection))
             for number in range(20):
-                frame = frame_of(
-                    dice.choice([-1, 0, end - 1, end, end + 1, dice.randrange(end)]), **kind, number=number
-                )
-                again = None if connection.fetched is None else shown(connection.fetched.answer(frame, NO_SESSION))
-                if again is not None:
-                    short += 1
-                    assert again == shown(usual(served, frame, SimpleNamespace(fetched=None, session=NO_SESSION)))
-        return short
+                frame = frame_of(rng.choice([-1, 0, end - 1, end, end + 1, rng.randrange(end)]), **kind, number=number)
+                fast = None if connection.fetched is None else contents(connection.fetched.answer(frame, NO_SESSION))
+                if fast is not None:
+                    fast_hits += 1
+                    assert fast == contents(
+                        normal_path(served, frame, SimpleNamespace(fetch_fast_path=None, session=NO_SESSION))
+                    )
+        return fast_hits
 
     assert served.call(compare) > 0
 
 
-def test_another_request_takes_the_usual_way(served: Running) -> None:
+def test_different_request_takes_the_normal_path(served: Running) -> None:
     def declined() -> list[bool]:
-        connection = SimpleNamespace(fetched=None, session=NO_SESSION)
+        connection = SimpleNamespace(fetch_fast_path=None, session=NO_SESSION)
         first = frame_of(0, topic="u")
-        shown(usual(served, first, connection))
+        contents(normal_path(served, first, connection))
         others = [
             frame_of(0),
             frame_of(0, topic="u", partition_max_bytes=5),
@@ -129,32 +131,34 @@ def test_another_request_takes_the_usual_way(served: Running) -> None:
             first[:-1],
             first[:40],
         ]
-        assert shown(connection.fetched.answer(first, NO_SESSION)) is not None
+        assert contents(connection.fetched.answer(first, NO_SESSION)) is not None
         return [connection.fetched.answer(other, NO_SESSION) is None for other in others]
 
     assert all(served.call(declined))
 
 
-def test_2_000_mutations_agree_or_are_declined(served: Running) -> None:
+def test_mutated_requests_agree_or_are_declined(served: Running) -> None:
     def compare() -> int:
-        dice, short = random.Random(5), 0
-        connection = SimpleNamespace(fetched=None, session=NO_SESSION)
-        whole = frame_of(3, topic="u")
-        shown(usual(served, whole, connection))
+        rng, fast_hits = random.Random(5), 0
+        connection = SimpleNamespace(fetch_fast_path=None, session=NO_SESSION)
+        original = frame_of(3, topic="u")
+        contents(normal_path(served, original, connection))
         for _ in range(2_000):
-            mutated = memoryview(bytearray(whole))
-            for _ in range(dice.randint(1, 2)):
-                mutated[dice.randrange(len(mutated))] = dice.choice([0, 0x7F, 0x80, 0xFF, dice.randrange(256)])
-            again = shown(connection.fetched.answer(mutated, NO_SESSION))
-            if again is not None:
-                short += 1
-                assert again == shown(usual(served, mutated, SimpleNamespace(fetched=None, session=NO_SESSION)))
-        return short
+            mutated = memoryview(bytearray(original))
+            for _ in range(rng.randint(1, 2)):
+                mutated[rng.randrange(len(mutated))] = rng.choice([0, 0x7F, 0x80, 0xFF, rng.randrange(256)])
+            fast = contents(connection.fetched.answer(mutated, NO_SESSION))
+            if fast is not None:
+                fast_hits += 1
+                assert fast == contents(
+                    normal_path(served, mutated, SimpleNamespace(fetch_fast_path=None, session=NO_SESSION))
+                )
+        return fast_hits
 
     assert served.call(compare) > 0
 
 
-def test_a_topic_that_is_gone_is_not_served_from_memory(tmp_path: Path) -> None:
+def test_deleted_topic_is_not_served_by_the_fast_path(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         for records in (1, 5):
             client.create("v")
@@ -165,7 +169,7 @@ def test_a_topic_that_is_gone_is_not_served_from_memory(tmp_path: Path) -> None:
             assert client.fetch("v", 0).error_code == 3
 
 
-def test_offset_and_correlation_are_of_each_request(served: Running) -> None:
+def test_fast_path_uses_each_requests_offset_and_correlation_id(served: Running) -> None:
     with Client(served.address) as client:
         for offset in (0, 5, 3, 70, 3):
             got = client.fetch("u", offset, partition_max_bytes=1)

@@ -1,4 +1,4 @@
-"""Fetch sessions (KIP-227): what is kept, told and thrown out, and what a client of the broker sees of it."""
+"""Fetch sessions (KIP-227): caching, incremental responses and eviction."""
 
 import random
 from typing import Any
@@ -30,117 +30,117 @@ def request(
     return FetchRequest(0, 1, 1000, 0, session_id, epoch, topics, list((forgotten or {}).items()), replica)
 
 
-def told(high: int = 5, start: int = 0, error: int = 0, length: int = 0, index: int = 0) -> PartitionFetched:
+def entry(high: int = 5, start: int = 0, error: int = 0, length: int = 0, index: int = 0) -> PartitionFetched:
     return PartitionFetched(index, error, high, high, start, None, length)
 
 
 def make(
     sessions: FetchSessionCache, partitions: int = 1, *, replica: int | None = None, version: int = BY_NAME
 ) -> int:
-    asked = request(wanted={"t": list(range(partitions))}, replica=replica)
-    assert sessions.open(version, asked).creates_session
-    return sessions.create(version, asked, {("t", n): told(index=n) for n in range(partitions)})
+    context = request(wanted={"t": list(range(partitions))}, replica=replica)
+    assert sessions.open(version, context).creates_session
+    return sessions.create(version, context, {("t", n): entry(index=n) for n in range(partitions)})
 
 
-def test_a_session_keeps_no_name_that_no_topic_has() -> None:
+def test_overlong_topic_name_is_not_cached() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
-    asked = request(wanted={"t" * 250: [0]})
-    assert sessions.create(BY_NAME, asked, {("t" * 250, 0): told()}) == 0
-    made = make(sessions)
-    assert sessions.open(BY_NAME, request(made, 1, wanted={"t" * 249: [0]})).error == ErrorCode.NONE
-    assert sessions.open(BY_NAME, request(made, 2, wanted={"t" * 250: [0]})).error == (
+    context = request(wanted={"t" * 250: [0]})
+    assert sessions.create(BY_NAME, context, {("t" * 250, 0): entry()}) == 0
+    session_id = make(sessions)
+    assert sessions.open(BY_NAME, request(session_id, 1, wanted={"t" * 249: [0]})).error == ErrorCode.NONE
+    assert sessions.open(BY_NAME, request(session_id, 2, wanted={"t" * 250: [0]})).error == (
         ErrorCode.FETCH_SESSION_ID_NOT_FOUND
     )
     assert (len(sessions), sessions.partitions) == (0, 0)
 
 
-def test_a_session_goes_on_with_each_epoch_and_no_other() -> None:
+def test_session_accepts_only_the_expected_epoch() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
-    made = make(sessions, 2)
-    assert made > 0
+    session_id = make(sessions, 2)
+    assert session_id > 0
     for epoch in (1, 2, 3):
         for wrong in (epoch - 1, epoch + 1, 2**31 - 1, -2):
             if wrong:
-                assert sessions.open(BY_NAME, request(made, wrong)).error == ErrorCode.INVALID_FETCH_SESSION_EPOCH
-        asked = sessions.open(BY_NAME, request(made, epoch))
-        assert asked.request.topics == [("t", [FetchPartition(0, 0, 100), FetchPartition(1, 0, 100)])]
-    assert sessions.open(BY_NAME, request(made + 1, 1)).error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
+                assert sessions.open(BY_NAME, request(session_id, wrong)).error == ErrorCode.INVALID_FETCH_SESSION_EPOCH
+        context = sessions.open(BY_NAME, request(session_id, epoch))
+        assert context.request.topics == [("t", [FetchPartition(0, 0, 100), FetchPartition(1, 0, 100)])]
+    assert sessions.open(BY_NAME, request(session_id + 1, 1)).error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
     assert sessions.open(BY_NAME, request(0, 1)).error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
-    assert sessions.open(BY_ID, request(made, 4)).error == ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
+    assert sessions.open(BY_ID, request(session_id, 4)).error == ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
 
 
-def test_the_epoch_begins_again_at_1() -> None:
+def test_session_epoch_wraps_to_1() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
-    made = make(sessions)
-    session = sessions.open(BY_NAME, request(made, 1)).session
+    session_id = make(sessions)
+    session = sessions.open(BY_NAME, request(session_id, 1)).session
     assert session is not None
     session.epoch = 2**31 - 1
-    assert not sessions.open(BY_NAME, request(made, 2**31 - 1)).error
+    assert not sessions.open(BY_NAME, request(session_id, 2**31 - 1)).error
     assert session.epoch == 1
 
 
 @pytest.mark.parametrize("epoch", [0, -1])
-def test_a_full_request_ends_the_session_that_it_names(epoch: int) -> None:
+def test_full_request_closes_its_session(epoch: int) -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
-    made = make(sessions, 3)
-    asked = sessions.open(BY_NAME, request(made, epoch, {"t": [0]}))
-    assert (asked.session, asked.creates_session, asked.error) == (None, epoch == 0, 0)
+    session_id = make(sessions, 3)
+    context = sessions.open(BY_NAME, request(session_id, epoch, {"t": [0]}))
+    assert (context.session, context.creates_session, context.error) == (None, epoch == 0, 0)
     assert (len(sessions), sessions.partitions) == (0, 0)
 
 
-def test_old_versions_and_the_final_epoch_have_none() -> None:
+def test_old_versions_and_the_final_epoch_are_sessionless() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
     for version, epoch in ((6, 0), (6, 5), (12, -1)):
-        asked = sessions.open(version, request(0, epoch, {"t": [0]}))
-        assert (asked.session, asked.creates_session, asked.error) == (None, False, 0)
+        context = sessions.open(version, request(0, epoch, {"t": [0]}))
+        assert (context.session, context.creates_session, context.error) == (None, False, 0)
 
 
-def test_partitions_come_change_and_are_forgotten() -> None:
+def test_partitions_can_be_added_changed_and_forgotten() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
-    made = make(sessions, 2)
-    asked = sessions.open(BY_NAME, request(made, 1, {"u": [7], "t": [1]}, {"t": [0], "none": [3]}, offset=9))
-    assert asked.request.topics == [("t", [FetchPartition(1, 9, 100)]), ("u", [FetchPartition(7, 9, 100)])]
+    session_id = make(sessions, 2)
+    context = sessions.open(BY_NAME, request(session_id, 1, {"u": [7], "t": [1]}, {"t": [0], "none": [3]}, offset=9))
+    assert context.request.topics == [("t", [FetchPartition(1, 9, 100)]), ("u", [FetchPartition(7, 9, 100)])]
     assert sessions.partitions == 2
-    asked = sessions.open(BY_NAME, request(made, 2, {}, {"t": [1], "u": [7]}))
-    assert (asked.session, len(sessions), sessions.partitions) == (None, 0, 0), "nothing is left: the session ends"
-    assert asked.request.topics == []
+    context = sessions.open(BY_NAME, request(session_id, 2, {}, {"t": [1], "u": [7]}))
+    assert (context.session, len(sessions), sessions.partitions) == (None, 0, 0), "nothing is left: the session ends"
+    assert context.request.topics == []
 
 
-def test_only_what_has_changed_is_told() -> None:
+def test_response_includes_only_changed_partitions() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
-    made = make(sessions, 2)
-    session = sessions.open(BY_NAME, request(made, 1)).session
+    session_id = make(sessions, 2)
+    session = sessions.open(BY_NAME, request(session_id, 1)).session
     assert session is not None
-    assert not session.update_sent("t", told())
-    assert session.update_sent("t", told(high=6))
-    assert not session.update_sent("t", told(high=6))
-    assert session.update_sent("t", told(high=6, start=1))
-    assert session.update_sent("t", told(high=6, start=1, length=10))
-    assert not session.update_sent("t", told(high=6, start=1))
+    assert not session.update_sent("t", entry())
+    assert session.update_sent("t", entry(high=6))
+    assert not session.update_sent("t", entry(high=6))
+    assert session.update_sent("t", entry(high=6, start=1))
+    assert session.update_sent("t", entry(high=6, start=1, length=10))
+    assert not session.update_sent("t", entry(high=6, start=1))
     broken = PartitionFetched(0, 3)
     assert [session.update_sent("t", broken) for _ in range(2)] == [True, True]
-    assert session.update_sent("t", told(high=6, start=1)), "told again after an error"
-    assert not session.update_sent("t", told(index=1))
+    assert session.update_sent("t", entry(high=6, start=1)), "sent again after an error"
+    assert not session.update_sent("t", entry(index=1))
 
 
-def test_who_got_records_comes_last() -> None:
+def test_partition_with_records_moves_to_the_end() -> None:
     sessions = FetchSessionCache(FakeClock(), 10, {})
-    made = make(sessions, 3)
-    session = sessions.open(BY_NAME, request(made, 1)).session
+    session_id = make(sessions, 3)
+    session = sessions.open(BY_NAME, request(session_id, 1)).session
     assert session is not None
-    session.update_sent("t", told(index=0, length=5))
+    session.update_sent("t", entry(index=0, length=5))
     assert [index for _, index in session.partitions] == [1, 2, 0]
 
 
-def test_nobody_goes_for_a_session_that_is_no_larger() -> None:
+def test_active_session_is_evicted_only_by_a_larger_one() -> None:
     clock = FakeClock()
     sessions = FetchSessionCache(clock, 2, {})
     first, second = make(sessions, 3), make(sessions, 5)
     assert make(sessions, 50) == 0, "both are young"
     for epoch in (1, 2):
         clock.advance(EVICT_AFTER_MS // 2 + 1)
-        for one in (first, second):
-            sessions.open(BY_NAME, request(one, epoch))
+        for each_id in (first, second):
+            sessions.open(BY_NAME, request(each_id, epoch))
     assert make(sessions, 3) == 0
     third = make(sessions, 4)
     assert third
@@ -149,7 +149,7 @@ def test_nobody_goes_for_a_session_that_is_no_larger() -> None:
     assert sessions.evicted == 1
 
 
-def test_a_session_that_nobody_uses_makes_room_for_any() -> None:
+def test_unused_session_is_evicted_by_any_other() -> None:
     clock = FakeClock()
     sessions = FetchSessionCache(clock, 1, {})
     first = make(sessions, 9)
@@ -160,7 +160,7 @@ def test_a_session_that_nobody_uses_makes_room_for_any() -> None:
     assert sessions.open(BY_NAME, request(first, 1)).error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
 
 
-def test_followers_take_the_place_of_consumers_and_not_the_other_way_round() -> None:
+def test_follower_evicts_a_consumer_session_but_not_the_reverse() -> None:
     clock = FakeClock()
     sessions = FetchSessionCache(clock, 1, {})
     make(sessions, 9)
@@ -175,18 +175,18 @@ def test_followers_take_the_place_of_consumers_and_not_the_other_way_round() -> 
     assert make(sessions, 2, replica=3)
 
 
-def test_what_a_full_request_forgets_was_not_there() -> None:
+def test_forgotten_partitions_of_a_full_request_are_ignored() -> None:
     sessions = FetchSessionCache(FakeClock(), 1, {})
-    asked = request(wanted={"t": [0, 1]}, forgotten={"t": [1]})
-    made = sessions.create(BY_NAME, asked, {("t", n): told(index=n) for n in range(2)})
-    assert sessions.open(BY_NAME, request(made, 1)).request.topics == asked.topics
+    context = request(wanted={"t": [0, 1]}, forgotten={"t": [1]})
+    session_id = sessions.create(BY_NAME, context, {("t", n): entry(index=n) for n in range(2)})
+    assert sessions.open(BY_NAME, request(session_id, 1)).request.topics == context.topics
 
 
-def test_without_slots_there_are_no_sessions() -> None:
+def test_zero_slots_disable_sessions() -> None:
     assert make(FetchSessionCache(FakeClock(), 0, {})) == 0
 
 
-def test_partitions_of_all_sessions_are_bounded() -> None:
+def test_total_cached_partitions_are_bounded() -> None:
     sessions = FetchSessionCache(FakeClock(), 100, {}, max_partitions=10)
     assert make(sessions, 11) == 0
     first, second = make(sessions, 6), make(sessions, 4)
@@ -194,29 +194,31 @@ def test_partitions_of_all_sessions_are_bounded() -> None:
     assert second
     assert make(sessions, 1) == 0
     grown = sessions.open(BY_NAME, request(second, 1, {"u": [0]}))
-    assert grown.error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND, "it comes back with everything, and gets no session"
+    assert grown.error == ErrorCode.FETCH_SESSION_ID_NOT_FOUND, (
+        "the client must send a full request, and gets no session"
+    )
     assert sessions.partitions == 6
     assert make(sessions, 5) == 0
 
 
-def test_counts_hold_whatever_comes() -> None:
-    dice, clock = random.Random(3), FakeClock()
+def test_cache_invariants_hold_under_random_requests() -> None:
+    rng, clock = random.Random(3), FakeClock()
     sessions = FetchSessionCache(clock, 5, {}, max_partitions=40)
     known: list[int] = []
     for _ in range(3000):
-        clock.advance(dice.randrange(30_000))
-        if not known or dice.random() < 0.3:
-            made = make(sessions, dice.randint(0, 12), replica=dice.choice([None, None, 1]))
-            known = [*known, made][-8:]
-        wanted = {dice.choice("tu"): [dice.randrange(20)]} if dice.random() < 0.5 else {}
-        forgotten = {"t": [dice.randrange(12)]} if dice.random() < 0.5 else {}
-        session_id = dice.choice(known)
+        clock.advance(rng.randrange(30_000))
+        if not known or rng.random() < 0.3:
+            created = make(sessions, rng.randint(0, 12), replica=rng.choice([None, None, 1]))
+            known = [*known, created][-8:]
+        wanted = {rng.choice("tu"): [rng.randrange(20)]} if rng.random() < 0.5 else {}
+        forgotten = {"t": [rng.randrange(12)]} if rng.random() < 0.5 else {}
+        session_id = rng.choice(known)
         live = sessions._sessions.get(session_id)
-        epoch = live.epoch if live is not None and dice.random() < 0.9 else dice.choice([-1, 0, 1, 2])
+        epoch = live.epoch if live is not None and rng.random() < 0.9 else rng.choice([-1, 0, 1, 2])
         sessions.open(BY_NAME, request(session_id, epoch, wanted, forgotten))
         assert len(sessions) <= 5
-        assert sessions.partitions == sum(len(one.partitions) for one in sessions._sessions.values()) <= 40
-        used = [one.used_ms for one in sessions._sessions.values()]
+        assert sessions.partitions == sum(len(session.partitions) for session in sessions._sessions.values()) <= 40
+        used = [session.used_ms for session in sessions._sessions.values()]
         assert used == sorted(used)
 
 
@@ -224,7 +226,7 @@ def test_counts_hold_whatever_comes() -> None:
 
 
 class Consumer:
-    """Speaks of topics by id, in sessions, as Java's does."""
+    """Uses topic ids and fetch sessions, like the Java consumer."""
 
     def __init__(self, client: Client, topic_id: Any) -> None:
         self._client, self._id = client, topic_id
@@ -235,7 +237,7 @@ class Consumer:
             {"partition": n, "fetch_offset": offset, "partition_max_bytes": 1 << 20, "current_leader_epoch": -1}
             for n, offset in wanted.items()
         ]
-        asked = {
+        context = {
             "max_wait": 0,
             "min_bytes": 1,
             "max_bytes": 1 << 20,
@@ -246,7 +248,7 @@ class Consumer:
             "forgotten_topics_data": [{"topic_id": self._id, "partitions": forgotten}] if forgotten else [],
             **fields,
         }
-        got = self._client.call(1, 17, **asked)
+        got = self._client.call(1, 17, **context)
         if not got.error_code:
             self.session, self.epoch = got.session_id, self.epoch + 1
         return got
@@ -266,7 +268,7 @@ def topic_id(client: Client, name: str) -> Any:
     return client.call(3, 12, topics=[{"name": name, "topic_id": None}]).topics[0].topic_id
 
 
-def test_a_session_over_the_socket(broker: Running, client: Client) -> None:
+def test_incremental_fetch_over_a_socket(broker: Running, client: Client) -> None:
     client.create("t", 3)
     consumer = Consumer(client, topic_id(client, "t"))
     assert consumer.read({0: 0, 1: 0, 2: 0}) == {n: (0, 0, 0) for n in range(3)}
@@ -275,7 +277,7 @@ def test_a_session_over_the_socket(broker: Running, client: Client) -> None:
     client.produce("t", batch(3), 1)
     size = len(batch(3))
     assert consumer.read({}) == {1: (0, 3, size)}
-    assert consumer.read({}) == {1: (0, 3, size)}, "it has not moved on"
+    assert consumer.read({}) == {1: (0, 3, size)}, "the client has not advanced its offset"
     assert consumer.read({1: 3}) == {}
     client.produce("t", batch(2), 2)
     assert consumer.read({}, forgotten=[2]) == {}
@@ -293,8 +295,8 @@ def test_a_session_over_the_socket(broker: Running, client: Client) -> None:
     assert consumer.fetch({}).error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
 
 
-def test_one_partition_read_to_its_end_in_a_session(broker: Running, client: Client) -> None:
-    """The short way and the usual one take turns."""
+def test_single_partition_session_reads_to_the_log_end(broker: Running, client: Client) -> None:
+    """This alternates between the fast path and the normal path."""
     client.create("t")
     for _ in range(30):
         client.produce("t", batch(3))
@@ -310,22 +312,22 @@ def test_one_partition_read_to_its_end_in_a_session(broker: Running, client: Cli
     assert consumer.epoch == 17
 
 
-def test_topics_that_are_not_there_or_are_others_now(broker: Running, client: Client) -> None:
+def test_session_errors_for_deleted_and_recreated_topics(broker: Running, client: Client) -> None:
     client.create("t")
     known = topic_id(client, "t")
-    consumer, stranger = Consumer(client, known), Consumer(client, known)
+    consumer, latecomer = Consumer(client, known), Consumer(client, known)
     assert consumer.read({0: 0}) == {0: (0, 0, 0)}
     client.call(20, 6, topics=[{"name": "t", "topic_id": None}], timeout=5000)
     assert consumer.read({}) == {0: (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1, 0)}
-    assert stranger.read({0: 0}) == {0: (ErrorCode.UNKNOWN_TOPIC_ID, -1, 0)}
+    assert latecomer.read({0: 0}) == {0: (ErrorCode.UNKNOWN_TOPIC_ID, -1, 0)}
     client.create("t")
     assert consumer.read({}) == {0: (ErrorCode.INCONSISTENT_TOPIC_ID, -1, 0)}
-    assert consumer.read({}) == {0: (ErrorCode.INCONSISTENT_TOPIC_ID, -1, 0)}, "said each time"
-    assert stranger.read({}) == {0: (ErrorCode.UNKNOWN_TOPIC_ID, -1, 0)}
+    assert consumer.read({}) == {0: (ErrorCode.INCONSISTENT_TOPIC_ID, -1, 0)}, "repeated in every response"
+    assert latecomer.read({}) == {0: (ErrorCode.UNKNOWN_TOPIC_ID, -1, 0)}
     assert Consumer(client, topic_id(client, "t")).read({0: 0}) == {0: (0, 0, 0)}
 
 
-def test_records_by_topic_id(broker: Running, client: Client) -> None:
+def test_produce_by_topic_id(broker: Running, client: Client) -> None:
     client.create("t")
     known = topic_id(client, "t")
 
@@ -342,9 +344,9 @@ def test_records_by_topic_id(broker: Running, client: Client) -> None:
     answer = produce(known)
     assert answer.topic_id == known
     assert answer.partition_responses[0].error_code == ErrorCode.UNKNOWN_TOPIC_ID
-    assert broker.log("t").log_end == 0, "the topic of the same name is another one"
+    assert broker.log("t").log_end == 0, "the new topic has another id"
     assert produce(topic_id(client, "t")).partition_responses[0].base_offset == 0
 
 
-def test_the_bound_of_partitions_is_no_more_than_is_said() -> None:
+def test_session_cache_limit_fits_in_25_mb() -> None:
     assert sessions.MAX_CACHED_PARTITIONS * 500 <= 25_000_000

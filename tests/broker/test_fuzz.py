@@ -1,6 +1,6 @@
-"""Hostile streams against the whole dispatch: recorded requests that are cut, merged, mutated, nested, or mere noise.
+"""Fuzzes the dispatcher with truncated, merged, mutated and nested recorded requests, and with noise.
 
-No crash, no hang, bounded memory; every connection that the broker ends has its reason in the log.
+The broker must not crash, hang or use unbounded memory, and must log a reason for each connection that it closes.
 """
 
 import asyncio
@@ -21,21 +21,21 @@ from wire import fuzzing
 FRAMES_IN_CI: Final = 100_000
 FRAMES_BY_MAKE_FUZZ: Final = 1_000_000
 AT_A_TIME: Final = 16
-PATIENCE_S: Final = 2.0
+TIMEOUT_S: Final = 2.0
 MIB: Final = 1024 * 1024
 MEMORY: Final = 192 * MIB
-_LYING: Final = [-(2**31), -1, 0, 1, 3, 7, 2**20, 100 * MIB, 100 * MIB + 1, 2**31 - 1]
+_BAD_LENGTHS: Final = [-(2**31), -1, 0, 1, 3, 7, 2**20, 100 * MIB, 100 * MIB + 1, 2**31 - 1]
 
 
-class Dice(random.Random):
-    """Streams of hostile requests, the same for the same seed."""
+class StreamGenerator(random.Random):
+    """Generates malformed request streams, deterministically for a seed."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self._seeds = fuzzing.seeds()
 
     def stream(self) -> tuple[bytes, int]:
-        """What one connection sends, and how many frames that are meant to be."""
+        """Return the bytes for one connection and the intended number of frames."""
         count = self.choice((1, 1, 2, 4, 8))
         return b"".join(self.framed() for _ in range(count)), count
 
@@ -43,7 +43,7 @@ class Dice(random.Random):
         raw = fuzzing.hostile(self._seeds, self)
         match self.randrange(12):
             case 0:
-                return self.choice(_LYING).to_bytes(4, "big", signed=True) + raw
+                return self.choice(_BAD_LENGTHS).to_bytes(4, "big", signed=True) + raw
             case 1:
                 return max(len(raw) + self.randint(-9, 9), 0).to_bytes(4, "big") + raw
             case 2:
@@ -59,12 +59,12 @@ class Dice(random.Random):
 
 
 class Attack:
-    """Some connections at a time, each with a stream of its own; counts what became of them."""
+    """Sends streams on several concurrent connections, and counts how they end."""
 
     def __init__(self, at: tuple[str, int], frames: int, seed: int) -> None:
         self._at = at
         self._left = frames
-        self._dice = Dice(seed)
+        self._generator = StreamGenerator(seed)
         self.ended_by_us = self.ended_by_broker = self.still_waiting = 0
 
     async def run(self) -> None:
@@ -74,11 +74,11 @@ class Attack:
 
     async def _attack(self) -> None:
         while self._left > 0:
-            stream, count = self._dice.stream()
+            stream, count = self._generator.stream()
             self._left -= count
-            await self._one(list(self._dice.pieces(stream)))
+            await self._send_stream(list(self._generator.pieces(stream)))
 
-    async def _one(self, pieces: list[bytes]) -> None:
+    async def _send_stream(self, pieces: list[bytes]) -> None:
         reader, writer = await asyncio.open_connection(*self._at)
         with closing(writer):
             try:
@@ -89,12 +89,12 @@ class Attack:
                     self.ended_by_broker += 1
                     return
                 writer.write_eof()
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     while await reader.read(MIB):
                         pass
                 self.ended_by_us += 1
             except TimeoutError:
-                self.still_waiting += 1  # A request behind one that waits: nobody looks at the end of the stream yet.
+                self.still_waiting += 1  # A request is pending, so the end of the stream has not been read yet.
             except OSError:
                 self.ended_by_broker += 1
             finally:
@@ -110,7 +110,7 @@ def fuzz(started: Running, frames: int, seed: int, log: pytest.LogCaptureFixture
         assert honest.create("honest").error_code == 0
         before = rss_bytes()
         attack = Attack(started.address, frames, seed)
-        asyncio.run(attack.run(), debug=False)  # or each of its futures notes a stack, under -X dev
+        asyncio.run(attack.run(), debug=False)  # With -X dev, every future would record a stack trace.
         assert honest.produce("honest", batch()).error_code == 0
         assert honest.fetch("honest", 0).records
         assert honest.call(9, 7, group_id="honest", topics=None, require_stable=False).error_code == 0
@@ -125,7 +125,7 @@ def fuzz(started: Running, frames: int, seed: int, log: pytest.LogCaptureFixture
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_hostile_streams_harm_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_streams_do_not_affect_other_clients(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "tierd.broker")
     with running(tmp_path) as started:
         fuzz(started, FRAMES_IN_CI, 20261130, caplog)
@@ -134,7 +134,7 @@ def test_hostile_streams_harm_nobody(tmp_path: Path, caplog: pytest.LogCaptureFi
 @pytest.mark.full
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("seed", range(20))
-def test_many_more_of_them(tmp_path: Path, caplog: pytest.LogCaptureFixture, seed: int) -> None:
+def test_malformed_streams_long_run(tmp_path: Path, caplog: pytest.LogCaptureFixture, seed: int) -> None:
     caplog.set_level(logging.INFO, "tierd.broker")
     with running(tmp_path) as started:
         fuzz(started, FRAMES_BY_MAKE_FUZZ // 20, seed, caplog)

@@ -1,4 +1,4 @@
-"""What a real Kafka answered to the same requests and over the same files (tests/golden/PROVENANCE.md)."""
+"""Compares responses with those recorded from a real Kafka (tests/golden/PROVENANCE.md)."""
 
 import json
 import shutil
@@ -16,19 +16,19 @@ from kit.answers import check
 from kit.golden import golden
 from tierd.wire.errors import ErrorCode
 
-OUR_OWN = {
+DEVIATIONS = {
     "null records": ErrorCode.INVALID_RECORD,
     "unknown codec 7": ErrorCode.INVALID_RECORD,
     "gzip claimed, plain payload": ErrorCode.INVALID_RECORD,
     "records garbage": ErrorCode.INVALID_RECORD,
 }
-"""Kafka never answers the first and says UNKNOWN_SERVER_ERROR to the others."""
+"""Kafka does not respond to the first, and returns UNKNOWN_SERVER_ERROR for the others."""
 ACCEPTED_UNLESS_FULL = {"gzip claimed, plain payload", "records garbage"}
 _RECORDED_ID = 0x177A
 _HEADER = 61
 
 
-def test_answers_over_kafkas_own_files(tmp_path: Path) -> None:
+def test_responses_over_kafkas_files_match_the_recording(tmp_path: Path) -> None:
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     with running(tmp_path) as broker:
         host, port = broker.address
@@ -36,7 +36,7 @@ def test_answers_over_kafkas_own_files(tmp_path: Path) -> None:
         assert report.agreed == report.asked, report
 
 
-def test_a_marker_that_is_still_local_aborts_records_that_are_only_in_the_bucket(tmp_path: Path) -> None:
+def test_local_abort_marker_applies_to_remote_records(tmp_path: Path) -> None:
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     with running(tmp_path, FileTier(tmp_path / "bucket")) as broker:
         broker.give_to_tier("txn", 15)  # the transaction that began at 1 is aborted at 16
@@ -46,13 +46,13 @@ def test_a_marker_that_is_still_local_aborts_records_that_are_only_in_the_bucket
         assert [(aborted.producer_id, aborted.first_offset) for aborted in got.aborted_transactions] == [(15, 1)]
 
 
-def test_aborts_that_cannot_be_read_are_the_error_of_their_partition_alone(tmp_path: Path) -> None:
+def test_unreadable_transaction_index_fails_only_its_partition(tmp_path: Path) -> None:
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     with running(tmp_path, FileTier(tmp_path / "bucket")) as broker:
         broker.give_to_tier("txn", 15)
         for index in (tmp_path / "data" / "txn-0").glob("*.txnindex"):
             index.write_bytes(b"torn")
-            with index.with_suffix(".log").open("r+b") as segment:  # else the index could be made again from it
+            with index.with_suffix(".log").open("r+b") as segment:  # Otherwise the index could be rebuilt.
                 segment.seek(16)
                 segment.write(b"\xff")
         with Client(broker.address) as client:
@@ -60,7 +60,7 @@ def test_aborts_that_cannot_be_read_are_the_error_of_their_partition_alone(tmp_p
             client.produce("other", batch())
             wanted = [("txn", 0, 0, 1 << 20), ("other", 0, 0, 1 << 20)]
             broken, other = client.fetch_many(wanted, isolation_level=1)
-            while not broken.error_code:  # a thread still tries to repair it
+            while not broken.error_code:  # The repair is still running.
                 assert not broken.records
                 broken, other = client.fetch_many(wanted, isolation_level=1)
         assert (broken.error_code, broken.records or b"") == (ErrorCode.KAFKA_STORAGE_ERROR, b"")
@@ -72,7 +72,7 @@ def cases() -> list[dict[str, Any]]:
 
 
 def with_producer_id(records: bytes, producer_id: int) -> bytes:
-    """The recorded batches under an id of this broker, with new CRCs."""
+    """Return the recorded batches with this broker's producer id and new CRCs."""
     raw, at = bytearray(records), 0
     while at + _HEADER <= len(raw):
         stop = at + 12 + int.from_bytes(raw[at + 8 : at + 12], "big")
@@ -98,7 +98,7 @@ def records_of(case: dict[str, Any], producer_id: int) -> bytes | None:
 
 
 @pytest.mark.parametrize("validate", ["full", "batch"])
-def test_every_recorded_produce_case(tmp_path: Path, validate: str) -> None:
+def test_recorded_produce_cases_match_kafka(tmp_path: Path, validate: str) -> None:
     differ = []
     overrides = {"tierd.validate.records": validate}
     with running(tmp_path, set_overrides=overrides) as broker, Client(broker.address) as client:
@@ -129,10 +129,10 @@ def _compared(case: dict[str, Any], answer: Any, validate: str) -> tuple[object,
     errors = [[error.batch_index, error.batch_index_error_message] for error in getattr(answer, "record_errors", ())]
     if validate == "batch":
         # Offsets run ahead by the two batches that only `full` refuses.
-        want = 0 if name in ACCEPTED_UNLESS_FULL else OUR_OWN.get(name, case.get("error"))
+        want = 0 if name in ACCEPTED_UNLESS_FULL else DEVIATIONS.get(name, case.get("error"))
         return answer.error_code, want
-    if name in OUR_OWN:
-        return (answer.error_code, answer.base_offset), (OUR_OWN[name], -1)
+    if name in DEVIATIONS:
+        return (answer.error_code, answer.base_offset), (DEVIATIONS[name], -1)
     numbers = [index for index, _ in case["record_errors"]]
     if name == "future timestamp":
         return (answer.error_code, [index for index, _ in errors]), (case["error"], numbers)

@@ -1,4 +1,4 @@
-"""Flushes, rolls, checkpoints and retention beside the clients; what the tierer is told and may ask; status."""
+"""Flushes, rolls, checkpoints and retention; calls to and from the tierer; status."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,12 +19,12 @@ from tierd.storage.view import PartitionView, SegmentView
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 HOUR_MS = 3_600_000
-NOWHERE = PartitionId(Uuid(b"0123456789abcdef"), 0)
+UNKNOWN_PARTITION = PartitionId(Uuid(b"0123456789abcdef"), 0)
 
 
 @pytest.fixture(autouse=True)
-def by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is done but in `step`."""
+def manual_housekeeping(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Housekeeping runs only when a test calls `step`."""
     monkeypatch.setattr(housekeeping, "BUSY_TICK_S", 3600.0)
     monkeypatch.setattr(housekeeping, "IDLE_TICK_S", 3600.0)
 
@@ -62,7 +62,7 @@ def fill(broker: Running, topic: str = "t", batches: int = 20, **config: str) ->
             assert client.produce(topic, batch(t0=T0 + n)).error_code == 0
 
 
-def test_closed_segments_become_durable_and_are_shown_to_the_tierer(tiered: Running, tier: FileTier) -> None:
+def test_closed_segments_are_flushed_and_reported_to_the_tierer(tiered: Running, tier: FileTier) -> None:
     fill(tiered)
     step(tiered)
     log = tiered.log("t")
@@ -72,7 +72,7 @@ def test_closed_segments_become_durable_and_are_shown_to_the_tierer(tiered: Runn
     assert view.active_append_ms is not None
 
 
-def test_what_was_closed_since_the_last_tick_can_be_shown_at_once(tiered: Running, tier: FileTier) -> None:
+def test_catch_up_reports_closed_segments_immediately(tiered: Running, tier: FileTier) -> None:
     fill(tiered)
     fill(tiered, "local", remote_storage_enable="false")
     tiered.run(tiered.broker.housekeeping.catch_up())
@@ -80,7 +80,7 @@ def test_what_was_closed_since_the_last_tick_can_be_shown_at_once(tiered: Runnin
     assert tier.views[-1].recovery_point == tier.views[-1].active_base > 0
 
 
-def test_the_tierer_hears_when_an_empty_active_segment_fills(tiered: Running, tier: FileTier) -> None:
+def test_first_append_to_an_empty_segment_is_reported(tiered: Running, tier: FileTier) -> None:
     fill(tiered, batches=0)
     step(tiered)
     assert tier.views[-1].active_append_ms is None
@@ -88,13 +88,13 @@ def test_the_tierer_hears_when_an_empty_active_segment_fills(tiered: Running, ti
         client.produce("t", batch())
         step(tiered)
         assert tier.views[-1].active_append_ms is not None
-        told = len(tier.views)
+        reports = len(tier.views)
         client.produce("t", batch())
         step(tiered)
-        assert len(tier.views) == told, "not per append"
+        assert len(tier.views) == reports, "not per append"
 
 
-def test_roll_closes_only_tiered_segments_that_are_not_empty(tiered: Running, tier: FileTier) -> None:
+def test_roll_closes_only_non_empty_tiered_segments(tiered: Running, tier: FileTier) -> None:
     fill(tiered, "a", batches=1)
     fill(tiered, "b", batches=0)
     fill(tiered, "local", batches=1, remote_storage_enable="false")
@@ -103,9 +103,7 @@ def test_roll_closes_only_tiered_segments_that_are_not_empty(tiered: Running, ti
     assert tiered.run(tiered.broker.housekeeping.roll()) == 0
 
 
-def test_an_old_active_segment_is_rolled_unless_an_older_one_waits(
-    tiered: Running, tier: FileTier, clock: FakeClock
-) -> None:
+def test_archive_age_roll_waits_for_pending_uploads(tiered: Running, tier: FileTier, clock: FakeClock) -> None:
     fill(tiered, batches=1)
     part = tiered.partitions.get("t", 0)
     assert part is not None
@@ -120,7 +118,7 @@ def test_an_old_active_segment_is_rolled_unless_an_older_one_waits(
         client.produce("t", batch())
     clock.advance(HOUR_MS + 10_000)
     step(tiered)
-    assert len(tiered.call(part.log.closed)) == 1, "the first closed one still waits"
+    assert len(tiered.call(part.log.closed)) == 1, "the first closed segment is not uploaded yet"
     tiered.local.remote_changed(_copied(part.id, 0, 3))
     clock.advance(10_000)
     step(tiered)
@@ -139,7 +137,7 @@ def test_segments_roll_by_wall_time_without_appends(plain: Running, clock: FakeC
     assert len(plain.call(plain.log("t").closed)) == 1
 
 
-def test_silent_producers_are_forgotten_unless_their_transaction_is_open(plain: Running, clock: FakeClock) -> None:
+def test_idle_producers_expire_unless_in_a_transaction(plain: Running, clock: FakeClock) -> None:
     with Client(plain.address) as client:
         assert client.create("t").error_code == 0
         begun = client.call(22, 4, transactional_id="x", transaction_timeout=60_000)
@@ -150,9 +148,9 @@ def test_silent_producers_are_forgotten_unless_their_transaction_is_open(plain: 
         for advance_ms, left in ((0, ids), (24 * HOUR_MS - 1, ids), (HOUR_MS, ids[:1])):
             clock.advance(advance_ms)
             step(plain)
-            asked = [{"name": "t", "partition_indexes": [0]}]
-            told = client.call(61, 0, topics=asked).topics[0].partitions[0].active_producers
-            assert [found.producer_id for found in told] == left
+            request = [{"name": "t", "partition_indexes": [0]}]
+            producers = client.call(61, 0, topics=request).topics[0].partitions[0].active_producers
+            assert [found.producer_id for found in producers] == left
 
 
 def test_flush_ms_moves_the_recovery_point_without_a_roll(plain: Running, clock: FakeClock) -> None:
@@ -164,7 +162,7 @@ def test_flush_ms_moves_the_recovery_point_without_a_roll(plain: Running, clock:
     assert plain.log("t").recovery_point == 3
 
 
-def test_checkpoints_are_written_at_their_cadence(plain: Running, clock: FakeClock, tmp_path: Path) -> None:
+def test_high_watermarks_are_checkpointed_every_5_s(plain: Running, clock: FakeClock, tmp_path: Path) -> None:
     clock.advance(100_000)
     fill(plain)
     step(plain)
@@ -179,9 +177,7 @@ def test_checkpoints_are_written_at_their_cadence(plain: Running, clock: FakeClo
     assert "t 0 63" in (tmp_path / "data" / "replication-offset-checkpoint").read_text()
 
 
-def test_recovery_points_and_log_starts_are_written_less_often(
-    plain: Running, clock: FakeClock, tmp_path: Path
-) -> None:
+def test_recovery_points_are_checkpointed_every_60_s(plain: Running, clock: FakeClock, tmp_path: Path) -> None:
     def rows(name: str) -> list[str]:
         return (tmp_path / "data" / f"{name}-offset-checkpoint").read_text().splitlines()[2:]
 
@@ -204,7 +200,7 @@ def test_recovery_points_and_log_starts_are_written_less_often(
     assert rows("recovery-point") == [f"t 0 {log.recovery_point}"]
     assert rows("log-start") == []
     plain.call(lambda: log.move_log_start(7))
-    assert rows("log-start") == ["t 0 7"], "what lies below may go at once"
+    assert rows("log-start") == ["t 0 7"], "written before the segments below are deleted"
 
 
 def test_retention_without_a_bucket(plain: Running, clock: FakeClock) -> None:
@@ -230,7 +226,7 @@ def test_retention_leaves_tiered_partitions_to_the_tierer(tiered: Running, clock
     assert tiered.log("local").log_start > 0
 
 
-def test_what_was_active_when_log_start_passed_it_goes_once_it_is_closed(plain: Running, clock: FakeClock) -> None:
+def test_segment_below_the_log_start_is_deleted_after_it_rolls(plain: Running, clock: FakeClock) -> None:
     with Client(plain.address) as client:
         client.create("t")
         client.produce("t", batch())
@@ -245,7 +241,7 @@ def test_what_was_active_when_log_start_passed_it_goes_once_it_is_closed(plain: 
         assert offsets_of(client.fetch("t", 3).records) == [3, 4, 5]
 
 
-# The pure rule.
+# The retention calculation.
 
 
 def view(
@@ -264,7 +260,7 @@ def view(
     )
     return PartitionView(
         name=TopicPartition("t", 0),
-        id=NOWHERE,
+        id=UNKNOWN_PARTITION,
         directory=Path("/nowhere"),
         settings=TopicSettings(**settings),  # type: ignore[arg-type]
         log_start=log_start,
@@ -298,11 +294,11 @@ def view(
         (view([], retention_bytes=0, retention_ms=0), 0),
     ],
 )
-def test_what_retention_releases(given: PartitionView, expected: int) -> None:
+def test_log_start_after_retention(given: PartitionView, expected: int) -> None:
     assert log_start_after_retention(given, 1_000_000) == expected
 
 
-# What the tierer may ask.
+# Calls from the tierer.
 
 
 def test_eviction_is_idempotent_and_bounded_by_what_is_flushed(tiered: Running) -> None:
@@ -315,11 +311,11 @@ def test_eviction_is_idempotent_and_bounded_by_what_is_flushed(tiered: Running) 
     for _ in range(2):
         assert tiered.run(tiered.local.evict(part.id, base)) == base
     assert part.log.log_start == 0
-    assert tiered.run(tiered.local.evict(NOWHERE, 7)) == 7
-    assert tiered.run(tiered.local.move_log_start(NOWHERE, 7)) == 7
+    assert tiered.run(tiered.local.evict(UNKNOWN_PARTITION, 7)) == 7
+    assert tiered.run(tiered.local.move_log_start(UNKNOWN_PARTITION, 7)) == 7
 
 
-def test_log_start_is_kept_over_an_eviction_and_a_restart(tmp_path: Path, tier: FileTier) -> None:
+def test_log_start_survives_eviction_and_restart(tmp_path: Path, tier: FileTier) -> None:
     with running(tmp_path, tier) as started:
         fill(started)
         started.give_to_tier("t", started.call(started.log("t").closed)[-1].base)
@@ -329,7 +325,7 @@ def test_log_start_is_kept_over_an_eviction_and_a_restart(tmp_path: Path, tier: 
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
 
 
-def test_a_lost_log_start_is_taken_from_the_bucket(tmp_path: Path, tier: FileTier) -> None:
+def test_lost_log_start_is_restored_from_the_bucket(tmp_path: Path, tier: FileTier) -> None:
     with running(tmp_path, tier) as started:
         fill(started)
         started.give_to_tier("t", started.call(started.log("t").closed)[-1].base)
@@ -340,7 +336,7 @@ def test_a_lost_log_start_is_taken_from_the_bucket(tmp_path: Path, tier: FileTie
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
 
 
-def test_a_later_log_start_of_the_bucket_wins(tmp_path: Path, tier: FileTier) -> None:
+def test_higher_log_start_in_the_bucket_wins(tmp_path: Path, tier: FileTier) -> None:
     with running(tmp_path, tier) as started:
         fill(started)
         started.give_to_tier("t", started.call(started.log("t").closed)[-1].base)

@@ -1,4 +1,4 @@
-"""Answers that show very much are made few at a time; those that clients ask for all the time are not held up."""
+"""Large responses are built a few at a time, while small Metadata requests are not limited."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -24,7 +24,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         yield broker
 
 
-def waits(broker: Running, key: ApiKey, version: int, **fields: Any) -> bool:
+def is_limited(broker: Running, key: ApiKey, version: int, **fields: Any) -> bool:
     frame = memoryview(request_frame(key, version, 1, **fields))[4:]
     header, position = parse_request_header(frame, Session())
     request = decode_control(key, version, frame[position:])
@@ -36,23 +36,23 @@ def named(*names: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("version", [0, 1, 9, 12, 13])
-def test_who_asks_for_many_partitions_waits_for_a_turn(broker: Running, version: int) -> None:
-    assert not waits(broker, ApiKey.METADATA, version, topics=named("small", "nowhere"))
-    assert waits(broker, ApiKey.METADATA, version, topics=named("small", "large"))
-    assert waits(broker, ApiKey.METADATA, version, topics=() if version == 0 else None)
+def test_only_metadata_for_many_partitions_is_limited(broker: Running, version: int) -> None:
+    assert not is_limited(broker, ApiKey.METADATA, version, topics=named("small", "nowhere"))
+    assert is_limited(broker, ApiKey.METADATA, version, topics=named("small", "large"))
+    assert is_limited(broker, ApiKey.METADATA, version, topics=() if version == 0 else None)
     if version > 0:
-        assert not waits(broker, ApiKey.METADATA, version, topics=())
+        assert not is_limited(broker, ApiKey.METADATA, version, topics=())
 
 
-def test_an_id_is_as_good_as_a_name(broker: Running) -> None:
+def test_topics_requested_by_id_are_counted_too(broker: Running) -> None:
     with Client(broker.address) as client:
         topics = {row.name: row.topic_id for row in client.call(ApiKey.METADATA, 12, topics=None).topics}
-    for name, much in (("small", False), ("large", True)):
-        asked = [{"name": None, "topic_id": topics[name]}]
-        assert waits(broker, ApiKey.METADATA, 12, topics=asked) is much
+    for name, limited in (("small", False), ("large", True)):
+        request = [{"name": None, "topic_id": topics[name]}]
+        assert is_limited(broker, ApiKey.METADATA, 12, topics=request) is limited
 
 
-def test_all_are_answered(broker: Running) -> None:
+def test_all_concurrent_large_requests_complete(broker: Running) -> None:
     clients = [Client(broker.address) for _ in range(CLIENTS)]
     for client in clients:
         client.send(ApiKey.METADATA, 12, topics=None, allow_auto_topic_creation=False)

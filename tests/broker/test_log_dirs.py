@@ -10,7 +10,7 @@ from broker.running import Running, running
 from tierd.wire.api_versions import ApiKey
 
 
-def shown_bytes(client: Client) -> int:
+def described_bytes(client: Client) -> int:
     (directory,) = client.call(ApiKey.DESCRIBE_LOG_DIRS, 4, topics=[{"topic": "x", "partitions": (0,)}]).results
     size: int = directory.topics[0].partitions[0].partition_size
     return size
@@ -21,15 +21,15 @@ def local_bytes(broker: Running) -> int:
 
 
 @pytest.mark.parametrize("with_remote", [False, True])
-def test_what_lies_in_the_bucket_is_added_when_asked_for(tmp_path: Path, with_remote: bool) -> None:
+def test_size_includes_remote_bytes_if_configured(tmp_path: Path, with_remote: bool) -> None:
     tier = FileTier(tmp_path / "bucket")
     with running(tmp_path, tier, log_dirs_with_remote=with_remote) as broker, Client(broker.address) as client:
         client.create("x")
         client.produce("x", batch(10, size=1000))
         assert broker.run(broker.broker.housekeeping.roll()) == 1
         client.produce("x", batch(1, size=10))
-        whole = local_bytes(broker)
-        assert shown_bytes(client) == whole
+        total_bytes = local_bytes(broker)
+        assert described_bytes(client) == total_bytes
         broker.give_to_tier("x", 10)
         assert local_bytes(broker) < 1000
-        assert shown_bytes(client) == (whole if with_remote else local_bytes(broker))
+        assert described_bytes(client) == (total_bytes if with_remote else local_bytes(broker))

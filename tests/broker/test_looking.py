@@ -1,4 +1,4 @@
-"""Batches of very many records: others are answered meanwhile, and they are appended as they came. Real sockets."""
+"""Validation of batches with very many records: other clients are served meanwhile, and append order is kept."""
 
 import asyncio
 import os
@@ -36,28 +36,28 @@ CASES: list[tuple[dict[str, str], int, ErrorCode]] = [
 ]
 
 
-class Held:
-    """Looks only when it may, and in this process."""
+class BlockingValidator:
+    """A validator that blocks until it is released."""
 
     def __init__(self) -> None:
-        self.may = asyncio.Event()
-        self.looked = 0
+        self.released = asyncio.Event()
+        self.validations = 0
         self.error: Exception | None = None
 
     async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
-        self.looked += 1
-        await self.may.wait()
+        self.validations += 1
+        await self.released.wait()
         if self.error is not None:
             raise self.error
         return validate_batch_bytes(batch, look)
 
     async def close(self) -> None:
-        self.may.set()
+        self.released.set()
 
 
 @pytest.fixture(scope="module")
 def many() -> dict[int, bytes]:
-    """A batch of MANY tiny records by their time, the last a millisecond later; far below a MiB when compressed."""
+    """A batch of MANY tiny records for each timestamp; the last is 1 ms later. It compresses to well below 1 MiB."""
     return {
         t0: bytes(encode_batch([Record(n, t0 + (n == MANY - 1), b"k", b"") for n in range(MANY)], codec=Codec.ZSTD))
         for t0 in (T0, FUTURE)
@@ -65,15 +65,15 @@ def many() -> dict[int, bytes]:
 
 
 @pytest.fixture
-def held() -> Held:
-    return Held()
+def validator() -> BlockingValidator:
+    return BlockingValidator()
 
 
 @pytest.fixture
-def broker(tmp_path: Path, held: Held) -> Iterator[Running]:
-    with running(tmp_path, looker=held) as started:
+def broker(tmp_path: Path, validator: BlockingValidator) -> Iterator[Running]:
+    with running(tmp_path, looker=validator) as started:
         yield started
-        started.call(held.may.set)
+        started.call(validator.released.set)
 
 
 def send_produce(client: Client, topic: str, records: bytes, **fields: Any) -> None:
@@ -85,9 +85,9 @@ def produced(client: Client) -> Any:
     return client.answer(0, 9).responses[0].partition_responses[0]
 
 
-def wait_until_asked(broker: Running, held: Held, times: int = 1) -> None:
+def wait_for_validation(broker: Running, validator: BlockingValidator, times: int = 1) -> None:
     async def asked() -> None:
-        while held.looked < times:
+        while validator.validations < times:
             await asyncio.sleep(0)
 
     broker.run(asked())
@@ -97,97 +97,99 @@ def keyless(count: int) -> bytes:
     return bytes(encode_batch([Record(n, T0, b"k" if n else None, b"v") for n in range(count)]))
 
 
-def see_that_others_are_answered(other: Client, one: Client) -> None:
-    """Until *one*, who has asked for very much, has its answer: *other* waits for a part of that time at most."""
-    begun, slowest, asked = time.monotonic(), 0.0, 0
-    while not one.has_answer():
+def assert_others_are_served(other: Client, first: Client) -> None:
+    """While *first* waits for a slow response, no request of *other* may take more than half of that time."""
+    started, slowest, requests = time.monotonic(), 0.0, 0
+    while not first.has_answer():
         at = time.monotonic()
         other.call(int(ApiKey.API_VERSIONS), 3, client_software_name="t", client_software_version="1")
-        slowest, asked = max(slowest, time.monotonic() - at), asked + 1
-    assert asked > 4
-    assert slowest < (time.monotonic() - begun) / 2
+        slowest, requests = max(slowest, time.monotonic() - at), requests + 1
+    assert requests > 4
+    assert slowest < (time.monotonic() - started) / 2
 
 
 @pytest.mark.parametrize(("config", "t0", "error"), CASES, ids=["future", "full", "compacted"])
-def test_others_are_answered_while_very_many_records_are_looked_at(
+def test_other_clients_are_served_during_a_long_validation(
     tmp_path: Path, many: dict[int, bytes], config: dict[str, str], t0: int, error: ErrorCode
 ) -> None:
     link = WorkerClient(SystemClock())
-    with running(tmp_path, looker=link) as broker, Client(broker.address) as one, Client(broker.address) as other:
-        one.create("t", **config)
-        one.produce("t", batch(MAX_INLINE_RECORDS + 1))  # starts the worker
+    with running(tmp_path, looker=link) as broker, Client(broker.address) as first, Client(broker.address) as other:
+        first.create("t", **config)
+        first.produce("t", batch(MAX_INLINE_RECORDS + 1))  # starts the worker
         end = broker.call(lambda: broker.log("t").log_end)
-        send_produce(one, "t", many[t0])
-        see_that_others_are_answered(other, one)
-        answer = produced(one)
+        send_produce(first, "t", many[t0])
+        assert_others_are_served(other, first)
+        answer = produced(first)
         assert answer.error_code == error
         assert answer.base_offset == (end if error is ErrorCode.NONE else -1)
         assert link.starts == 1
 
 
-def test_others_are_answered_while_a_time_is_looked_up_among_very_many(
+def test_other_clients_are_served_during_a_long_timestamp_lookup(
     tmp_path: Path, many: dict[int, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tierd.broker.fetch.list_offsets.REMOTE_WAIT_S", 120.0)  # however slow the machine is
-    with running(tmp_path) as broker, Client(broker.address) as one, Client(broker.address) as other:
-        one.create("t")
-        assert one.produce("t", many[T0]).base_offset == 0
+    with running(tmp_path) as broker, Client(broker.address) as first, Client(broker.address) as other:
+        first.create("t")
+        assert first.produce("t", many[T0]).base_offset == 0
         for timestamp in (T0 + 1, -3):
             row = {"partition_index": 0, "timestamp": timestamp, "current_leader_epoch": -1}
-            one.send(int(ApiKey.LIST_OFFSETS), 8, replica_id=-1, topics=[{"name": "t", "partitions": [row]}])
-            see_that_others_are_answered(other, one)
-            found = one.answer(int(ApiKey.LIST_OFFSETS), 8).topics[0].partitions[0]
+            first.send(int(ApiKey.LIST_OFFSETS), 8, replica_id=-1, topics=[{"name": "t", "partitions": [row]}])
+            assert_others_are_served(other, first)
+            found = first.answer(int(ApiKey.LIST_OFFSETS), 8).topics[0].partitions[0]
             assert (found.offset, found.timestamp) == (MANY - 1, T0 + 1)
 
 
-def test_a_partition_takes_batches_in_the_order_in_which_they_came(broker: Running, held: Held) -> None:
-    with Client(broker.address) as one, Client(broker.address) as two, Client(broker.address) as three:
-        one.create("t", 2, cleanup_policy="compact")
-        send_produce(one, "t", batch(MAX_INLINE_RECORDS + 1))
-        wait_until_asked(broker, held)
-        send_produce(two, "t", batch(1))
-        assert three.produce("t", batch(1), partition=1).base_offset == 0  # another partition waits for nobody
+def test_batches_are_appended_in_arrival_order(broker: Running, validator: BlockingValidator) -> None:
+    with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as third:
+        first.create("t", 2, cleanup_policy="compact")
+        send_produce(first, "t", batch(MAX_INLINE_RECORDS + 1))
+        wait_for_validation(broker, validator)
+        send_produce(second, "t", batch(1))
+        assert third.produce("t", batch(1), partition=1).base_offset == 0  # Other partitions are not blocked.
         assert broker.call(lambda: broker.log("t").log_end) == 0
-        broker.call(held.may.set)
-        assert produced(one).base_offset == 0
-        assert produced(two).base_offset == MAX_INLINE_RECORDS + 1
-        assert three.produce("t", batch(1)).base_offset == MAX_INLINE_RECORDS + 2
-        assert held.looked == 1
+        broker.call(validator.released.set)
+        assert produced(first).base_offset == 0
+        assert produced(second).base_offset == MAX_INLINE_RECORDS + 1
+        assert third.produce("t", batch(1)).base_offset == MAX_INLINE_RECORDS + 2
+        assert validator.validations == 1
 
 
-def test_what_was_received_is_appended_though_its_client_has_gone(broker: Running, held: Held) -> None:
+def test_received_batch_is_appended_after_its_client_disconnects(broker: Running, validator: BlockingValidator) -> None:
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
         send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
-        wait_until_asked(broker, held)
-    broker.call(held.may.set)
+        wait_for_validation(broker, validator)
+    broker.call(validator.released.set)
     with Client(broker.address) as client:
         assert client.produce("t", batch(1)).base_offset == MAX_INLINE_RECORDS + 1
 
 
-def test_a_stop_waits_for_what_was_received(tmp_path: Path) -> None:
-    held = Held()
-    with running(tmp_path, looker=held) as broker, Client(broker.address) as client:
+def test_shutdown_waits_for_queued_batches(tmp_path: Path) -> None:
+    validator = BlockingValidator()
+    with running(tmp_path, looker=validator) as broker, Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
         send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
-        wait_until_asked(broker, held)
+        wait_for_validation(broker, validator)
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(), broker._loop)
-        broker.call(held.may.set)
+        broker.call(validator.released.set)
         stopping.result(60)
         assert broker.log("t").log_end == MAX_INLINE_RECORDS + 1
 
 
-def test_a_failure_without_an_answer_closes_the_connection(broker: Running, held: Held) -> None:
+def test_deferred_acks_0_failure_closes_the_connection(broker: Running, validator: BlockingValidator) -> None:
     with Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
         send_produce(client, "t", keyless(MAX_INLINE_RECORDS + 1), acks=0)
-        broker.call(held.may.set)
+        broker.call(validator.released.set)
         assert client.closed()
 
 
 @pytest.mark.parametrize("count", [3, MAX_INLINE_RECORDS + 1], ids=["short", "long"])
-def test_refusals_are_the_same_however_many_records(broker: Running, held: Held, count: int) -> None:
-    broker.call(held.may.set)
+def test_errors_are_the_same_for_inline_and_deferred_validation(
+    broker: Running, validator: BlockingValidator, count: int
+) -> None:
+    broker.call(validator.released.set)
     with Client(broker.address) as client:
         client.create("keys", cleanup_policy="compact")
         refused = client.produce("keys", keyless(count))
@@ -212,8 +214,8 @@ def with_crc(raw: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("count", [3, MAX_INLINE_RECORDS + 1], ids=["short", "long"])
-def test_a_wrong_largest_timestamp_is_put_right(broker: Running, held: Held, count: int) -> None:
-    broker.call(held.may.set)
+def test_wrong_max_timestamp_is_corrected(broker: Running, validator: BlockingValidator, count: int) -> None:
+    broker.call(validator.released.set)
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
         raw = batch(count)
@@ -222,53 +224,53 @@ def test_a_wrong_largest_timestamp_is_put_right(broker: Running, held: Held, cou
         assert client.list_offsets("t", -3).timestamp == T0 + count - 1
 
 
-def test_a_batch_sent_again_while_the_first_is_looked_at_is_a_duplicate(broker: Running, held: Held) -> None:
+def test_batch_resent_during_validation_is_a_duplicate(broker: Running, validator: BlockingValidator) -> None:
     raw = batch(MAX_INLINE_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0)
-    with Client(broker.address) as one, Client(broker.address) as two:
-        one.create("t", tierd_validate_records="full")
-        send_produce(one, "t", raw)
-        wait_until_asked(broker, held)
-        send_produce(two, "t", raw)
-        broker.call(held.may.set)
-        assert produced(one).base_offset == produced(two).base_offset == 0
+    with Client(broker.address) as first, Client(broker.address) as second:
+        first.create("t", tierd_validate_records="full")
+        send_produce(first, "t", raw)
+        wait_for_validation(broker, validator)
+        send_produce(second, "t", raw)
+        broker.call(validator.released.set)
+        assert produced(first).base_offset == produced(second).base_offset == 0
         assert broker.call(lambda: broker.log("t").log_end) == MAX_INLINE_RECORDS + 1
 
 
-def test_a_topic_that_was_deleted_meanwhile_takes_nothing(broker: Running, held: Held) -> None:
-    with Client(broker.address) as one, Client(broker.address) as two:
-        one.create("t", cleanup_policy="compact")
-        send_produce(one, "t", batch(MAX_INLINE_RECORDS + 1))
-        wait_until_asked(broker, held)
-        two.call(int(ApiKey.DELETE_TOPICS), 5, topic_names=["t"], timeout=5000)
-        two.create("t")
-        broker.call(held.may.set)
-        assert produced(one).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+def test_topic_deleted_during_validation_rejects_the_batch(broker: Running, validator: BlockingValidator) -> None:
+    with Client(broker.address) as first, Client(broker.address) as second:
+        first.create("t", cleanup_policy="compact")
+        send_produce(first, "t", batch(MAX_INLINE_RECORDS + 1))
+        wait_for_validation(broker, validator)
+        second.call(int(ApiKey.DELETE_TOPICS), 5, topic_names=["t"], timeout=5000)
+        second.create("t")
+        broker.call(validator.released.set)
+        assert produced(first).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def test_settings_that_change_meanwhile_are_held_to(broker: Running, held: Held) -> None:
-    with Client(broker.address) as one, Client(broker.address) as two:
-        one.create("t", tierd_validate_records="full")
-        send_produce(one, "t", keyless(MAX_INLINE_RECORDS + 1))
-        wait_until_asked(broker, held)
+def test_settings_changed_during_validation_are_applied(broker: Running, validator: BlockingValidator) -> None:
+    with Client(broker.address) as first, Client(broker.address) as second:
+        first.create("t", tierd_validate_records="full")
+        send_produce(first, "t", keyless(MAX_INLINE_RECORDS + 1))
+        wait_for_validation(broker, validator)
         configs = [{"name": "cleanup.policy", "config_operation": 0, "value": "compact"}]
         resources = [{"resource_type": 2, "resource_name": "t", "configs": configs}]
-        two.call(int(ApiKey.INCREMENTAL_ALTER_CONFIGS), 1, resources=resources, validate_only=False)
-        broker.call(held.may.set)
-        assert produced(one).error_code == ErrorCode.INVALID_RECORD
-        assert held.looked == 2
+        second.call(int(ApiKey.INCREMENTAL_ALTER_CONFIGS), 1, resources=resources, validate_only=False)
+        broker.call(validator.released.set)
+        assert produced(first).error_code == ErrorCode.INVALID_RECORD
+        assert validator.validations == 2
 
 
-def test_without_a_verdict_the_client_tries_again(broker: Running, held: Held) -> None:
-    held.error = WorkerGone("killed")
-    broker.call(held.may.set)
+def test_worker_failure_is_a_retriable_error(broker: Running, validator: BlockingValidator) -> None:
+    validator.error = WorkerGone("killed")
+    broker.call(validator.released.set)
     with Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
         assert client.produce("t", batch(MAX_INLINE_RECORDS + 1)).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-        held.error = None
+        validator.error = None
         assert client.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
 
 
-def test_a_worker_that_is_killed_is_started_again(tmp_path: Path, many: dict[int, bytes]) -> None:
+def test_killed_worker_is_restarted(tmp_path: Path, many: dict[int, bytes]) -> None:
     link = WorkerClient(SystemClock())
     with running(tmp_path, looker=link) as broker, Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
@@ -282,54 +284,53 @@ def test_a_worker_that_is_killed_is_started_again(tmp_path: Path, many: dict[int
         assert broker.call(lambda: link.starts) == 2
 
 
-def test_a_worker_that_hangs_is_ended(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_hung_worker_is_killed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     link = WorkerClient(SystemClock())
-    with running(tmp_path, looker=link) as broker, Client(broker.address) as one, Client(broker.address) as two:
-        one.create("t", cleanup_policy="compact")
-        assert one.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
+    with running(tmp_path, looker=link) as broker, Client(broker.address) as first, Client(broker.address) as second:
+        first.create("t", cleanup_policy="compact")
+        assert first.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
         link.ping_after_s, link.ping_timeout_s = 0.1, 0.5
         pid = broker.call(lambda: link.pid)
         assert pid is not None
         os.kill(pid, signal.SIGSTOP)
-        send_produce(one, "t", batch(MAX_INLINE_RECORDS + 1))
-        wait_for_last(broker)
-        send_produce(two, "t", batch(1))
-        assert produced(one).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-        assert produced(two).error_code == ErrorCode.NONE
-    assert "the worker does not answer: it is ended" in caplog.messages
+        send_produce(first, "t", batch(MAX_INLINE_RECORDS + 1))
+        wait_for_queued_batch(broker)
+        send_produce(second, "t", batch(1))
+        assert produced(first).error_code == ErrorCode.KAFKA_STORAGE_ERROR
+        assert produced(second).error_code == ErrorCode.NONE
+    assert "the worker is unresponsive; killing it" in caplog.messages
 
 
-def wait_for_last(broker: Running) -> None:
-    """Until a batch is being looked at."""
-    until(
-        "a batch that is looked at", lambda: broker.call(lambda: bool(broker.broker.components.deferred_appends.last))
-    )
+def wait_for_queued_batch(broker: Running) -> None:
+    until("a queued batch", lambda: broker.call(lambda: bool(broker.broker.components.deferred_appends.last)))
 
 
-def test_without_a_worker_a_thread_looks(tmp_path: Path) -> None:
+def test_validation_runs_in_a_thread_without_a_worker(tmp_path: Path) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
         assert client.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
         assert offsets_of(client.fetch("t", 0).records) == list(range(MAX_INLINE_RECORDS + 1))
 
 
-def test_what_waits_is_bounded(broker: Running, held: Held, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queued_bytes_are_bounded(
+    broker: Running, validator: BlockingValidator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     raw = batch(MAX_INLINE_RECORDS + 1)
     monkeypatch.setattr(deferred_validation, "MAX_QUEUED_BYTES", len(raw) + 1)
-    with Client(broker.address) as one, Client(broker.address) as two:
-        one.create("t", cleanup_policy="compact")
-        send_produce(one, "t", raw)
-        wait_until_asked(broker, held)
-        refused = two.produce("t", raw)
+    with Client(broker.address) as first, Client(broker.address) as second:
+        first.create("t", cleanup_policy="compact")
+        send_produce(first, "t", raw)
+        wait_for_validation(broker, validator)
+        refused = second.produce("t", raw)
         assert refused.error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert "retry later" in refused.error_message
-        broker.call(held.may.set)
-        assert produced(one).base_offset == 0
-        assert two.produce("t", raw).base_offset == MAX_INLINE_RECORDS + 1
+        broker.call(validator.released.set)
+        assert produced(first).base_offset == 0
+        assert second.produce("t", raw).base_offset == MAX_INLINE_RECORDS + 1
 
 
 class Coordinator:
-    """A verifier whose transaction ends after *ongoing* questions."""
+    """A verifier whose transaction ends after *ongoing* checks."""
 
     def __init__(self, ongoing: int) -> None:
         self.left = ongoing
@@ -343,8 +344,8 @@ class Coordinator:
 
 
 @pytest.mark.parametrize(("ongoing", "error"), [(1, ErrorCode.INVALID_TXN_STATE), (2, ErrorCode.NONE)])
-def test_a_transaction_that_has_ended_meanwhile_takes_no_more(
-    broker: Running, held: Held, ongoing: int, error: ErrorCode
+def test_transaction_that_ended_during_validation_rejects_the_batch(
+    broker: Running, validator: BlockingValidator, ongoing: int, error: ErrorCode
 ) -> None:
     produce = broker.broker.components.produce
     produce._txn_check = TransactionCheck(broker.partitions, Coordinator(ongoing))
@@ -352,5 +353,5 @@ def test_a_transaction_that_has_ended_meanwhile_takes_no_more(
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
         send_produce(client, "t", raw, transactional_id="x")
-        broker.call(held.may.set)
+        broker.call(validator.released.set)
         assert produced(client).error_code == error

@@ -1,4 +1,4 @@
-"""Ends of transactions as the broker writes them: readers wake, answers wait for the disk, what is refused."""
+"""Transaction markers: waking consumers, durability, and errors."""
 
 import asyncio
 import errno
@@ -24,12 +24,12 @@ OFFSETS = TopicPartition("__consumer_offsets", 0)
 
 
 def begin(client: Client, **config: str) -> tuple[int, int]:
-    """A topic with a transaction of two records; its producer."""
+    """Create a topic with an open transaction of two records. Return the producer id and epoch."""
     assert client.create("t", **config).error_code == 0
-    told = client.call(
+    response = client.call(
         ApiKey.INIT_PRODUCER_ID, 5, transactional_id="x", transaction_timeout=60_000, producer_id=-1, producer_epoch=-1
     )
-    producer = told.producer_id, told.producer_epoch
+    producer = response.producer_id, response.producer_epoch
     records = batch(2, producer_id=producer[0], producer_epoch=producer[1], base_sequence=0, attributes=0x10)
     assert client.produce("t", records, version=12, transactional_id="x").error_code == 0
     return producer
@@ -45,11 +45,11 @@ def marker(
         "topics": [{"name": topic, "partition_indexes": [0]}],
         "coordinator_epoch": coordinator_epoch,
     }
-    told = client.call(ApiKey.WRITE_TXN_MARKERS, 1, markers=[written])
-    return int(told.markers[0].topics[0].partitions[0].error_code)
+    response = client.call(ApiKey.WRITE_TXN_MARKERS, 1, markers=[written])
+    return int(response.markers[0].topics[0].partitions[0].error_code)
 
 
-def test_a_reader_of_committed_records_wakes_at_the_end(broker: Running, client: Client) -> None:
+def test_marker_wakes_a_read_committed_consumer(broker: Running, client: Client) -> None:
     producer = begin(client)
     with Client(broker.address) as reader:
         reader.send_fetch([("t", 0, 0, 1 << 20)], max_wait=15_000, isolation_level=1)
@@ -58,14 +58,14 @@ def test_a_reader_of_committed_records_wakes_at_the_end(broker: Running, client:
     assert (offsets_of(row.records), row.last_stable_offset, row.high_watermark) == ([0, 1, 2], 3, 3)
 
 
-def test_an_end_that_is_there_already_is_not_written_again(broker: Running, client: Client) -> None:
+def test_duplicate_marker_is_not_written(broker: Running, client: Client) -> None:
     producer = begin(client)
     for _ in range(2):
         assert marker(client, producer, commit=False) == 0
         assert broker.log("t").log_end == 3
 
 
-def test_the_answer_waits_for_the_disk_where_the_topic_asks_for_it(broker: Running, client: Client) -> None:
+def test_marker_waits_for_fsync_if_the_topic_requires_it(broker: Running, client: Client) -> None:
     producer = begin(client, tierd_acks_durability="disk")
     log = broker.log("t")
     assert (log.last_stable, log.recovery_point) == (0, 2)
@@ -83,7 +83,7 @@ def _status(broker: Running) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("writes_on", [True, False])
-def test_a_tools_marker_of_a_later_epoch_does_not_keep_the_coordinators_out(
+def test_admin_marker_with_a_higher_epoch_does_not_fence_the_coordinator(
     broker: Running, client: Client, writes_on: bool
 ) -> None:
     producer_id, epoch = begin(client)
@@ -91,8 +91,8 @@ def test_a_tools_marker_of_a_later_epoch_does_not_keep_the_coordinators_out(
     if writes_on:
         more = batch(2, producer_id=producer_id, producer_epoch=epoch, base_sequence=2, attributes=0x10)
         assert client.produce("t", more, version=12, transactional_id="x").error_code == 0
-    asked = {"transactional_id": "x", "producer_id": producer_id, "producer_epoch": epoch, "committed": True}
-    assert client.call(ApiKey.END_TXN, 5, **asked).error_code == 0
+    request = {"transactional_id": "x", "producer_id": producer_id, "producer_epoch": epoch, "committed": True}
+    assert client.call(ApiKey.END_TXN, 5, **request).error_code == 0
 
     async def ended() -> None:
         while broker.log("t").last_stable < broker.log("t").log_end or (await state()) is not State.COMPLETE_COMMIT:
@@ -105,7 +105,7 @@ def test_a_tools_marker_of_a_later_epoch_does_not_keep_the_coordinators_out(
     broker.run(asyncio.wait_for(ended(), 60))
 
 
-def test_refusals(broker: Running, client: Client) -> None:
+def test_marker_error_codes(broker: Running, client: Client) -> None:
     producer_id, epoch = begin(client)
     assert marker(client, (producer_id, epoch), topic="nope") == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert marker(client, (producer_id, epoch - 1)) == ErrorCode.INVALID_PRODUCER_EPOCH
@@ -115,7 +115,7 @@ def test_refusals(broker: Running, client: Client) -> None:
 
 
 @pytest.mark.parametrize("asks", ["produce", "marker"])
-def test_a_failing_disk_that_an_append_meets_first_is_offline(
+def test_disk_error_on_append_takes_the_directory_offline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asks: str
 ) -> None:
     with running(tmp_path, data_dirs=(tmp_path / "a", tmp_path / "b")) as broker, Client(broker.address) as client:
@@ -127,25 +127,29 @@ def test_a_failing_disk_that_an_append_meets_first_is_offline(
 
         with monkeypatch.context() as disk:
             disk.setattr(Log, "append", fails)
-            told = client.produce("t", batch()).error_code if asks == "produce" else marker(client, producer)
-        assert told == ErrorCode.KAFKA_STORAGE_ERROR
-        bad = {home.path: home.directory.health.reason for home in broker.partitions.data_dirs if home.directory}
+            response = client.produce("t", batch()).error_code if asks == "produce" else marker(client, producer)
+        assert response == ErrorCode.KAFKA_STORAGE_ERROR
+        bad = {
+            data_dir.path: data_dir.directory.health.reason
+            for data_dir in broker.partitions.data_dirs
+            if data_dir.directory
+        }
         assert [path for path, reason in bad.items() if reason] == [directory]
 
 
 def offset(client: Client) -> tuple[int, int]:
     group = {"group_id": "g", "topics": [{"name": "t", "partition_indexes": [0]}]}
-    told = client.call(ApiKey.OFFSET_FETCH, 9, groups=[group], require_stable=True)
-    row = told.groups[0].topics[0].partitions[0]
+    response = client.call(ApiKey.OFFSET_FETCH, 9, groups=[group], require_stable=True)
+    row = response.groups[0].topics[0].partitions[0]
     return row.committed_offset, int(row.error_code)
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_offsets_of_a_transaction_that_hangs_are_let_go(tmp_path: Path, commit: bool) -> None:
+def test_marker_resolves_the_offsets_of_a_hanging_transaction(tmp_path: Path, commit: bool) -> None:
     with running(tmp_path) as broker, Client(broker.address) as client:
         producer_id, epoch = begin(client)
         part = {"partition_index": 0, "committed_offset": 2, "committed_leader_epoch": -1, "committed_metadata": ""}
-        told = client.call(
+        response = client.call(
             ApiKey.TXN_OFFSET_COMMIT,
             5,
             transactional_id="x",
@@ -154,21 +158,21 @@ def test_offsets_of_a_transaction_that_hangs_are_let_go(tmp_path: Path, commit: 
             producer_epoch=epoch,
             topics=[{"name": "t", "partitions": [part]}],
         )
-        assert told.topics[0].partitions[0].error_code == 0
+        assert response.topics[0].partitions[0].error_code == 0
         assert offset(client) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
         held = [p for p in broker.partitions if p.internal and p.log.in_transaction(producer_id, epoch)]
         [place] = [p.name for p in held]
         assert place.topic == OFFSETS.topic
-        asked = {"name": place.topic, "partition_indexes": [place.partition]}
+        request = {"name": place.topic, "partition_indexes": [place.partition]}
         written = {
             "producer_id": producer_id,
             "producer_epoch": epoch,
             "transaction_result": commit,
-            "topics": [asked],
+            "topics": [request],
             "coordinator_epoch": 9,
         }
-        told = client.call(ApiKey.WRITE_TXN_MARKERS, 1, markers=[written])
-        assert told.markers[0].topics[0].partitions[0].error_code == 0
+        response = client.call(ApiKey.WRITE_TXN_MARKERS, 1, markers=[written])
+        assert response.markers[0].topics[0].partitions[0].error_code == 0
         seen = offset(client)
     assert seen == ((2, 0) if commit else (-1, 0))
     with running(tmp_path) as broker, Client(broker.address) as client:
@@ -183,7 +187,7 @@ class UnreadableOffsets:
         raise AssertionError("nothing was written")
 
 
-def test_offsets_that_cannot_be_read_wait_and_the_rest_goes_on(broker: Running, client: Client) -> None:
+def test_unloadable_offsets_partition_does_not_block_other_markers(broker: Running, client: Client) -> None:
     producer_id, epoch = begin(client)
     markers = MarkerWriter(
         broker.partitions,
@@ -198,10 +202,10 @@ def test_offsets_that_cannot_be_read_wait_and_the_rest_goes_on(broker: Running, 
     assert broker.log("t").last_stable == 3
 
 
-def test_who_has_lost_the_bucket_ends_nothing(tmp_path: Path) -> None:
+def test_fenced_broker_writes_no_markers(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as broker, Client(broker.address) as client:
         producer = begin(client)
-        tier.claim = Claim(state=ClaimState.LOST, epoch=1, detail="somebody else")
+        tier.claim = Claim(state=ClaimState.LOST, epoch=1, detail="another instance")
         assert marker(client, producer) == ErrorCode.KAFKA_STORAGE_ERROR
         assert broker.log("t").log_end == 2

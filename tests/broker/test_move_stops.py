@@ -1,4 +1,4 @@
-"""A move between data directories that is stopped at any step, or meets a disk that fails, leaves one whole copy."""
+"""A move between data directories leaves one complete copy after a crash at any step, or after a disk failure."""
 
 import asyncio
 import errno
@@ -39,8 +39,8 @@ TOPIC = Uuid(b"t" * 16)
 NAME = TopicPartition("t", 0)
 
 
-class Inline(LogDirMover):
-    """Copies on the loop, and appends after each round: the same steps each time."""
+class InlineMover(LogDirMover):
+    """Copies on the event loop and appends after each round, so that the steps are deterministic."""
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
         done = work()
@@ -49,8 +49,8 @@ class Inline(LogDirMover):
         return done
 
 
-class Two:
-    """Two directories with one partition, opened again and again."""
+class TwoDirectories:
+    """Two data directories with one partition. A new instance simulates a restart."""
 
     def __init__(self, root: Path, disk: Disk, *, away: str = "") -> None:
         self.root = root
@@ -89,11 +89,13 @@ class Two:
         return found
 
     async def move(self, moves: LogDirMover | None = None) -> None:
-        moves = moves or Inline(self.partitions, None, swap_bytes=300)
+        moves = moves or InlineMover(self.partitions, None, swap_bytes=300)
         await moves.resume()
         if not list(moves):
-            here = self.partitions.data_dirs.of(self.partition.log)
-            await moves.begin(self.partition, next(home for home in self.partitions.data_dirs if home is not here))
+            source = self.partitions.data_dirs.of(self.partition.log)
+            await moves.begin(
+                self.partition, next(data_dir for data_dir in self.partitions.data_dirs if data_dir is not source)
+            )
         running, idle = asyncio.ensure_future(moves.run()), asyncio.ensure_future(moves.idle.wait())
         await asyncio.wait({running, idle}, return_when=asyncio.FIRST_COMPLETED)
         idle.cancel()
@@ -105,7 +107,7 @@ class Two:
             directory.close(clean=True)
         self.registry.close()
 
-    def give_up(self) -> None:
+    def crash(self) -> None:
         for directory in self.directories:
             directory._lock.release()
             directory._fds.close()
@@ -120,54 +122,55 @@ def plain(root: Path) -> list[str]:
     return [path.parent.name for path in sorted(root.glob("?/t-0"))]
 
 
-async def one_stop(root: Path, at: int, power: Random | str | None) -> bool:
-    """Stop at step *at* of a move; whether it came so far. Then all is there, once, and the move can be done again."""
+async def crash_at_step(root: Path, at: int, power: Random | str | None) -> bool:
+    """Crash at step *at* of a move, and check that no data is lost or duplicated and that the move can be redone.
+    Return whether the move reached that step."""
     root.mkdir(parents=True)
     disk = ModelDisk(root)
-    two = Two(root, disk)
-    await two.begin()
-    logged = two.partition.log
+    dirs = TwoDirectories(root, disk)
+    await dirs.begin()
+    local_log = dirs.partition.log
     for _ in range(8):
-        logged.append(log_batch(3, size=400), now_ms=T0)
-    job = logged.unflushed(active=True)
+        local_log.append(log_batch(3, size=400), now_ms=T0)
+    job = local_log.unflushed(active=True)
     assert job is not None
     job.run()
-    logged.flushed(job)
-    logged.move_log_start(4)
-    for directory in two.directories:
+    local_log.flushed(job)
+    local_log.move_log_start(4)
+    for directory in dirs.directories:
         directory.write_checkpoints()
-    flushed = log_bytes(logged)
+    flushed = log_bytes(local_log)
     disk.dies_at = disk.steps + at
     stopped = False
     try:
-        await two.move()
+        await dirs.move()
     except PowerCut:
         stopped = True
-    acked = log_bytes(logged) if power is None else flushed
-    two.give_up()
+    acked = log_bytes(local_log) if power is None else flushed
+    dirs.crash()
     if power is not None:
         disk.lose_unsynced(None if isinstance(power, str) else power)
-    again = Two(root, PosixDisk())
-    found = log_bytes(again.partition.log)
-    assert (again.partition.log.log_start, found[: len(acked)]) == (4, acked), (at, len(found), len(acked))
-    await again.begin()
-    again.partition.log.append(log_batch(1), now_ms=T0)
-    if again.partitions.offline_partitions.unfinished or not stopped:
-        await again.move()
-    for directory in again.directories:
+    restarted = TwoDirectories(root, PosixDisk())
+    found = log_bytes(restarted.partition.log)
+    assert (restarted.partition.log.log_start, found[: len(acked)]) == (4, acked), (at, len(found), len(acked))
+    await restarted.begin()
+    restarted.partition.log.append(log_batch(1), now_ms=T0)
+    if restarted.partitions.offline_partitions.unfinished or not stopped:
+        await restarted.move()
+    for directory in restarted.directories:
         directory.purge()
     assert len(plain(root)) == 1
     left = sorted(path.name for path in root.glob("?/t-0?*") if not path.name.endswith("-delete"))
     assert left == [], at
-    assert again.registry.moves() == []
-    assert record_count(log_bytes(again.partition.log)) > record_count(acked)
-    again.close()
+    assert restarted.registry.moves() == []
+    assert record_count(log_bytes(restarted.partition.log)) > record_count(acked)
+    restarted.close()
     return stopped
 
 
 @pytest.fixture
 def memory(tmp_path: Path) -> Iterator[Path]:
-    """A folder in memory where there is one: hundreds of starts wait for nothing there."""
+    """A directory on tmpfs, if available, which keeps hundreds of restarts fast."""
     shared = Path("/dev/shm")
     if not shared.is_dir():
         yield tmp_path
@@ -178,18 +181,18 @@ def memory(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("power", [None, "all", 1, 2], ids=["kill", "power, all lost", "power, some", "power, others"])
-def test_a_stop_at_every_step_leaves_one_whole_copy(memory: Path, power: Any) -> None:
+def test_crash_at_every_step_leaves_one_complete_copy(memory: Path, power: Any) -> None:
     steps = 0
     for at in itertools.count(1, 3 if isinstance(power, int) else 1):
         chance = Random(power * 1000 + at) if isinstance(power, int) else power
-        if not asyncio.run(one_stop(memory / str(at) / "disk", at, chance)):
+        if not asyncio.run(crash_at_step(memory / str(at) / "disk", at, chance)):
             break
         steps = at
-    assert steps > 40, "a move has that many steps at least"
+    assert steps > 40, "a move has at least this many steps"
 
 
-class FailsAtSwap(Inline):
-    """The last steps of a move meet a disk that fails."""
+class FailsAtSwap(InlineMover):
+    """Injects a disk failure just before the swap."""
 
     fault: Callable[[], None]
 
@@ -199,100 +202,100 @@ class FailsAtSwap(Inline):
 
 
 @pytest.mark.parametrize("failing", ["source", "target"])
-def test_a_disk_that_fails_at_the_swap_loses_nothing_that_comes_later(tmp_path: Path, failing: str) -> None:
-    """The names of both copies last; the one that goes on counts at the next start, however equal they were."""
+def test_disk_failure_during_the_swap_loses_no_later_appends(tmp_path: Path, failing: str) -> None:
+    """Both directories remain. The next startup must choose the one that received the later appends."""
 
     async def scenario() -> None:
         root = tmp_path / "disk"
         root.mkdir()
         disk = FailingDisk()
-        two = Two(root, disk)
-        await two.begin()
-        logged = two.partition.log
-        logged.append(log_batch(3), now_ms=T0)
-        source = logged.directory.parent
+        dirs = TwoDirectories(root, disk)
+        await dirs.begin()
+        local_log = dirs.partition.log
+        local_log.append(log_batch(3), now_ms=T0)
+        source = local_log.directory.parent
         target = root / ("b" if source.name == "a" else "a")
         step, below = ("replace", source) if failing == "source" else ("fsync_dir", target)
-        moves = FailsAtSwap(two.partitions, None)
+        moves = FailsAtSwap(dirs.partitions, None)
         moves.fault = lambda: disk.fail(errno.EIO, step, below=below, exactly=failing == "target")
-        await two.move(moves)
+        await dirs.move(moves)
         assert plain(root) == ["a", "b"]
-        logged.append(log_batch(5), now_ms=T0)  # only in the one that goes on
-        expected = log_bytes(logged)
-        assert logged.directory.parent == (target if failing == "source" else source)
+        local_log.append(log_batch(5), now_ms=T0)  # Reaches only the live copy.
+        expected = log_bytes(local_log)
+        assert local_log.directory.parent == (target if failing == "source" else source)
         disk.heal()
-        two.give_up()
-        again = Two(root, PosixDisk())
-        assert log_bytes(again.partition.log) == expected
-        assert again.partition.log.directory == logged.directory
+        dirs.crash()
+        restarted = TwoDirectories(root, PosixDisk())
+        assert log_bytes(restarted.partition.log) == expected
+        assert restarted.partition.log.directory == local_log.directory
         assert len(plain(root)) == 1
-        again.close()
+        restarted.close()
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("noting", ["place", "end_move"])
-def test_a_registry_without_room_leaves_one_copy_that_counts(
+def test_full_registry_after_the_swap_leaves_one_authoritative_copy(
     tmp_path: Path, noting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Once the log goes on in the target nothing calls it back, and the next start is not refused for the two."""
+    """Once the log has switched to the target it stays there, and the next startup succeeds."""
 
     async def scenario() -> None:
         root = tmp_path / "disk"
         root.mkdir()
-        two = Two(root, PosixDisk())
-        await two.begin()
-        logged = two.partition.log
-        logged.append(log_batch(3), now_ms=T0)
-        source = logged.directory.parent
+        dirs = TwoDirectories(root, PosixDisk())
+        await dirs.begin()
+        local_log = dirs.partition.log
+        local_log.append(log_batch(3), now_ms=T0)
+        source = local_log.directory.parent
 
         def full(*_: object) -> None:
-            raise DiskFull("no room")
+            raise DiskFull("no space")
 
-        monkeypatch.setattr(two.registry, noting, full)
-        await two.move()
-        logged.append(log_batch(5), now_ms=T0)
-        expected = log_bytes(logged)
-        assert logged.directory.parent != source
-        assert [len(directory.logs) for directory in two.directories if directory.path == source] == [0]
-        two.close()
-        again = Two(root, PosixDisk())
-        assert log_bytes(again.partition.log) == expected
-        assert again.partition.log.directory == logged.directory
+        monkeypatch.setattr(dirs.registry, noting, full)
+        await dirs.move()
+        local_log.append(log_batch(5), now_ms=T0)
+        expected = log_bytes(local_log)
+        assert local_log.directory.parent != source
+        assert [len(directory.logs) for directory in dirs.directories if directory.path == source] == [0]
+        dirs.close()
+        restarted = TwoDirectories(root, PosixDisk())
+        assert log_bytes(restarted.partition.log) == expected
+        assert restarted.partition.log.directory == local_log.directory
         assert len(plain(root)) == 1
-        assert again.registry.moves() == []
-        again.close()
+        assert restarted.registry.moves() == []
+        restarted.close()
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("away", ["a", "b"])
-def test_a_copy_whose_rival_is_away_is_not_served(tmp_path: Path, away: str) -> None:
-    """Which one counts is known, but it is not there: serving the other would lose or fork records."""
+def test_copy_is_not_served_while_the_authoritative_directory_is_offline(tmp_path: Path, away: str) -> None:
+    """Serving the other copy would lose records or fork the log."""
     root = tmp_path / "disk"
     root.mkdir()
 
     async def scenario() -> None:
-        two = Two(root, PosixDisk())
-        await two.begin()
-        two.partition.log.append(log_batch(3), now_ms=T0)
-        source = two.partition.log.directory.parent.name
+        dirs = TwoDirectories(root, PosixDisk())
+        await dirs.begin()
+        dirs.partition.log.append(log_batch(3), now_ms=T0)
+        source = dirs.partition.log.directory.parent.name
         target = "b" if source == "a" else "a"
-        ids = {name: two.registry.get(name) or "" for name in ("a", "b")}
+        ids = {name: dirs.registry.get(name) or "" for name in ("a", "b")}
         row = MoveRow(
-            part=two.partition.id,
+            part=dirs.partition.id,
             source=ids[source],
             target=ids[target],
             folder=f"t-0.{'0' * 32}-future",
             swapped=away == target,
         )
-        two.registry.save_move(row)
-        two.close()
+        dirs.registry.save_move(row)
+        dirs.close()
         os.rename(root / source / "t-0", root / ("b" if away == "a" else "a") / "t-0")
-        again = Two(root, PosixDisk(), away=away)
-        assert again.partitions.get("t", 0) is None
-        assert again.partitions.missing_error("t", 0) == ErrorCode.KAFKA_STORAGE_ERROR
+        restarted = TwoDirectories(root, PosixDisk(), away=away)
+        assert restarted.partitions.get("t", 0) is None
+        assert restarted.partitions.missing_error("t", 0) == ErrorCode.KAFKA_STORAGE_ERROR
         assert plain(root) == ["b" if away == "a" else "a"]
-        again.close()
+        restarted.close()
 
     asyncio.run(scenario())

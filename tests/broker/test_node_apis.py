@@ -1,4 +1,4 @@
-"""ElectLeaders, ListConfigResources and OffsetForLeaderEpoch, in every version that is served."""
+"""ElectLeaders, ListConfigResources and OffsetForLeaderEpoch, in every supported version."""
 
 import itertools
 import shutil
@@ -24,19 +24,19 @@ def versions(key: ApiKey) -> range:
 @pytest.mark.parametrize("version", versions(ELECT))
 def test_no_election_is_needed(client: Client, version: int) -> None:
     client.create("t", 2)
-    asked = [{"topic": "t", "partitions": (0, 1, 2)}, {"topic": "u", "partitions": (0,)}]
-    answer = client.call(ELECT, version, election_type=0, topic_partitions=asked, timeout=1000)
+    request = [{"topic": "t", "partitions": (0, 1, 2)}, {"topic": "u", "partitions": (0,)}]
+    answer = client.call(ELECT, version, election_type=0, topic_partitions=request, timeout=1000)
     codes = [part.error_code for row in answer.replica_election_results for part in row.partition_result]
     unknown = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert codes == [ErrorCode.ELECTION_NOT_NEEDED, ErrorCode.ELECTION_NOT_NEEDED, unknown, unknown]
     everything = client.call(ELECT, version, election_type=0, topic_partitions=None, timeout=1000)
-    assert everything.replica_election_results == (), "as in Kafka: those that need none are not told of"
+    assert everything.replica_election_results == (), "as in Kafka, partitions that need no election are omitted"
     if version:
-        odd = client.call(ELECT, version, election_type=7, topic_partitions=asked, timeout=1000)
+        odd = client.call(ELECT, version, election_type=7, topic_partitions=request, timeout=1000)
         assert odd.error_code == ErrorCode.INVALID_REQUEST
 
 
-def test_what_has_settings_is_listed(client: Client) -> None:
+def test_list_config_resources_returns_topics_and_the_broker(client: Client) -> None:
     client.create("t")
 
     def listed(*types: int) -> set[tuple[str, int]]:
@@ -57,7 +57,7 @@ def ends(client: Client, version: int, topic: str, epoch: int, current: int = -1
 
 
 @pytest.mark.parametrize("version", versions(EPOCHS))
-def test_the_last_epoch_ends_where_the_log_ends(broker: Running, client: Client, version: int) -> None:
+def test_latest_epoch_ends_at_the_log_end(broker: Running, client: Client, version: int) -> None:
     client.create("t")
     client.produce("t", batch(3))
     epoch = broker.log("t").leader_epoch
@@ -68,7 +68,7 @@ def test_the_last_epoch_ends_where_the_log_ends(broker: Running, client: Client,
     assert ends(client, version, "u", epoch).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def test_epochs_that_kafka_wrote_end_where_the_next_begins(tmp_path: Path) -> None:
+def test_earlier_epochs_end_where_the_next_begins(tmp_path: Path) -> None:
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     with running(tmp_path) as broker, Client(broker.address) as client:
         topic = "txn"

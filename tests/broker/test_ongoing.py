@@ -1,4 +1,4 @@
-"""Work that goes on whoever waits for it."""
+"""Background tasks that outlive their caller."""
 
 import asyncio
 
@@ -21,52 +21,52 @@ class Work:
         return "made"
 
 
-def test_what_has_begun_ends_although_the_one_who_waited_has_gone() -> None:
+def test_work_completes_after_its_caller_is_cancelled() -> None:
     async def scenario() -> None:
-        ongoing, work = BackgroundTasks(), Work()
-        waiting = asyncio.create_task(ongoing.run_shielded(work.run()))
+        tasks, work = BackgroundTasks(), Work()
+        waiting = asyncio.create_task(tasks.run_shielded(work.run()))
         await asyncio.sleep(0)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
         work.go.set()
-        await ongoing.drain()
+        await tasks.drain()
         assert work.done
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(("error", "heard"), [(TierdError("full"), 0), (OSError(5, "disk"), 0), (KeyError("fault"), 1)])
-def test_a_fault_of_ours_is_heard_of_and_what_may_happen_is_for_the_asker(error: Exception, heard: int) -> None:
+def test_only_unexpected_errors_are_reported(error: Exception, heard: int) -> None:
     async def scenario() -> None:
         faults: list[BaseException] = []
-        ongoing, work = BackgroundTasks(faults.append), Work()
+        tasks, work = BackgroundTasks(faults.append), Work()
         work.go.set()
         with pytest.raises(type(error)):
-            await ongoing.run_shielded(work.run(error))
-        await ongoing.drain()
+            await tasks.run_shielded(work.run(error))
+        await tasks.drain()
         assert faults == [error] * heard
 
     asyncio.run(scenario())
 
 
-def test_without_a_listener_the_loop_hears_of_a_fault() -> None:
+def test_errors_go_to_the_loop_exception_handler_by_default() -> None:
     async def scenario() -> None:
-        told: list[object] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context["exception"]))
-        ongoing, work, fault = BackgroundTasks(), Work(), KeyError("fault")
+        reported: list[object] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+        tasks, work, fault = BackgroundTasks(), Work(), KeyError("fault")
         work.go.set()
-        ongoing.spawn(work.run(fault))
-        await ongoing.drain()
-        assert told == [fault]
+        tasks.spawn(work.run(fault))
+        await tasks.drain()
+        assert reported == [fault]
 
     asyncio.run(scenario())
 
 
-def test_at_the_end_of_its_patience_it_gives_up() -> None:
+def test_drain_cancels_tasks_after_its_timeout() -> None:
     async def scenario() -> None:
-        ongoing, work = BackgroundTasks(), Work()
-        task = ongoing.spawn(work.run())
-        await ongoing.drain(timeout_s=0.01)
+        tasks, work = BackgroundTasks(), Work()
+        task = tasks.spawn(work.run())
+        await tasks.drain(timeout_s=0.01)
         assert task.cancelled()
         assert not work.done
 

@@ -1,4 +1,4 @@
-"""Patterns of clients: the same answers as Python's own, for what both understand, and never more than linear time."""
+"""Client regular expressions: full matches that agree with Python's `re` on the common syntax, in linear time."""
 
 import re
 import time
@@ -30,14 +30,14 @@ TOO_LARGE += ["".join(f"(?P<g{n}>.*)" for n in range(17))]
 
 
 @given(PATTERNS, st.lists(CHARS, max_size=8).map("".join))
-def test_as_python_answers(pattern: str, text: str) -> None:
-    # Python's `$` also stands before a newline at the end.
+def test_matches_agree_with_python_re(pattern: str, text: str) -> None:
+    # Python's `$` also matches before a trailing newline.
     expected = re.fullmatch(pattern.replace("$", r"\Z"), text, re.ASCII)
     assert Pattern(pattern).matches(text) is (expected is not None)
 
 
 @pytest.mark.parametrize(
-    ("pattern", "takes", "leaves"),
+    ("pattern", "matching", "other"),
     [
         ("", "", "a"),
         ("app-.*", "app-1", "my-app-1"),
@@ -53,9 +53,9 @@ def test_as_python_answers(pattern: str, text: str) -> None:
         (r"\Q.\E", ".", "a"),
     ],
 )
-def test_by_hand(pattern: str, takes: str, leaves: str) -> None:
-    assert Pattern(pattern).matches(takes)
-    assert not Pattern(pattern).matches(leaves)
+def test_re2_syntax_examples(pattern: str, matching: str, other: str) -> None:
+    assert Pattern(pattern).matches(matching)
+    assert not Pattern(pattern).matches(other)
 
 
 @pytest.mark.parametrize("pattern", INVALID + TOO_LARGE)
@@ -65,7 +65,7 @@ def test_invalid_or_oversized_pattern_is_rejected_silently(pattern: str, capfd: 
     assert capfd.readouterr().err == ""
 
 
-def test_no_pattern_takes_for_ever() -> None:
+def test_pathological_patterns_match_quickly() -> None:
     begun = time.process_time()
     assert not Pattern("(a+)+b").matches("a" * 2000)
     assert not Pattern("(a|a)*(a|a)*(a?){20}b").matches("a" * 2000)

@@ -1,4 +1,4 @@
-"""Transactional batches in Produce: each partition on its own, codes by version, the short way only in between."""
+"""The transaction check in Produce: per-partition results, error codes by version, and the fast path."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -24,11 +24,11 @@ def client(broker: Running) -> Iterator[Client]:
 
 
 def init(client: Client) -> tuple[int, int]:
-    told = client.call(
+    response = client.call(
         ApiKey.INIT_PRODUCER_ID, 5, transactional_id="x", transaction_timeout=60_000, producer_id=-1, producer_epoch=-1
     )
-    assert told.error_code == 0
-    return told.producer_id, told.producer_epoch
+    assert response.error_code == 0
+    return response.producer_id, response.producer_epoch
 
 
 def add(client: Client, producer: tuple[int, int], partition: int) -> None:
@@ -42,52 +42,52 @@ def add(client: Client, producer: tuple[int, int], partition: int) -> None:
     )
 
 
-def of(producer: tuple[int, int], sequence: int = 0, *, bits: int = 0x10) -> bytes:
+def txn_batch(producer: tuple[int, int], sequence: int = 0, *, bits: int = 0x10) -> bytes:
     return batch(1, producer_id=producer[0], producer_epoch=producer[1], base_sequence=sequence, attributes=bits)
 
 
 def produce(client: Client, version: int, *bodies: bytes) -> list[Any]:
-    """One batch for each partition, in one request; code and text of each."""
+    """Send one batch per partition in one request. Return each error code and message."""
     rows = [{"index": index, "records": records} for index, records in enumerate(bodies)]
     topics = [{"name": "t", "partition_data": rows}]
-    told = client.call(0, version, transactional_id="x", acks=-1, timeout=5000, topic_data=topics)
-    return [(int(row.error_code), row.error_message) for row in told.responses[0].partition_responses]
+    response = client.call(0, version, transactional_id="x", acks=-1, timeout=5000, topic_data=topics)
+    return [(int(row.error_code), row.error_message) for row in response.responses[0].partition_responses]
 
 
 @pytest.mark.parametrize(("version", "code"), [(9, ErrorCode.INVALID_TXN_STATE), (11, ErrorCode.TRANSACTION_ABORTABLE)])
-def test_one_partition_may_be_in_the_transaction_and_another_not(client: Client, version: int, code: ErrorCode) -> None:
+def test_only_partitions_outside_the_transaction_are_rejected(client: Client, version: int, code: ErrorCode) -> None:
     producer = init(client)
     add(client, producer, 0)
     text = "Partition was not added to the transaction"
-    assert produce(client, version, of(producer), of(producer)) == [(0, None), (code, text)]
-    assert produce(client, 12, of(producer, 1), of(producer)) == [(0, None), (0, None)]
+    assert produce(client, version, txn_batch(producer), txn_batch(producer)) == [(0, None), (code, text)]
+    assert produce(client, 12, txn_batch(producer, 1), txn_batch(producer)) == [(0, None), (0, None)]
 
 
-def test_a_request_speaks_for_one_producer(client: Client) -> None:
+def test_request_with_two_producers_is_rejected(client: Client) -> None:
     producer = init(client)
-    told = produce(client, 12, of(producer), of((producer[0] + 1, 0)))
-    assert [code for code, _ in told] == [ErrorCode.INVALID_PRODUCER_ID_MAPPING] * 2
-    assert [code for code, _ in produce(client, 12, of(producer, bits=0), of((-1, -1), -1))] == [
+    response = produce(client, 12, txn_batch(producer), txn_batch((producer[0] + 1, 0)))
+    assert [code for code, _ in response] == [ErrorCode.INVALID_PRODUCER_ID_MAPPING] * 2
+    assert [code for code, _ in produce(client, 12, txn_batch(producer, bits=0), txn_batch((-1, -1), -1))] == [
         0,
         ErrorCode.INVALID_RECORD,
     ]
 
 
-def test_a_first_batch_that_is_missing_is_not_passed_over(client: Client, broker: Running) -> None:
+def test_missing_first_batch_is_an_out_of_order_sequence(client: Client, broker: Running) -> None:
     producer = init(client)
-    assert produce(client, 12, of(producer, 1))[0][0] == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
-    assert produce(client, 12, of(producer), of(producer, 1)) == [
+    assert produce(client, 12, txn_batch(producer, 1))[0][0] == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert produce(client, 12, txn_batch(producer), txn_batch(producer, 1)) == [
         (0, None),
         (ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, None),
     ]
     assert (broker.log("t").log_end, broker.log("t", 1).log_end) == (1, 0)
 
 
-def test_the_same_request_after_the_end_is_asked_about_again(client: Client) -> None:
+def test_fast_path_rechecks_after_the_transaction_ends(client: Client) -> None:
     producer = init(client)
     add(client, producer, 0)
     for sequence in range(3):
-        assert produce(client, 11, of(producer, sequence)) == [(0, None)]
+        assert produce(client, 11, txn_batch(producer, sequence)) == [(0, None)]
     ended = client.call(
         ApiKey.END_TXN,
         3,
@@ -97,11 +97,11 @@ def test_the_same_request_after_the_end_is_asked_about_again(client: Client) -> 
         committed=True,
     )
     assert ended.error_code == 0
-    assert produce(client, 11, of(producer, 3))[0][0] == ErrorCode.TRANSACTION_ABORTABLE
+    assert produce(client, 11, txn_batch(producer, 3))[0][0] == ErrorCode.TRANSACTION_ABORTABLE
 
 
 @pytest.mark.parametrize(
-    ("found", "version", "told"),
+    ("found", "version", "expected"),
     [
         (ErrorCode.PRODUCER_FENCED, 12, ErrorCode.INVALID_PRODUCER_EPOCH),
         (ErrorCode.CONCURRENT_TRANSACTIONS, 12, ErrorCode.CONCURRENT_TRANSACTIONS),
@@ -112,14 +112,16 @@ def test_the_same_request_after_the_end_is_asked_about_again(client: Client) -> 
         (ErrorCode.INVALID_PRODUCER_ID_MAPPING, 3, ErrorCode.INVALID_PRODUCER_ID_MAPPING),
     ],
 )
-def test_each_version_hears_what_it_knows(broker: Running, found: ErrorCode, version: int, told: ErrorCode) -> None:
+def test_error_codes_are_mapped_to_the_request_version(
+    broker: Running, found: ErrorCode, version: int, expected: ErrorCode
+) -> None:
     class Coordinator:
-        def covers(self, asked: VerificationQuery) -> bool:
+        def covers(self, query: VerificationQuery) -> bool:
             return False
 
-        async def verify(self, asked: VerificationQuery, *, add: bool) -> dict[TopicPartition, ErrorCode]:
+        async def verify(self, query: VerificationQuery, *, add: bool) -> dict[TopicPartition, ErrorCode]:
             assert add == (version >= 12)
             return {T: found}
 
     gate = TransactionCheck(broker.partitions, Coordinator())
-    assert broker.run(gate.verify(VerificationQuery("x", 1, 0, (T,)), version)) == {T: told}
+    assert broker.run(gate.verify(VerificationQuery("x", 1, 0, (T,)), version)) == {T: expected}

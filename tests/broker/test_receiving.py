@@ -1,4 +1,4 @@
-"""Requests that get no room, on sockets: small ones pass, slow and dead peers go, nobody is read without room."""
+"""Receiving when request memory is exhausted: small requests pass, and slow or dead peers are closed."""
 
 import asyncio
 import socket
@@ -11,7 +11,7 @@ from tierd.broker.network.server import Server
 
 MIB = 1024 * 1024
 LIMITS = limited(max_in_flight_bytes=2 * MIB, max_frame_bytes=MIB, idle_ms=600_000)
-"""896 KiB are shared, of which large requests may use half; seats of 256 KiB in all."""
+"""896 KiB of shared memory, of which large requests may use half, and 256 KiB for reservations."""
 
 
 def received(served: Server) -> int:
@@ -19,14 +19,14 @@ def received(served: Server) -> int:
 
 
 async def write(writer: asyncio.StreamWriter, piece: bytes, served: Server) -> None:
-    """And wait until something of it has arrived."""
+    """Write, and wait until some of it has been received."""
     before = received(served)
     writer.write(piece)
     await until(lambda: received(served) > before)
 
 
 class Crowd:
-    """Peers that have announced a mebibyte each and sent less, until there is no room left."""
+    """Peers that each announce a 1 MiB request and send only part of it, exhausting the pool."""
 
     def __init__(self, stack: ExitStack, served: Server, at: tuple[str, int]) -> None:
         self.served = served
@@ -51,7 +51,7 @@ def sweep(served: Server, clock: FakeClock) -> None:
     served._sweep()
 
 
-def test_a_small_request_needs_no_room_once_the_kernel_has_it() -> None:
+def test_small_request_needs_no_pool_memory_once_it_has_arrived() -> None:
     async def scenario() -> None:
         with ExitStack() as stack:
             crowd, _, at = served_crowd(stack)
@@ -67,7 +67,7 @@ def test_a_small_request_needs_no_room_once_the_kernel_has_it() -> None:
     run(scenario())
 
 
-def test_those_who_stand_still_while_others_wait_are_closed() -> None:
+def test_stalled_peers_are_closed_while_others_wait() -> None:
     async def scenario() -> None:
         with ExitStack() as stack:
             crowd, clock, at = served_crowd(stack)
@@ -77,7 +77,7 @@ def test_those_who_stand_still_while_others_wait_are_closed() -> None:
                 await writer.drain()
                 answer = asyncio.ensure_future(answer_of(reader))
                 while not answer.done():
-                    for _ in range(1000):  # What was let in comes, before the clock goes on.
+                    for _ in range(1000):  # Let the admitted data arrive before the clock advances.
                         await asyncio.sleep(0)
                     sweep(crowd.served, clock)
                 assert await answer == bytes(MIB)
@@ -86,7 +86,7 @@ def test_those_who_stand_still_while_others_wait_are_closed() -> None:
     run(scenario())
 
 
-def test_one_byte_now_and_then_is_no_progress() -> None:
+def test_trickling_bytes_does_not_count_as_progress() -> None:
     async def scenario() -> None:
         clock = FakeClock()
         served = Server(echo, limited(idle_ms=1000), clock, READERS)
@@ -102,7 +102,7 @@ def test_one_byte_now_and_then_is_no_progress() -> None:
     run(scenario())
 
 
-def test_dead_peers_that_wait_for_room_are_noticed() -> None:
+def test_disconnect_is_detected_while_waiting_for_memory() -> None:
     async def scenario() -> None:
         with ExitStack() as stack:
             crowd, *_ = served_crowd(stack)
@@ -120,7 +120,7 @@ def test_dead_peers_that_wait_for_room_are_noticed() -> None:
     run(scenario())
 
 
-def test_a_peer_that_resets_with_requests_behind_the_one_in_work_is_noticed() -> None:
+def test_reset_is_detected_with_pipelined_requests_unread() -> None:
     async def scenario() -> None:
         begun, ended = asyncio.Event(), asyncio.Event()
 
@@ -149,7 +149,7 @@ def test_a_peer_that_resets_with_requests_behind_the_one_in_work_is_noticed() ->
     run(scenario())
 
 
-def test_more_requests_than_a_turn_takes_do_not_pile_up() -> None:
+def test_pipelined_requests_do_not_grow_the_buffer() -> None:
     async def scenario() -> None:
         served = Server(lambda frame, connection: None, limited(), FakeClock(), READERS)
         async with client(*served.listen("127.0.0.1", 0)) as (_, writer):

@@ -1,4 +1,4 @@
-"""Connections that are refused or closed: how many one address may have, what they may hold, what lines they cause."""
+"""Per-address connection limits, the limit on unsent responses, and rate-limited logging."""
 
 import asyncio
 import logging
@@ -13,10 +13,10 @@ from tierd.broker.network.rejections import ConnectionsPerIp, RejectionLog
 from tierd.broker.network.server import Server
 
 LINES = 600
-"""In a minute."""
+"""Per minute."""
 
 
-def test_an_address_has_so_many_connections_and_others_have_theirs() -> None:
+def test_connection_limit_applies_per_address() -> None:
     addresses = ConnectionsPerIp(2)
     assert [addresses.try_add("a") for _ in range(3)] == [True, True, False]
     assert addresses.try_add("b")
@@ -25,18 +25,21 @@ def test_an_address_has_so_many_connections_and_others_have_theirs() -> None:
     assert not addresses.try_add("a")
 
 
-def test_one_connection_too_many_of_an_address_is_closed_and_counted() -> None:
+def test_connection_above_the_per_ip_limit_is_closed_and_counted() -> None:
     async def scenario() -> None:
-        async with serving(echo, max_connections_per_ip=1) as (served, host, port), client(host, port) as (one, writer):
+        async with (
+            serving(echo, max_connections_per_ip=1) as (served, host, port),
+            client(host, port) as (first, writer),
+        ):
             writer.write(framed(b"here"))
-            assert await answer_of(one) == b"here"
+            assert await answer_of(first) == b"here"
             async with client(host, port) as (second, _):
                 assert await second.read() == b""
             assert served.refused == 1
-            elsewhere, away = await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
-            away.write(framed(b"me too"))
-            assert await answer_of(elsewhere) == b"me too"
-            away.transport.abort()
+            other_reader, other_writer = await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
+            other_writer.write(framed(b"me too"))
+            assert await answer_of(other_reader) == b"me too"
+            other_writer.transport.abort()
             writer.transport.abort()
             await until(lambda: not served.connections)
             async with client(host, port) as (again, writer):
@@ -46,7 +49,7 @@ def test_one_connection_too_many_of_an_address_is_closed_and_counted() -> None:
     run(scenario())
 
 
-def test_requests_that_make_no_sense_are_all_counted_and_some_are_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_bad_requests_are_all_counted_but_logged_up_to_a_limit(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         clock = FakeClock()
         served = Server(echo, limited(max_frame_bytes=1000), clock, READERS)
@@ -62,25 +65,25 @@ def test_requests_that_make_no_sense_are_all_counted_and_some_are_told(caplog: p
 
     caplog.set_level(logging.INFO, "tierd.broker")
     run(scenario())
-    told = [record for record in caplog.records if "bad request" in record.message]
-    assert len(told) == LINES
-    assert all("frame" in record.why for record in told)  # type: ignore[attr-defined]
+    lines = [record for record in caplog.records if "bad request" in record.message]
+    assert len(lines) == LINES
+    assert all("frame" in record.why for record in lines)  # type: ignore[attr-defined]
 
 
-def test_what_was_left_out_is_summed_up(caplog: pytest.LogCaptureFixture) -> None:
+def test_suppressed_lines_are_summarized(caplog: pytest.LogCaptureFixture) -> None:
     clock = FakeClock()
-    refusals = RejectionLog(clock)
+    rejections = RejectionLog(clock)
     for _ in range(LINES + 7):
-        refusals.log(logging.WARNING, "refused", peer="x")
-    refusals.log_suppressed()
-    refusals.log_suppressed()
+        rejections.log(logging.WARNING, "refused", peer="x")
+    rejections.log_suppressed()
+    rejections.log_suppressed()
     assert [record.left_out for record in caplog.records if hasattr(record, "left_out")] == [7]
     clock.advance(60_000)
-    refusals.log(logging.WARNING, "refused", peer="y")
+    rejections.log(logging.WARNING, "refused", peer="y")
     assert caplog.records[-1].peer == "y"  # type: ignore[attr-defined]
 
 
-def test_answers_that_nobody_takes_are_bounded_and_who_holds_most_goes_first() -> None:
+def test_unsent_responses_are_bounded_by_closing_the_largest_holder() -> None:
     async def scenario() -> None:
         def answers(frame: memoryview, connection: Connection) -> HandlerResult:
             return framed(bytes(int(bytes(frame)) << 20))
@@ -91,12 +94,12 @@ def test_answers_that_nobody_takes_are_bounded_and_who_holds_most_goes_first() -
             try:
                 for sock, mib in zip(socks, (30, 40, 30), strict=True):
                     sock.sendall(framed(b"%d" % mib))
-                await until(lambda: sum(one.outgoing.held_bytes > 0 for one in served._connections) == 3)
+                await until(lambda: sum(peer.outgoing.held_bytes > 0 for peer in served._connections) == 3)
                 served._sweep()
                 assert served.connections == 2
                 served._sweep()
-                assert served.connections == 2, "what is left is below the limit"
-                assert sum(one.outgoing.held_bytes for one in served._connections) < 70 << 20
+                assert served.connections == 2, "the rest is below the limit"
+                assert sum(peer.outgoing.held_bytes for peer in served._connections) < 70 << 20
             finally:
                 for sock in socks:
                     sock.close()

@@ -1,4 +1,4 @@
-"""The registry keeps what it was told across reopening, and refuses what it cannot read."""
+"""The registry persists its contents, and rejects files that it cannot read."""
 
 import sqlite3
 from pathlib import Path
@@ -23,7 +23,7 @@ def reopened(path: Path, registry: Registry) -> Registry:
     return Registry.open(path)
 
 
-def test_topics_live_through_reopening(path: Path) -> None:
+def test_topics_persist_across_reopening(path: Path) -> None:
     registry = Registry.open(path)
     registry.add(ROW)
     registry = reopened(path, registry)
@@ -36,7 +36,7 @@ def test_topics_live_through_reopening(path: Path) -> None:
     registry.close()
 
 
-def test_a_deleted_name_is_free_and_the_id_stays_until_forgotten(path: Path) -> None:
+def test_deleted_name_is_free_and_the_id_stays_until_forgotten(path: Path) -> None:
     registry = Registry.open(path)
     registry.add(ROW)
     registry.forget(ID)
@@ -52,7 +52,7 @@ def test_a_deleted_name_is_free_and_the_id_stays_until_forgotten(path: Path) -> 
     registry.close()
 
 
-def test_one_name_is_one_live_topic_and_a_refused_row_leaves_nothing(path: Path) -> None:
+def test_duplicate_name_is_rejected_and_rolled_back(path: Path) -> None:
     registry = Registry.open(path)
     registry.add(ROW)
     with pytest.raises(sqlite3.IntegrityError):
@@ -63,7 +63,7 @@ def test_one_name_is_one_live_topic_and_a_refused_row_leaves_nothing(path: Path)
     registry.close()
 
 
-def test_values(path: Path) -> None:
+def test_meta_values_persist(path: Path) -> None:
     registry = Registry.open(path)
     assert registry.get("remote.url") is None
     registry.put("remote.url", "file:/a")
@@ -73,7 +73,7 @@ def test_values(path: Path) -> None:
     registry.close()
 
 
-def test_a_newer_registry_is_refused(path: Path) -> None:
+def test_newer_schema_is_rejected(path: Path) -> None:
     Registry.open(path).close()
     db = sqlite3.connect(path)
     db.execute(f"PRAGMA user_version = {SCHEMA_VERSION + 1}")
@@ -82,22 +82,22 @@ def test_a_newer_registry_is_refused(path: Path) -> None:
         Registry.open(path)
 
 
-def test_garbage_is_refused(path: Path) -> None:
+def test_corrupt_file_is_rejected(path: Path) -> None:
     path.write_bytes(b"not a database" * 100)
     with pytest.raises(StartRefused, match="cannot be read"):
         Registry.open(path)
 
 
-def test_what_is_kept_of_passwords_is_not_for_others(path: Path) -> None:
+def test_files_are_not_readable_by_other_users(path: Path) -> None:
     def modes() -> set[int]:
-        return {one.stat().st_mode & 0o777 for one in path.parent.glob("registry.sqlite*")}
+        return {file.stat().st_mode & 0o777 for file in path.parent.glob("registry.sqlite*")}
 
     opened = Registry.open(path)
     opened.put("a", "b")
     assert modes() == {0o600}
     opened.close()
-    path.chmod(0o644)  # an earlier release made it so
+    path.chmod(0o644)  # As created by earlier releases.
     opened = Registry.open(path)
     opened.put("a", "c")
-    assert modes() == {0o640}, "a group may read it, if somebody wants that"
+    assert modes() == {0o640}, "group access may be intentional"
     opened.close()

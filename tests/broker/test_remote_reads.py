@@ -1,4 +1,4 @@
-"""Reads from the bucket that fail again and again: each is counted, few are worth a line."""
+"""Remote reads: throttled logging of failures, and the file descriptor budget."""
 
 import asyncio
 from types import SimpleNamespace
@@ -17,7 +17,7 @@ from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
 PART = PartitionId(Uuid(b"t" * 16), 0)
 
 
-class Failing:
+class FailingTier:
     """A tier whose reads below *good_from* fail."""
 
     def __init__(self, error: TierdError, good_from: int) -> None:
@@ -29,12 +29,12 @@ class Failing:
         return EMPTY_SLICE
 
 
-@pytest.mark.parametrize("error", [RemoteUnavailable("away"), CorruptFile("object", 0, "gone"), Archived("frozen")])
-def test_the_first_failure_is_told_then_each_that_doubles_their_number(
-    error: TierdError, caplog: pytest.LogCaptureFixture
-) -> None:
-    partition: Any = SimpleNamespace(id=PART, silent_ms=None, tried_ms=0, unreadable=None)
-    counters, tier = Counters(), Failing(error, good_from=100)
+@pytest.mark.parametrize(
+    "error", [RemoteUnavailable("unavailable"), CorruptFile("object", 0, "gone"), Archived("frozen")]
+)
+def test_repeated_failures_are_logged_at_powers_of_two(error: TierdError, caplog: pytest.LogCaptureFixture) -> None:
+    partition: Any = SimpleNamespace(id=PART, remote_pending_since_ms=None, remote_attempt_ms=0, unreadable=None)
+    counters, tier = Counters(), FailingTier(error, good_from=100)
 
     async def run() -> None:
         reads = RemoteReadManager(tier, FakeClock(), counters)  # type: ignore[arg-type]
@@ -45,7 +45,7 @@ def test_the_first_failure_is_told_then_each_that_doubles_their_number(
         for _ in range(9):
             with pytest.raises(type(error)):
                 await ask(5)
-            await ask(150)  # others read well meanwhile
+            await ask(150)  # Other reads succeed meanwhile.
         assert [record.__dict__["times"] for record in caplog.records] == [1, 2, 4, 8]
         tier.good_from = 0
         await ask(5)
@@ -59,46 +59,46 @@ def test_the_first_failure_is_told_then_each_that_doubles_their_number(
     assert partition.unreadable == (None if isinstance(error, RemoteUnavailable) else (5, str(error)))
 
 
-class Place:
-    """What a read asks of its partition."""
+class FakePartition:
+    """The partition attributes that a remote read uses."""
 
     id = PART
-    silent_ms: int | None = None
+    remote_pending_since_ms: int | None = None
     unreadable: tuple[int, str] | None = None
-    tried_ms = 0
+    remote_attempt_ms = 0
 
 
-class Giving:
-    """A tier whose reads each bring one descriptor, when the door is open."""
+class GatedTier:
+    """A tier whose reads wait for an event and then each return one file descriptor."""
 
     def __init__(self) -> None:
-        self.door = asyncio.Event()
-        self.out = self.most = 0
+        self.gate = asyncio.Event()
+        self.out = self.peak = 0
 
     async def read(self, part: PartitionId, offset: int, **_: object) -> LogSlice:
-        await self.door.wait()
+        await self.gate.wait()
         self.out += 1
-        self.most = max(self.most, self.out)
-        return LogSlice((FileSpan(0, 0, 10),), 10, (), offset + 1, self._back)
+        self.peak = max(self.peak, self.out)
+        return LogSlice((FileSpan(0, 0, 10),), 10, (), offset + 1, self._release)
 
-    def _back(self) -> None:
+    def _release(self) -> None:
         self.out -= 1
 
 
-def test_results_that_nobody_takes_are_let_go_when_descriptors_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unclaimed_results_are_released_when_descriptors_are_scarce(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fd_limits, "max_remote_read_files", lambda: 64)
-    partition: Any = Place()
+    partition: Any = FakePartition()
 
     async def run() -> None:
-        tier = Giving()
+        tier = GatedTier()
         reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
         wants = [RemoteReadRequest(partition, offset, 1000, 700, False) for offset in range(600)]
         tasks = [reads.begin(want) for want in wants]
         for want, task in zip(wants, tasks, strict=True):
-            reads.detach(want, task)  # all of these clients have hung up
-        tier.door.set()
+            reads.detach(want, task)  # All these clients have disconnected.
+        tier.gate.set()
         await asyncio.wait(tasks)
-        assert tier.most <= 64
+        assert tier.peak <= 64
         assert reads.descriptor_budget.used == tier.out
         wanted = await reads.begin(RemoteReadRequest(partition, 650, 1000, 700, False))
         assert wanted.length == 10
@@ -110,20 +110,20 @@ def test_results_that_nobody_takes_are_let_go_when_descriptors_are_short(monkeyp
     asyncio.run(run())
 
 
-def test_a_read_that_is_given_up_while_it_waits_lets_the_next_one_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancelled_waiter_passes_its_wakeup_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fd_limits, "max_remote_read_files", lambda: 1)
-    partition: Any = Place()
+    partition: Any = FakePartition()
 
     async def run() -> None:
-        tier = Giving()
-        tier.door.set()
+        tier = GatedTier()
+        tier.gate.set()
         reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
         first, second, third = (reads.begin(RemoteReadRequest(partition, at, 1000, 700, False)) for at in range(3))
         held = await first
         await asyncio.sleep(0)
         assert not second.done()
         held.release()
-        second.cancel()  # just when its turn has come
+        second.cancel()  # Just after it was woken.
         (await asyncio.wait_for(third, 60)).release()
         assert reads.descriptor_budget.used == 0
 

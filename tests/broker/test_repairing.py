@@ -1,4 +1,4 @@
-"""A large closed segment that is damaged: a thread repairs it on a slow disk, and the loop serves all others."""
+"""A damaged segment is repaired in a thread on a slow disk, while the event loop serves other requests."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ from tierd.wire.errors import ErrorCode
 
 _MIB = 1024 * 1024
 BATCHES = 24
-"""Of a MiB each; a segment has sixteen. The first one loses its last batch."""
+"""Each is 1 MiB, and a segment holds sixteen. The first segment loses its last batch."""
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def disk() -> SlowDisk:
 
 @pytest.fixture
 def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
-    with_disk = begun(tmp_path, SlowDisk())
+    with_disk = start_broker(tmp_path, SlowDisk())
     with Client(with_disk.address) as client:
         client.create("t", segment_bytes=str(16 * _MIB + 1000))
         client.create("other")
@@ -40,7 +40,7 @@ def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
     with_disk.stop()
     log = first_log(tmp_path)
     os.truncate(log, log.stat().st_size - 100)
-    damaged = begun(tmp_path, disk)
+    damaged = start_broker(tmp_path, disk)
     try:
         yield damaged
     finally:
@@ -48,7 +48,7 @@ def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
         damaged.stop()
 
 
-def begun(root: Path, disk: SlowDisk) -> Running:
+def start_broker(root: Path, disk: SlowDisk) -> Running:
     running = Running(settings(root, data_dirs=(root / "data", root / "data2")), None, SystemClock())
     running.disk = disk
     running.start()
@@ -59,8 +59,8 @@ def first_log(root: Path) -> Path:
     return root / "data" / "t-0" / f"{0:020d}.log"
 
 
-def met(client: Client, disk: SlowDisk) -> None:
-    """A read has met the damage, and the disk stands still."""
+def start_repair(client: Client, disk: SlowDisk) -> None:
+    """Fetch the damaged segment, and wait until its repair is blocked on the disk."""
     disk.threads.clear()
     disk.go.clear()
     client.send_fetch([("t", 0, 0, _MIB)], max_wait=60_000)
@@ -81,9 +81,9 @@ def kept(end: int) -> list[int]:
     return [offset for offset in range(end) if not 240 <= offset < 256]
 
 
-def test_others_are_served_meanwhile(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
-    with Client(broker.address) as one, Client(broker.address) as other:
-        met(one, disk)
+def test_other_requests_are_served_during_a_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+    with Client(broker.address) as first, Client(broker.address) as other:
+        start_repair(first, disk)
         assert other.produce("other", batch(3)).error_code == ErrorCode.NONE
         assert offsets_of(other.fetch("other", 0).records) == [0, 1, 2]
         assert other.produce("t", batch(3)).base_offset == BATCHES * 16, "appends go on"
@@ -91,34 +91,34 @@ def test_others_are_served_meanwhile(broker: Running, disk: SlowDisk, tmp_path: 
         waits = other.fetch("t", 0)
         assert (waits.error_code, waits.records or b"") == (ErrorCode.NONE, b"")
         other.call(int(ApiKey.METADATA), 9, topics=[{"name": "t"}], allow_auto_topic_creation=False)
-        assert not one.has_answer()
+        assert not first.has_answer()
         assert broker._thread.ident not in disk.threads
         disk.go.set()
-        [answer] = one.fetched()
+        [answer] = first.fetched()
         assert offsets_of(answer.records)[0] == 0
         assert read(other, 0, BATCHES * 16 + 3) == kept(BATCHES * 16 + 3)
     assert broker.log("t").gaps == ((240, 256),)
     assert first_log(tmp_path).stat().st_size == broker.log("t").closed()[0].size_bytes
 
 
-def test_offsets_by_time_wait_for_it(broker: Running, disk: SlowDisk) -> None:
-    with Client(broker.address) as one, Client(broker.address) as other:
-        met(one, disk)
-        asked = {"partition_index": 0, "timestamp": 1, "current_leader_epoch": -1}
-        other.send(2, 8, replica_id=-1, topics=[{"name": "t", "partitions": [asked]}])
+def test_timestamp_lookup_waits_for_the_repair(broker: Running, disk: SlowDisk) -> None:
+    with Client(broker.address) as first, Client(broker.address) as other:
+        start_repair(first, disk)
+        request = {"partition_index": 0, "timestamp": 1, "current_leader_epoch": -1}
+        other.send(2, 8, replica_id=-1, topics=[{"name": "t", "partitions": [request]}])
         with Client(broker.address) as third:
             assert third.list_offsets("t", -1).offset == BATCHES * 16
         disk.go.set()
         [row] = other.answer(2, 8).topics[0].partitions
         assert (row.error_code, row.offset) == (ErrorCode.NONE, 0)
-        one.fetched()
+        first.fetched()
 
 
-def test_a_topic_that_is_deleted_meanwhile(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
-    with Client(broker.address) as one, Client(broker.address) as other:
-        met(one, disk)
+def test_topic_can_be_deleted_during_a_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+    with Client(broker.address) as first, Client(broker.address) as other:
+        start_repair(first, disk)
         other.send(int(ApiKey.DELETE_TOPICS), 5, topic_names=["t"], timeout=60_000)
-        assert one.fetched()[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+        assert first.fetched()[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         disk.go.set()
         assert other.answer(int(ApiKey.DELETE_TOPICS), 5).responses[0].error_code == ErrorCode.NONE
         other.create("t")
@@ -128,25 +128,25 @@ def test_a_topic_that_is_deleted_meanwhile(broker: Running, disk: SlowDisk, tmp_
     assert not list((tmp_path / "data" / "t-0").glob("*.tmp"))
 
 
-def test_a_partition_that_moves_meanwhile(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+def test_partition_can_be_moved_during_a_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
     target = tmp_path / "data2"
-    wish = [{"path": str(target), "topics": [{"name": "t", "partitions": (0,)}]}]
-    with Client(broker.address) as one, Client(broker.address) as other:
-        met(one, disk)
-        answer = other.call(int(ApiKey.ALTER_REPLICA_LOG_DIRS), 2, dirs=wish).results[0].partitions[0]
+    request = [{"path": str(target), "topics": [{"name": "t", "partitions": (0,)}]}]
+    with Client(broker.address) as first, Client(broker.address) as other:
+        start_repair(first, disk)
+        answer = other.call(int(ApiKey.ALTER_REPLICA_LOG_DIRS), 2, dirs=request).results[0].partitions[0]
         assert answer.error_code == ErrorCode.NONE
         disk.go.set()
         broker.run(broker.broker.moves.idle.wait())
-        assert one.fetched()[0].error_code == ErrorCode.NONE
+        assert first.fetched()[0].error_code == ErrorCode.NONE
         assert broker.log("t").directory.parent == target
         assert read(other, 0, BATCHES * 16) == kept(BATCHES * 16)
         assert len(list(target.glob("t-0/*.log"))) == 2
     assert broker.log("t").gaps == ((240, 256),)
 
 
-def test_a_stop_waits_until_the_files_change_no_more(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
-    with Client(broker.address) as one:
-        met(one, disk)
+def test_shutdown_waits_for_the_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+    with Client(broker.address) as first:
+        start_repair(first, disk)
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(quick=True), broker._loop)
         disk.go.set()
         stopping.result(60)
@@ -155,8 +155,8 @@ def test_a_stop_waits_until_the_files_change_no_more(broker: Running, disk: Slow
     assert not list((tmp_path / "data" / "t-0").glob("*.tmp"))
 
 
-def test_a_wrong_time_index_lets_nothing_go_early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Retention looks at what it takes: the log knows how late its records are."""
+def test_corrupt_time_index_does_not_cause_early_retention(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Retention validates the segments that it is about to delete."""
     monkeypatch.setattr(housekeeping, "BUSY_TICK_S", 3600.0)
     monkeypatch.setattr(housekeeping, "IDLE_TICK_S", 3600.0)
     clock = FakeClock()
@@ -177,8 +177,10 @@ def test_a_wrong_time_index_lets_nothing_go_early(tmp_path: Path, monkeypatch: p
             assert (broker.log("t").log_start > 0) is gone, due_ms
 
 
-def test_nor_does_the_bucket_planner_by_what_only_the_disk_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tierer decides by what it was told; the broker looks at it first, tells it anew, and moves nothing then."""
+def test_corrupt_time_index_does_not_cause_early_tiered_retention(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The tierer plans from the reported view. The broker validates it, reports the correction and moves nothing."""
     monkeypatch.setattr(housekeeping, "BUSY_TICK_S", 3600.0)
     monkeypatch.setattr(housekeeping, "IDLE_TICK_S", 3600.0)
     clock = FakeClock()
@@ -195,12 +197,12 @@ def test_nor_does_the_bucket_planner_by_what_only_the_disk_has(tmp_path: Path, m
         partition = broker.partitions.get("t", 0)
         assert partition is not None
 
-        def asked() -> int:
+        def planned_start() -> int:
             return broker.call(lambda: log_start_target(partition.view(), (), now_ms=clock.now_ms()))
 
-        assert asked() > 0, "what it is told first lets records go"
+        assert planned_start() > 0, "the first view makes records look expired"
         for _ in range(3):
-            if target := asked():
+            if target := planned_start():
                 assert broker.run(broker.local.move_log_start(partition.id, target)) == 0
                 until("no repair", lambda: not broker.call(lambda: broker.log("t").repairing))
-        assert asked() == 0
+        assert planned_start() == 0

@@ -1,4 +1,5 @@
-"""A partition named twice in one request: what a Kafka 4.3.1 answered to the same, and where tierd refuses instead."""
+"""Requests with duplicate or very many partitions. The expected responses are those of Kafka 4.3.1, except for
+Produce."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,7 +33,7 @@ def client(started: Running) -> Iterator[Client]:
 
 
 def fetched(client: Client, *topics: list[tuple[int, int]], **fields: Any) -> list[tuple[str, list[tuple[int, int]]]]:
-    """(topic, [(partition, bytes of records)]) for [(partition, offset)] of "t", a list for each time it is named."""
+    """Fetch each list of (partition, offset) as an entry for topic "t". Return (topic, [(partition, bytes)])."""
     rest = {"partition_max_bytes": 1 << 20, "current_leader_epoch": -1}
     wanted = [
         {"topic": "t", "partitions": [{"partition": n, "fetch_offset": at, **rest} for n, at in rows]}
@@ -46,20 +47,20 @@ def fetched(client: Client, *topics: list[tuple[int, int]], **fields: Any) -> li
     ]
 
 
-def test_a_fetch_is_answered_once_for_each_partition_as_it_was_asked_last(client: Client) -> None:
-    one = len(batch(3))
-    assert fetched(client, [(0, 0), (1, 0), (0, 3)]) == [("t", [(0, one), (1, 0)])]
-    assert fetched(client, [(0, 3)], [(1, 0), (0, 0)]) == [("t", [(0, 2 * one), (1, 0)])]
+def test_fetch_uses_the_last_entry_of_a_duplicate_partition(client: Client) -> None:
+    batch_bytes = len(batch(3))
+    assert fetched(client, [(0, 0), (1, 0), (0, 3)]) == [("t", [(0, batch_bytes), (1, 0)])]
+    assert fetched(client, [(0, 3)], [(1, 0), (0, 0)]) == [("t", [(0, 2 * batch_bytes), (1, 0)])]
 
 
-def test_list_offsets_refuses_it(client: Client) -> None:
+def test_list_offsets_rejects_a_duplicate_partition(client: Client) -> None:
     rows = [{"partition_index": n, "timestamp": -1, "current_leader_epoch": -1} for n in (0, 1, 0)]
     answer = client.call(2, 8, replica_id=-1, isolation_level=0, topics=[{"name": "t", "partitions": rows}])
     found = {row.partition_index: (row.error_code, row.offset) for row in answer.topics[0].partitions}
     assert found == {0: (ErrorCode.INVALID_REQUEST, -1), 1: (0, 0)}
 
 
-def test_produce_refuses_all_of_it_where_kafka_drops_batches(client: Client) -> None:
+def test_produce_with_a_duplicate_partition_is_rejected_entirely(client: Client) -> None:
     rows = [{"index": n, "records": batch(1)} for n in (0, 1, 0)]
     data = [{"name": "t", "partition_data": rows}]
     answer = client.call(0, 9, transactional_id=None, acks=-1, timeout=5000, topic_data=data)
@@ -67,7 +68,7 @@ def test_produce_refuses_all_of_it_where_kafka_drops_batches(client: Client) -> 
     assert client.list_offsets("t", -1).offset == 6
 
 
-def test_a_long_fetch_waits_and_wakes_as_a_short_one(started: Running, client: Client) -> None:
+def test_large_fetch_waits_and_wakes_like_a_small_one(started: Running, client: Client) -> None:
     assert client.create("wide", PARTITIONS_PER_YIELD + 5).error_code == 0
     names = [("wide", n, 0, 1 << 20) for n in range(PARTITIONS_PER_YIELD + 5)]
     assert [len(row.records or b"") for row in client.fetch_many(names, max_wait=50)] == [0] * len(names)
@@ -77,13 +78,13 @@ def test_a_long_fetch_waits_and_wakes_as_a_short_one(started: Running, client: C
     assert [n for n, row in enumerate(client.fetched()) if row.records] == [PARTITIONS_PER_YIELD + 3]
 
 
-def test_more_rows_than_are_served_close_the_connection(client: Client) -> None:
+def test_fetch_with_too_many_partitions_closes_the_connection(client: Client) -> None:
     partitions = [{"partition": n, "fetch_offset": 0, "partition_max_bytes": 1} for n in range(MAX_ROWS)]
     client.send(1, 4, replica_id=-1, max_wait=0, topics=[{"topic": "t", "partitions": partitions}])
     assert client.closed()
 
 
-def test_one_request_reads_few_partitions_of_the_bucket_at_a_time(tmp_path: Path) -> None:
+def test_remote_reads_per_request_are_limited(tmp_path: Path) -> None:
     count = MAX_REMOTE_READS + 4
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:

@@ -1,4 +1,4 @@
-"""What goes out of files: spans between header and tail, cold ones first read by a thread, slices always released."""
+"""Sending file spans: framing, cold reads in a thread, and the release of slices."""
 
 import asyncio
 import os
@@ -38,7 +38,7 @@ def spans_reply(fd: int, spans: list[tuple[int, int]], released: list[int]) -> R
 
 
 @pytest.mark.parametrize("spans", [[(5, 100)], [(0, 9 * 1024 * 1024)], [(100, 20_000), (70_000, 65_537), (3, 1)]])
-def test_spans_go_out_between_header_and_tail(file: tuple[int, bytes], spans: list[tuple[int, int]]) -> None:
+def test_spans_are_sent_between_header_and_tail(file: tuple[int, bytes], spans: list[tuple[int, int]]) -> None:
     async def scenario() -> None:
         fd, content = file
         released: list[int] = []
@@ -52,20 +52,18 @@ def test_spans_go_out_between_header_and_tail(file: tuple[int, bytes], spans: li
     run(scenario())
 
 
-def test_a_python_built_without_preadv2_sends_the_same(
-    file: tuple[int, bytes], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    whole = os.preadv
+def test_sending_works_without_preadv2(file: tuple[int, bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+    real_preadv = os.preadv
 
     def preadv(fd: int, buffers: list[bytearray], offset: int, flags: int = 0) -> int:
         if flags:
             raise NotImplementedError("preadv2: flags unavailable on this platform")
-        return whole(fd, buffers, offset)
+        return real_preadv(fd, buffers, offset)
 
     monkeypatch.setattr(os, "preadv", preadv)
     monkeypatch.delattr(os, "RWF_NOWAIT")
-    test_spans_go_out_between_header_and_tail(file, [(5, 100)])
-    test_spans_go_out_between_header_and_tail(file, [(100, 20_000), (3, 5_000_000)])
+    test_spans_are_sent_between_header_and_tail(file, [(5, 100)])
+    test_spans_are_sent_between_header_and_tail(file, [(100, 20_000), (3, 5_000_000)])
 
 
 def test_cold_spans_are_read_by_a_thread_first(file: tuple[int, bytes], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,7 +92,7 @@ def test_cold_spans_are_read_by_a_thread_first(file: tuple[int, bytes], monkeypa
     run(scenario())
 
 
-def test_evicted_pages_are_seen_as_cold_and_read(file: tuple[int, bytes]) -> None:
+def test_evicted_pages_are_detected_as_cold(file: tuple[int, bytes]) -> None:
     fd, content = file
     os.fsync(fd)
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -105,7 +103,7 @@ def test_evicted_pages_are_seen_as_cold_and_read(file: tuple[int, bytes]) -> Non
     assert resident_until(fd, 0, len(content)) == len(content)
 
 
-def test_slices_of_a_client_that_leaves_are_released(file: tuple[int, bytes]) -> None:
+def test_slices_are_released_on_disconnect(file: tuple[int, bytes]) -> None:
     async def scenario() -> None:
         fd, content = file
         released: list[int] = []
@@ -121,7 +119,7 @@ def test_slices_of_a_client_that_leaves_are_released(file: tuple[int, bytes]) ->
     run(scenario())
 
 
-def test_a_span_whose_file_was_cut_closes_the_connection(file: tuple[int, bytes], tmp_path: Path) -> None:
+def test_truncated_file_closes_the_connection(file: tuple[int, bytes], tmp_path: Path) -> None:
     async def scenario() -> None:
         fd, content = file
         released: list[int] = []
@@ -135,7 +133,7 @@ def test_a_span_whose_file_was_cut_closes_the_connection(file: tuple[int, bytes]
     run(scenario())
 
 
-def test_a_client_that_does_not_take_its_answer_is_closed_and_its_slices_released(file: tuple[int, bytes]) -> None:
+def test_client_that_does_not_read_is_closed_and_its_slices_are_released(file: tuple[int, bytes]) -> None:
     async def scenario() -> None:
         fd, content = file
         clock = FakeClock()
@@ -161,7 +159,7 @@ def test_a_client_that_does_not_take_its_answer_is_closed_and_its_slices_release
     run(scenario())
 
 
-def test_a_peer_that_takes_all_at_once_leaves_turns_to_others(file: tuple[int, bytes]) -> None:
+def test_fast_peer_does_not_monopolize_the_event_loop(file: tuple[int, bytes]) -> None:
     fd, content = file
     ours, theirs = socket.socketpair()
     with ours, theirs, ThreadPoolExecutor(1) as threads:

@@ -1,4 +1,4 @@
-"""Producers to a disk with little room are slowed, and nobody else is."""
+"""Only producers to a disk that is low on space are throttled."""
 
 import shutil
 import time
@@ -27,16 +27,16 @@ from tierd.wire.errors import ErrorCode
         (0, MAX_DELAY_MS),
     ],
 )
-def test_the_fuller_the_disk_the_longer_the_pause(free_bytes: int, expected: int) -> None:
+def test_delay_grows_as_the_disk_fills(free_bytes: int, expected: int) -> None:
     assert throttle_delay_ms(free_bytes, 2000, 1000) == expected
 
 
-def test_a_limit_at_the_reserve_has_no_way_between() -> None:
+def test_limit_equal_to_the_reserve_gives_the_maximum_delay() -> None:
     assert throttle_delay_ms(999, 1000, 1000) == MAX_DELAY_MS
 
 
 class _Disk(DataDir):
-    """One that says how much is free."""
+    """A data directory with a configurable amount of free space."""
 
     free_bytes: int | None = 0
 
@@ -50,28 +50,29 @@ def _disk(name: str, free_bytes: int | None) -> _Disk:
     return disk
 
 
-def test_each_disk_is_looked_at_for_itself_once_a_second_and_let_go_with_some_more_room() -> None:
-    clock, full, empty, gone = FakeClock(), _disk("/f", 1500), _disk("/e", 2000), _disk("/g", None)
-    slow = DiskThrottle((full, empty, gone), clock, 2000, 1000)  # type: ignore[arg-type]  # all that it does is iterate
-    assert [slow.delay_for(one) for one in (full, empty, gone)] == [500, 0, 0]
-    assert slow.throttled_dirs() == [full]
+def test_each_disk_is_polled_once_a_second_with_hysteresis() -> None:
+    clock, full, empty, offline = FakeClock(), _disk("/f", 1500), _disk("/e", 2000), _disk("/g", None)
+    # The throttle only iterates over them.
+    throttle = DiskThrottle((full, empty, offline), clock, 2000, 1000)  # type: ignore[arg-type]
+    assert [throttle.delay_for(disk) for disk in (full, empty, offline)] == [500, 0, 0]
+    assert throttle.throttled_dirs() == [full]
     full.free_bytes, empty.free_bytes = 2249, 1999
-    assert [slow.delay_for(one) for one in (full, empty)] == [500, 0]
+    assert [throttle.delay_for(disk) for disk in (full, empty)] == [500, 0]
     clock.advance(1000)
-    assert [slow.delay_for(one) for one in (full, empty)] == [MIN_DELAY_MS, MIN_DELAY_MS]
+    assert [throttle.delay_for(disk) for disk in (full, empty)] == [MIN_DELAY_MS, MIN_DELAY_MS]
     full.free_bytes, empty.free_bytes = 2250, 1000
     clock.advance(1000)
-    assert [slow.delay_for(one) for one in (full, empty)] == [0, MAX_DELAY_MS]
+    assert [throttle.delay_for(disk) for disk in (full, empty)] == [0, MAX_DELAY_MS]
 
 
 @pytest.mark.parametrize("limit", [None, 0])
-def test_without_a_limit_nobody_is_slowed(limit: int | None) -> None:
-    slow = DiskThrottle((_disk("/f", 0),), FakeClock(), limit, 0)  # type: ignore[arg-type]
-    assert (slow.enabled, slow.throttled_dirs()) == (False, [])
+def test_throttle_is_disabled_without_a_limit(limit: int | None) -> None:
+    throttle = DiskThrottle((_disk("/f", 0),), FakeClock(), limit, 0)  # type: ignore[arg-type]
+    assert (throttle.enabled, throttle.throttled_dirs()) == (False, [])
 
 
 def _produce(client: Client) -> int:
-    """The pause that the answer names, in ms."""
+    """Produce one batch and return the throttle time in ms."""
     fields = {"transactional_id": None, "acks": -1, "timeout": 5000}
     data = [{"name": "t", "partition_data": [{"index": 0, "records": batch(1, size=800)}]}]
     answer = client.call(ApiKey.PRODUCE, 9, **fields, topic_data=data)
@@ -79,11 +80,11 @@ def _produce(client: Client) -> int:
     return int(answer.throttle_time.total_seconds() * 1000)
 
 
-def test_the_answer_names_the_pause_and_the_connection_keeps_it(tmp_path: Path) -> None:
+def test_delay_is_reported_in_the_response_and_enforced(tmp_path: Path) -> None:
     free_bytes = shutil.disk_usage(tmp_path).free
     with running(tmp_path, disk_slow_bytes=2 * free_bytes) as broker, Client(broker.address) as client:
         client.create("t")
-        for _ in range(2):  # the second has a shape that is known by then
+        for _ in range(2):  # The second request takes the fast path.
             begun = time.monotonic()
             named_ms = _produce(client)
             assert MIN_DELAY_MS <= named_ms <= MAX_DELAY_MS
@@ -95,7 +96,7 @@ def test_the_answer_names_the_pause_and_the_connection_keeps_it(tmp_path: Path) 
             assert other.list_offsets("t", -1).offset == 2
 
 
-def test_a_disk_with_room_slows_nobody(tmp_path: Path) -> None:
+def test_disk_with_enough_space_is_not_throttled(tmp_path: Path) -> None:
     with running(tmp_path, disk_slow_bytes=1) as broker, Client(broker.address) as client:
         client.create("t")
         assert _produce(client) == 0

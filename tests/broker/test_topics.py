@@ -1,4 +1,4 @@
-"""Topics: made, shown, deleted, adopted, and found again after a restart."""
+"""Topic creation, metadata, deletion, adoption and restart."""
 
 from pathlib import Path
 from typing import Any
@@ -25,12 +25,12 @@ def metadata(client: Client, *names: str, version: int = 12, create: bool = Fals
     return client.call(METADATA, version, topics=topics, allow_auto_topic_creation=create)
 
 
-def bury(started: Running, topic_id: Uuid) -> None:
+def apply_tombstone(started: Running, topic_id: Uuid) -> None:
     started.call(lambda: started.local.tombstone_written(topic_id))
     started.run(started.partitions.changes.drain())
 
 
-def asked(name: str, **fields: Any) -> dict[str, Any]:
+def new_topic(name: str, **fields: Any) -> dict[str, Any]:
     return {
         "name": name,
         "num_partitions": 1,
@@ -48,7 +48,7 @@ def created(client: Client, *topics: dict[str, Any], version: int = 7, validate_
 
 @pytest.mark.parametrize("version", range(2, 8))
 def test_create_in_every_version(broker: Running, client: Client, version: int) -> None:
-    assert created(client, asked("a", num_partitions=3), version=version) == {"a": 0}
+    assert created(client, new_topic("a", num_partitions=3), version=version) == {"a": 0}
     (topic,) = metadata(client).topics
     assert [p.partition_index for p in topic.partitions] == [0, 1, 2]
     assert {p.leader_id for p in topic.partitions} == {1}
@@ -57,36 +57,36 @@ def test_create_in_every_version(broker: Running, client: Client, version: int) 
 @pytest.mark.parametrize(
     ("topic", "code"),
     [
-        (asked("bad name"), ErrorCode.INVALID_TOPIC_EXCEPTION),
-        (asked(".."), ErrorCode.INVALID_TOPIC_EXCEPTION),
-        (asked("x" * 250), ErrorCode.INVALID_TOPIC_EXCEPTION),
-        (asked("there"), ErrorCode.TOPIC_ALREADY_EXISTS),
-        (asked("dotted_name"), ErrorCode.INVALID_TOPIC_EXCEPTION),
-        (asked("n", num_partitions=0), ErrorCode.INVALID_PARTITIONS),
-        (asked("n", num_partitions=1_000_000), ErrorCode.INVALID_PARTITIONS),
-        (asked("n", replication_factor=3), ErrorCode.INVALID_REPLICATION_FACTOR),
-        (asked("n", configs=[{"name": "bogus.key", "value": "1"}]), ErrorCode.INVALID_CONFIG),
-        (asked("n", configs=[{"name": "retention.ms", "value": "-7"}]), ErrorCode.INVALID_CONFIG),
-        (asked("n", configs=[{"name": "retention.ms", "value": None}]), ErrorCode.INVALID_CONFIG),
+        (new_topic("bad name"), ErrorCode.INVALID_TOPIC_EXCEPTION),
+        (new_topic(".."), ErrorCode.INVALID_TOPIC_EXCEPTION),
+        (new_topic("x" * 250), ErrorCode.INVALID_TOPIC_EXCEPTION),
+        (new_topic("there"), ErrorCode.TOPIC_ALREADY_EXISTS),
+        (new_topic("dotted_name"), ErrorCode.INVALID_TOPIC_EXCEPTION),
+        (new_topic("n", num_partitions=0), ErrorCode.INVALID_PARTITIONS),
+        (new_topic("n", num_partitions=1_000_000), ErrorCode.INVALID_PARTITIONS),
+        (new_topic("n", replication_factor=3), ErrorCode.INVALID_REPLICATION_FACTOR),
+        (new_topic("n", configs=[{"name": "bogus.key", "value": "1"}]), ErrorCode.INVALID_CONFIG),
+        (new_topic("n", configs=[{"name": "retention.ms", "value": "-7"}]), ErrorCode.INVALID_CONFIG),
+        (new_topic("n", configs=[{"name": "retention.ms", "value": None}]), ErrorCode.INVALID_CONFIG),
         (
-            asked(
+            new_topic(
                 "n", num_partitions=-1, replication_factor=-1, assignments=[{"partition_index": 0, "broker_ids": [7]}]
             ),
             ErrorCode.INVALID_REPLICA_ASSIGNMENT,
         ),
         (
-            asked(
+            new_topic(
                 "n", num_partitions=-1, replication_factor=-1, assignments=[{"partition_index": 1, "broker_ids": [1]}]
             ),
             ErrorCode.INVALID_REPLICA_ASSIGNMENT,
         ),
-        (asked("n", assignments=[{"partition_index": 0, "broker_ids": [1]}]), ErrorCode.INVALID_REQUEST),
+        (new_topic("n", assignments=[{"partition_index": 0, "broker_ids": [1]}]), ErrorCode.INVALID_REQUEST),
     ],
 )
-def test_what_cannot_be_made_is_refused_and_leaves_nothing(
+def test_invalid_topic_is_rejected_and_leaves_nothing(
     broker: Running, client: Client, topic: dict[str, Any], code: ErrorCode
 ) -> None:
-    assert created(client, asked("there"), asked("dotted.name")) == {"there": 0, "dotted.name": 0}
+    assert created(client, new_topic("there"), new_topic("dotted.name")) == {"there": 0, "dotted.name": 0}
     for validate_only in (True, False):
         assert created(client, topic, validate_only=validate_only) == {topic["name"]: code}
     assert [row.name for row in broker.call(broker.registry.topics)] == ["dotted.name", "there"]
@@ -94,20 +94,20 @@ def test_what_cannot_be_made_is_refused_and_leaves_nothing(
 
 def test_defaults_duplicates_and_validation_only(broker: Running, client: Client) -> None:
     manual = [{"partition_index": n, "broker_ids": [1]} for n in range(2)]
-    assert created(client, asked("manual", num_partitions=-1, replication_factor=-1, assignments=manual)) == {
+    assert created(client, new_topic("manual", num_partitions=-1, replication_factor=-1, assignments=manual)) == {
         "manual": 0
     }
-    assert created(client, asked("twice"), asked("twice")) == {"twice": ErrorCode.INVALID_REQUEST}
-    assert created(client, asked("dry"), validate_only=True) == {"dry": 0}
-    assert created(client, asked("plain", num_partitions=-1, replication_factor=-1)) == {"plain": 0}
+    assert created(client, new_topic("twice"), new_topic("twice")) == {"twice": ErrorCode.INVALID_REQUEST}
+    assert created(client, new_topic("dry"), validate_only=True) == {"dry": 0}
+    assert created(client, new_topic("plain", num_partitions=-1, replication_factor=-1)) == {"plain": 0}
     assert {t.name: len(t.partitions) for t in metadata(client).topics} == {"manual": 2, "plain": 1}
 
 
-def test_the_answer_shows_the_settings_in_force(client: Client) -> None:
+def test_create_response_includes_the_effective_settings(client: Client) -> None:
     topic = client.create("t", retention_ms="86400000")
-    shown = {setting.name: (setting.value, setting.config_source) for setting in topic.configs}
-    assert shown["retention.ms"] == ("86400000", 1)
-    assert shown["cleanup.policy"] == ("delete", 5)
+    configs = {setting.name: (setting.value, setting.config_source) for setting in topic.configs}
+    assert configs["retention.ms"] == ("86400000", 1)
+    assert configs["cleanup.policy"] == ("delete", 5)
     assert topic.topic_id is not None
 
 
@@ -123,7 +123,7 @@ def test_metadata_in_every_version(broker: Running, client: Client, version: int
         assert answer.cluster_id == broker.directories[0].cluster_id
 
 
-def test_metadata_makes_topics_only_when_asked(broker: Running, client: Client) -> None:
+def test_metadata_auto_creates_only_when_allowed(broker: Running, client: Client) -> None:
     assert metadata(client, "new").topics[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert metadata(client, "bad name", create=True).topics[0].error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
     assert metadata(client, "__consumer_offsets", create=True).topics[0].error_code == 3
@@ -136,7 +136,7 @@ def test_metadata_makes_topics_only_when_asked(broker: Running, client: Client) 
     assert unknown.error_code == ErrorCode.UNKNOWN_TOPIC_ID
 
 
-def test_auto_create_can_be_off(tmp_path: Path) -> None:
+def test_auto_create_can_be_disabled(tmp_path: Path) -> None:
     with running(tmp_path, auto_create_topics=False) as started, Client(started.address) as client:
         assert metadata(client, "new", create=True).topics[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
@@ -167,7 +167,7 @@ def test_delete_by_id_and_internal_topics(broker: Running, client: Client) -> No
     assert answer.responses[0].error_code == ErrorCode.INVALID_REQUEST
 
 
-def test_files_of_a_deleted_topic_go_after_their_delay(tmp_path: Path) -> None:
+def test_files_of_a_deleted_topic_are_removed_after_the_delay(tmp_path: Path) -> None:
     clock = FakeClock()
     with running(tmp_path, clock=clock) as started, Client(started.address) as client:
         client.create("t", file_delete_delay_ms="60000")
@@ -181,7 +181,7 @@ def test_files_of_a_deleted_topic_go_after_their_delay(tmp_path: Path) -> None:
         assert not [path.name for path in data.iterdir() if path.name.startswith("t-")]
 
 
-def test_the_bucket_hears_of_topics_and_confirms_deletions(tmp_path: Path) -> None:
+def test_topics_and_deletions_are_reported_to_the_tierer(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         topic_id = Uuid(client.create("t").topic_id.bytes)
@@ -190,27 +190,27 @@ def test_the_bucket_hears_of_topics_and_confirms_deletions(tmp_path: Path) -> No
         assert tier.deleted == [("t", topic_id)]
         assert [row.id for row in started.call(started.registry.deleted)] == [topic_id]
     with running(tmp_path, tier) as started:
-        assert tier.deleted == [("t", topic_id)] * 2, "told again after a restart"
-        bury(started, topic_id)
+        assert tier.deleted == [("t", topic_id)] * 2, "reported again after a restart"
+        apply_tombstone(started, topic_id)
         assert started.call(started.registry.deleted) == []
 
 
-def test_a_topic_that_the_bucket_knows_as_deleted_goes(tmp_path: Path) -> None:
-    """The registry came back from a backup that is older than the deletion."""
+def test_topic_with_a_tombstone_in_the_bucket_is_deleted(tmp_path: Path) -> None:
+    """This happens when the registry is restored from a backup that predates the deletion."""
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         topic_id = Uuid(client.create("t").topic_id.bytes)
         client.produce("t", batch())
-        bury(started, topic_id)
+        apply_tombstone(started, topic_id)
         assert metadata(client).topics == ()
         assert TopicPartition("t", 0) not in started.directories[0].logs
         assert tier.deleted == [("t", topic_id)]
-        bury(started, topic_id)  # the tierer confirms it
+        apply_tombstone(started, topic_id)  # the tierer confirms it
         assert started.call(started.registry.deleted) == []
         assert Uuid(client.create("t").topic_id.bytes) != topic_id
 
 
-def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_topics_and_records_survive_a_restart(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t", partitions=2, max_message_bytes="5000")
         for n in range(5):
@@ -224,7 +224,7 @@ def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:
         assert [row.adopted for row in started.call(started.registry.topics)] == [False]
 
 
-def test_partitions_that_only_the_disk_knows_are_adopted(tmp_path: Path) -> None:
+def test_unregistered_partitions_are_adopted(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t", partitions=3, retention_ms="1")
         client.produce("t", batch(), 2)
@@ -245,7 +245,7 @@ def test_partitions_that_only_the_disk_knows_are_adopted(tmp_path: Path) -> None
         assert errors == [0, ErrorCode.LEADER_NOT_AVAILABLE, 0]
 
 
-def test_one_name_with_two_ids_is_refused(tmp_path: Path) -> None:
+def test_topic_with_two_ids_prevents_startup(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t")
     (tmp_path / "data" / "t-0" / "partition.metadata").write_text("version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAAAQ")
@@ -257,7 +257,7 @@ def test_one_name_with_two_ids_is_refused(tmp_path: Path) -> None:
     started.end()
 
 
-def test_a_deletion_interrupted_before_the_rename_is_finished(tmp_path: Path) -> None:
+def test_deletion_interrupted_before_the_rename_is_completed(tmp_path: Path) -> None:
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         topic_id = Uuid(client.create("t").topic_id.bytes)
@@ -269,19 +269,19 @@ def test_a_deletion_interrupted_before_the_rename_is_finished(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("name", ["a", "a.b-c_9", "x" * 249, "__consumer_offsets"])
-def test_good_names(name: str) -> None:
+def test_valid_topic_names(name: str) -> None:
     assert find_name_error(name) is None
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "x" * 250, "a b", "ä", "a/b", "a\n", "a:b"])
-def test_bad_names(name: str) -> None:
+def test_invalid_topic_names(name: str) -> None:
     assert find_name_error(name) is not None
 
 
 # Producer ids.
 
 
-def test_producer_ids_are_never_given_twice(tmp_path: Path) -> None:
+def test_producer_ids_are_never_reused(tmp_path: Path) -> None:
     def given(client: Client, version: int) -> int:
         answer = client.call(22, version, transactional_id=None, transaction_timeout=1000, producer_id=-1)
         assert (answer.error_code, answer.producer_epoch) == (0, 0)
@@ -300,7 +300,7 @@ def test_producer_ids_are_never_given_twice(tmp_path: Path) -> None:
         assert given(client, 4) > high
 
 
-# The rest of the dispatcher.
+# The dispatcher.
 
 
 def test_api_versions_and_unknown_versions(client: Client) -> None:
@@ -319,7 +319,7 @@ def test_api_versions_and_unknown_versions(client: Client) -> None:
     assert int.from_bytes(answer[4:6], "big") == ErrorCode.UNSUPPORTED_VERSION
 
 
-def test_an_unserved_version_of_another_api_closes(broker: Running, client: Client) -> None:
+def test_unsupported_version_or_api_closes_the_connection(broker: Running, client: Client) -> None:
     client.send_raw(bytes.fromhex("0000000a 0003 0063 00000007 ffff".replace(" ", "")))
     assert client.closed()
     with Client(broker.address) as other:
@@ -327,7 +327,7 @@ def test_an_unserved_version_of_another_api_closes(broker: Running, client: Clie
         assert other.closed()
 
 
-def test_a_partition_beyond_the_registrys_count_is_taken_in(tmp_path: Path) -> None:
+def test_partition_beyond_the_registered_count_is_adopted(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t", partitions=3)
     with running(tmp_path) as started:
@@ -338,7 +338,7 @@ def test_a_partition_beyond_the_registrys_count_is_taken_in(tmp_path: Path) -> N
         assert started.call(started.registry.topics)[0].partitions == 3
 
 
-def test_a_topic_that_finds_no_room_leaves_nothing(
+def test_disk_full_during_creation_leaves_nothing(
     broker: Running, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = broker.directories[0]
@@ -346,7 +346,7 @@ def test_a_topic_that_finds_no_room_leaves_nothing(
 
     def full_at_the_third(tp: TopicPartition, *rest: Any) -> Any:
         if tp.partition == 2:
-            raise DiskFull("no room")
+            raise DiskFull("no space")
         return make(tp, *rest)
 
     monkeypatch.setattr(directory, "make", full_at_the_third)
@@ -357,11 +357,11 @@ def test_a_topic_that_finds_no_room_leaves_nothing(
     assert client.create("t", partitions=5).error_code == 0
 
 
-def test_a_topic_whose_places_the_registry_cannot_note_leaves_nothing(
+def test_registry_failure_during_creation_leaves_nothing(
     broker: Running, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(rows: object) -> None:
-        raise DiskFull("no room")
+        raise DiskFull("no space")
 
     monkeypatch.setattr(broker.registry, "place", full)
     assert client.create("t", partitions=5).error_code == ErrorCode.KAFKA_STORAGE_ERROR
@@ -372,14 +372,14 @@ def test_a_topic_whose_places_the_registry_cannot_note_leaves_nothing(
     assert client.create("t", partitions=5).error_code == 0
 
 
-def test_what_was_deleted_of_a_topic_is_not_deleted_of_the_next_one_of_its_name(tmp_path: Path) -> None:
+def test_log_start_of_a_deleted_topic_does_not_apply_to_its_successor(tmp_path: Path) -> None:
     started = Running(settings(tmp_path), None, SystemClock())
     started.start()
     with Client(started.address) as client:
         client.create("t", partitions=3)
         client.produce("t", batch(5))
-        asked = [{"partition_index": 0, "offset": 4}]
-        answer = client.call(21, 2, topics=[{"name": "t", "partitions": asked}], timeout=5000)
+        request = [{"partition_index": 0, "offset": 4}]
+        answer = client.call(21, 2, topics=[{"name": "t", "partitions": request}], timeout=5000)
         assert answer.topics[0].partitions[0].low_watermark == 4
         assert client.call(DELETE, 5, topic_names=["t"], timeout=1000).responses[0].error_code == 0
         listed = (started.directories[0].path / "log-start-offset-checkpoint").read_text()

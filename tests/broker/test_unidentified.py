@@ -1,4 +1,4 @@
-"""Topics of which nobody knows the id: they are read, and nothing of them changes."""
+"""Topics without a topic id are served read-only."""
 
 import shutil
 from pathlib import Path
@@ -14,27 +14,27 @@ from tierd.config.coordinators import TransactionSettings
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
-ONE: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}
+ONE_PARTITION: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}
 METADATA = "partition.metadata"
 
 
 def commit(client: Client, offset: int, group: str = "g") -> int:
     part = {"partition_index": 0, "committed_offset": offset, "committed_leader_epoch": -1, "committed_metadata": ""}
-    asked = {"group_id": group, "generation_id_or_member_epoch": -1, "member_id": "", "group_instance_id": None}
-    told = client.call(ApiKey.OFFSET_COMMIT, 8, **asked, topics=[{"name": "t", "partitions": [part]}])
-    return int(told.topics[0].partitions[0].error_code)
+    request = {"group_id": group, "generation_id_or_member_epoch": -1, "member_id": "", "group_instance_id": None}
+    response = client.call(ApiKey.OFFSET_COMMIT, 8, **request, topics=[{"name": "t", "partitions": [part]}])
+    return int(response.topics[0].partitions[0].error_code)
 
 
 def committed(client: Client, group: str = "g") -> int:
-    asked = [{"group_id": group, "topics": [{"name": "t", "partition_indexes": [0]}]}]
-    told = client.call(ApiKey.OFFSET_FETCH, 8, groups=asked, require_stable=False).groups[0]
-    return int(told.topics[0].partitions[0].committed_offset)
+    request = [{"group_id": group, "topics": [{"name": "t", "partition_indexes": [0]}]}]
+    response = client.call(ApiKey.OFFSET_FETCH, 8, groups=request, require_stable=False).groups[0]
+    return int(response.topics[0].partitions[0].committed_offset)
 
 
 @pytest.fixture
 def written(tmp_path: Path) -> bytes:
-    """A topic of two partitions whose ids have been lost, and the registry with them; what was kept of one file."""
-    with running(tmp_path, **ONE) as broker, Client(broker.address) as client:
+    """Create a topic, then delete its metadata files and the registry. Return the contents of one such file."""
+    with running(tmp_path, **ONE_PARTITION) as broker, Client(broker.address) as client:
         client.create("t", 2)
         for number in (0, 1, 0):
             assert client.produce("t", bytes(batch(3)), number).error_code == 0
@@ -46,12 +46,12 @@ def written(tmp_path: Path) -> bytes:
     return kept
 
 
-def test_all_of_it_is_read(tmp_path: Path, written: bytes) -> None:
-    with running(tmp_path, **ONE) as broker, Client(broker.address) as client:
-        asked = [{"topic_id": None, "name": "t"}]
-        told = client.call(ApiKey.METADATA, 12, topics=asked, allow_auto_topic_creation=True).topics[0]
-        assert (told.error_code, [part.leader_id for part in told.partitions]) == (0, [1, 1])
-        by_id = [{"topic_id": told.topic_id, "name": None}]
+def test_topic_without_an_id_is_readable(tmp_path: Path, written: bytes) -> None:
+    with running(tmp_path, **ONE_PARTITION) as broker, Client(broker.address) as client:
+        request = [{"topic_id": None, "name": "t"}]
+        response = client.call(ApiKey.METADATA, 12, topics=request, allow_auto_topic_creation=True).topics[0]
+        assert (response.error_code, [part.leader_id for part in response.partitions]) == (0, [1, 1])
+        by_id = [{"topic_id": response.topic_id, "name": None}]
         assert client.call(ApiKey.METADATA, 12, topics=by_id, allow_auto_topic_creation=False).topics[0].name == "t"
         found = client.fetch("t", 1)
         assert (found.error_code, found.high_watermark, found.log_start_offset) == (0, 6, 0)
@@ -66,16 +66,16 @@ def test_all_of_it_is_read(tmp_path: Path, written: bytes) -> None:
         assert rows[0]["waiting"]["reason"] == "read-only"
         folders = [str(tmp_path / "data" / f"t-{number}") for number in (0, 1)]
         assert status["unidentified"] == folders
-        found_wrong = broker.call(lambda: list_problems(broker.partitions))
-        assert [(problem.kind, problem.where) for problem in found_wrong] == [
-            (ProblemKind.UNIDENTIFIED, one) for one in folders
+        reported = broker.call(lambda: list_problems(broker.partitions))
+        assert [(problem.kind, problem.where) for problem in reported] == [
+            (ProblemKind.UNIDENTIFIED, folder) for folder in folders
         ]
-        assert all(problem.detail.startswith("read-only") for problem in found_wrong)
+        assert all(problem.detail.startswith("read-only") for problem in reported)
 
 
-def test_nothing_of_it_changes(tmp_path: Path, written: bytes) -> None:
+def test_topic_without_an_id_rejects_all_changes(tmp_path: Path, written: bytes) -> None:
     refused = ErrorCode.POLICY_VIOLATION
-    with running(tmp_path, **ONE) as broker, Client(broker.address) as client:
+    with running(tmp_path, **ONE_PARTITION) as broker, Client(broker.address) as client:
         before = files(tmp_path)
         answer = client.produce("t", bytes(batch(1)))
         assert answer.error_code == refused
@@ -100,14 +100,14 @@ def test_nothing_of_it_changes(tmp_path: Path, written: bytes) -> None:
         broker.run(broker.broker.housekeeping.step())
         broker.run(broker.broker.housekeeping.roll({broker.partitions.read_only[0].id}))
         assert files(tmp_path) == before
-        assert broker.registry.placements().keys() == {one.id for one in broker.partitions}
+        assert broker.registry.placements().keys() == {partition.id for partition in broker.partitions}
         assert "t" not in [row.name for row in broker.registry.topics()]
 
 
 def in_transaction(client: Client) -> int:
-    """What AddPartitionsToTxn says of it."""
-    asked = {"transactional_id": "x", "transaction_timeout": 60_000, "producer_id": -1, "producer_epoch": -1}
-    producer = client.call(ApiKey.INIT_PRODUCER_ID, 4, **asked)
+    """Return the error code of AddPartitionsToTxn for the topic."""
+    request = {"transactional_id": "x", "transaction_timeout": 60_000, "producer_id": -1, "producer_epoch": -1}
+    producer = client.call(ApiKey.INIT_PRODUCER_ID, 4, **request)
     answer = client.call(
         ApiKey.ADD_PARTITIONS_TO_TXN,
         3,
@@ -123,28 +123,31 @@ def files(root: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for number in (0, 1) for path in (root / "data" / f"t-{number}").iterdir()}
 
 
-def test_it_goes_on_once_the_id_is_known(tmp_path: Path, written: bytes) -> None:
-    with running(tmp_path, **ONE) as broker, Client(broker.address) as client:
+def test_topic_is_writable_once_its_id_is_restored(tmp_path: Path, written: bytes) -> None:
+    with running(tmp_path, **ONE_PARTITION) as broker, Client(broker.address) as client:
         assert commit(client, 5) == 0
     (tmp_path / "data" / "t-0" / METADATA).write_bytes(written)
-    with running(tmp_path, **ONE) as broker, Client(broker.address) as client:
-        assert [str(one) for one in broker.partitions.read_only] == []
+    with running(tmp_path, **ONE_PARTITION) as broker, Client(broker.address) as client:
+        assert [str(partition) for partition in broker.partitions.read_only] == []
         assert committed(client) == 5
         assert client.produce("t", bytes(batch(1))).base_offset == 6
         assert broker.run(broker.broker.status())["unidentified"] == [str(tmp_path / "data" / "t-1")]
 
 
-def test_two_directories_that_claim_one_partition_are_not_served(tmp_path: Path, written: bytes) -> None:
+def test_partition_in_two_directories_is_not_served(tmp_path: Path, written: bytes) -> None:
     other = tmp_path / "other"
     shutil.copytree(tmp_path / "data" / "t-0", other / "t-0")
-    with running(tmp_path, data_dirs=(tmp_path / "data", other), **ONE) as broker, Client(broker.address) as client:
+    with (
+        running(tmp_path, data_dirs=(tmp_path / "data", other), **ONE_PARTITION) as broker,
+        Client(broker.address) as client,
+    ):
         assert client.fetch("t", 0).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         assert client.fetch("t", 0, 1).error_code == 0
         found = broker.call(lambda: list_problems(broker.partitions))
         assert [problem.detail.split(":")[0] for problem in found] == ["not opened", "read-only", "not opened"]
 
 
-def test_an_empty_folder_is_left_alone(tmp_path: Path) -> None:
+def test_empty_directory_is_left_untouched(tmp_path: Path) -> None:
     (tmp_path / "data" / "backup-2024").mkdir(parents=True)
     with running(tmp_path) as broker, Client(broker.address) as client:
         assert list((tmp_path / "data" / "backup-2024").iterdir()) == []

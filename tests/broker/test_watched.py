@@ -1,4 +1,4 @@
-"""Beside a Kafka broker: a topic of the bucket and a replica on this disk are one log, whichever comes or goes."""
+"""Watch mode: a topic in the bucket and a local Kafka replica are served as one log."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -31,7 +31,7 @@ def archived(end: int, *, name: str = "t", topic_id: Uuid = TOPIC_ID, partitions
 
 
 class Served:
-    """A writer in the place of Kafka, and topics as clients see them."""
+    """A log that stands in for Kafka's, and the topics as clients see them."""
 
     def __init__(self, written: Opened, root: Path) -> None:
         reader = Place(root / "reader")
@@ -39,13 +39,13 @@ class Served:
         self.registry = Registry.open(root / "registry.sqlite")
         self.partitions = PartitionManager(self.registry, [self.directory], TopicDefaults(tiering=True), reader.clock)
         self.watched = WatchedTopics(self.partitions, self.directory)
-        self.beside = Beside(written.log, self.directory)
+        self.kafka_files = Beside(written.log, self.directory)
         self.writer = written.log
 
-    def follow(self, **facts: object) -> FollowedPartition:
-        one = replace(self.beside.partition(), **facts)  # type: ignore[arg-type]
-        self.watched.follow([one], ())
-        return one
+    def follow(self, **fields: object) -> FollowedPartition:
+        replica = replace(self.kafka_files.partition(), **fields)  # type: ignore[arg-type]
+        self.watched.follow([replica], ())
+        return replica
 
     def ends(self, topic: str = "t", number: int = 0) -> tuple[int, int, int]:
         partition = self.partitions.get(topic, number)
@@ -64,7 +64,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
     directory.close(clean=False)
 
 
-def test_a_replica_goes_on_where_the_bucket_ends(served: Served) -> None:
+def test_local_replica_and_bucket_are_joined(served: Served) -> None:
     fill(served.writer, 20)
     served.watched.show([archived(30)], ())
     assert served.ends() == (0, 30, 30)
@@ -79,7 +79,7 @@ def test_a_replica_goes_on_where_the_bucket_ends(served: Served) -> None:
     assert served.ends() == (0, 60, 60)
 
 
-def test_a_transaction_whose_end_is_not_in_the_bucket_yet_is_open(served: Served) -> None:
+def test_transaction_without_a_remote_end_marker_is_open(served: Served) -> None:
     topic = archived(30)
     served.watched.show([replace(topic, partitions=(replace(topic.partitions[0], open_from=24),))], ())
     partition = served.partitions.get("t", 0)
@@ -90,21 +90,21 @@ def test_a_transaction_whose_end_is_not_in_the_bucket_yet_is_open(served: Served
     assert partition.log.last_stable == 32
 
 
-def test_a_topic_that_the_bucket_does_not_know_yet_is_served(served: Served) -> None:
+def test_topic_not_yet_in_the_bucket_is_served(served: Served) -> None:
     fill(served.writer, 5)
     served.follow(topic_partitions=3)
     assert served.ends() == (0, 0, 10)
     assert served.ends(number=2) == (0, 0, 0)
     partition = served.partitions.get("t", 0)
     served.watched.show([archived(6)], ())
-    assert served.partitions.get("t", 0) is partition, "its readers were sent away"
+    assert served.partitions.get("t", 0) is partition, "the partition must not be reopened"
     assert served.ends() == (0, 0, 10)
     served.watched.follow((), [PartitionId(TOPIC_ID, 0)])
     served.watched.show((), [TOPIC_ID])
     assert served.partitions.get("t", 0) is None
 
 
-def test_a_topic_made_again_has_the_name_and_the_old_one_its_id(served: Served) -> None:
+def test_recreated_topic_takes_the_name_and_the_old_one_gets_a_suffix(served: Served) -> None:
     served.watched.show([archived(30, topic_id=OTHER)], ())
     assert served.ends() == (0, 30, 30)
     fill(served.writer, 5)
@@ -115,7 +115,7 @@ def test_a_topic_made_again_has_the_name_and_the_old_one_its_id(served: Served) 
     assert served.ends() == (0, 30, 30)
 
 
-def test_whoever_waits_is_woken_when_the_end_moves(served: Served) -> None:
+def test_waiters_are_woken_when_the_log_end_moves(served: Served) -> None:
     fill(served.writer, 5)
     served.follow()
     partition = served.partitions.get("t", 0)
@@ -128,7 +128,7 @@ def test_whoever_waits_is_woken_when_the_end_moves(served: Served) -> None:
     assert slice_bytes(partition.log, 10) == slice_bytes(served.writer, 10)
 
 
-def test_partitions_and_settings_come_without_closing_the_topic(served: Served) -> None:
+def test_new_partitions_and_settings_apply_without_reopening(served: Served) -> None:
     served.watched.show([archived(30)], ())
     partition = served.partitions.get("t", 0)
     more = archived(30, partitions=2)

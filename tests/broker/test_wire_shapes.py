@@ -1,8 +1,8 @@
-"""Requests that eight clients and tools sent to a real Kafka, one by one to tierd: the answers have the same shape.
+"""Replays requests that eight clients and tools sent to a real Kafka, and compares the shape of the responses.
 
-Each comes alone, on its own connection: groups, transactions and fetch sessions that it speaks of are not there, and an
-answer may say so (`NOT_HERE`); below such an error nothing is compared. What is: that the answer decodes, every error
-code, what is null, what is empty.
+Each request is sent alone on a new connection. The groups, transactions and fetch sessions that it refers to do not
+exist, so the response may have one of the `MISSING_STATE` errors, below which nothing is compared. Otherwise the
+response must decode and have the same error codes, null values and empty arrays.
 """
 
 import dataclasses
@@ -20,10 +20,10 @@ from tierd.wire.errors import ErrorCode as E
 from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
 from wire.frames import Recorded, recorded
 
-ANSWERS = {frame.name.removesuffix(".response"): frame for frame in recorded("response", served=False)}
+RESPONSES = {frame.name.removesuffix(".response"): frame for frame in recorded("response", served=False)}
 FIRST, LAST = (ApiKey.CREATE_TOPICS, ApiKey.CREATE_PARTITIONS), (ApiKey.DELETE_RECORDS, ApiKey.DELETE_TOPICS)
 
-NOT_HERE = {
+MISSING_STATE = {
     ApiKey.FETCH: {E.FETCH_SESSION_ID_NOT_FOUND, E.OFFSET_OUT_OF_RANGE},
     ApiKey.OFFSET_COMMIT: {E.UNKNOWN_MEMBER_ID, E.ILLEGAL_GENERATION, E.GROUP_ID_NOT_FOUND},
     ApiKey.JOIN_GROUP: {E.UNKNOWN_MEMBER_ID},
@@ -47,13 +47,18 @@ STATE = {
     (
         "API_VERSIONS",
         ".supported_features",
-    ): "version 3 tells only of features that nobody can turn off; there are none",
+    ): "version 3 lists only features that cannot be disabled, and there are none",
 }
-"""What differs because the state or the node does."""
-NOT_YET = {E.COORDINATOR_LOAD_IN_PROGRESS, E.COORDINATOR_NOT_AVAILABLE, E.NOT_COORDINATOR, E.CONCURRENT_TRANSACTIONS}
-"""What the recorded Kafka said because it had just begun."""
-NOT_MADE = {E.UNKNOWN_TOPIC_OR_PARTITION}
-"""What it said of a topic that it had not made yet."""
+"""Fields that differ because the broker's state does."""
+KAFKA_STARTING = {
+    E.COORDINATOR_LOAD_IN_PROGRESS,
+    E.COORDINATOR_NOT_AVAILABLE,
+    E.NOT_COORDINATOR,
+    E.CONCURRENT_TRANSACTIONS,
+}
+"""Errors that the recorded Kafka returned because it had just started."""
+TOPIC_NOT_CREATED = {E.UNKNOWN_TOPIC_OR_PARTITION}
+"""The error that it returned for a topic that it had not created yet."""
 
 
 def answer(api_key: int, version: int, raw: bytes) -> Any:
@@ -63,9 +68,9 @@ def answer(api_key: int, version: int, raw: bytes) -> Any:
 
 
 def recorded_topics() -> dict[str, tuple[bytes | None, int]]:
-    """Ids and numbers of partitions that recorded answers tell."""
+    """Return the id and partition count of each topic in the recorded responses."""
     found: dict[str, tuple[bytes | None, int]] = {}
-    for frame in ANSWERS.values():
+    for frame in RESPONSES.values():
         if frame.api_key in (ApiKey.METADATA, ApiKey.DESCRIBE_TOPIC_PARTITIONS):
             for topic in answer(frame.api_key, frame.version, frame.raw).topics:
                 if topic.name and topic.partitions:
@@ -79,8 +84,8 @@ TOPICS = recorded_topics()
 
 
 def created() -> set[str]:
-    """Topics that recorded requests make."""
-    frames = [frame for frame in ANSWERS.values() if frame.api_key == ApiKey.CREATE_TOPICS]
+    """Return the topics that the recorded requests create."""
+    frames = [frame for frame in RESPONSES.values() if frame.api_key == ApiKey.CREATE_TOPICS]
     return {topic.name for frame in frames for topic in answer(frame.api_key, frame.version, frame.raw).topics}
 
 
@@ -108,14 +113,14 @@ def with_our_ids(broker: Running, raw: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("frame", in_order(), ids=lambda frame: frame.name.removesuffix(".request"))
-def test_the_answer_has_the_shape_of_kafkas(broker: Running, frame: Recorded) -> None:
+def test_response_has_the_same_shape_as_kafkas(broker: Running, frame: Recorded) -> None:
     raw = with_our_ids(broker, frame.raw)
     with Client(broker.address) as client:
         client.send_raw(len(raw).to_bytes(4, "big") + raw)
-        said = client.frame()
-    theirs = ANSWERS[frame.name.removesuffix(".request")]
-    assert said[:4] == theirs.raw[:4], "the correlation id"
-    ours = answer(frame.api_key, frame.version, said)
+        response = client.frame()
+    theirs = RESPONSES[frame.name.removesuffix(".request")]
+    assert response[:4] == theirs.raw[:4], "the correlation id"
+    ours = answer(frame.api_key, frame.version, response)
     assert list(differences(ApiKey(frame.api_key), ours, answer(frame.api_key, frame.version, theirs.raw), "")) == []
 
 
@@ -130,16 +135,20 @@ def differences(key: ApiKey, ours: Any, theirs: Any, path: str) -> Iterator[str]
         for mine, other in zip(ours[:1], theirs[:1], strict=False):
             yield from differences(key, mine, other, f"{path}[]")
     elif dataclasses.is_dataclass(theirs):
-        yield from _of_entities(key, ours, theirs, path)
+        yield from _entity_differences(key, ours, theirs, path)
 
 
-def _of_entities(key: ApiKey, ours: Any, theirs: Any, path: str) -> Iterator[str]:
+def _entity_differences(key: ApiKey, ours: Any, theirs: Any, path: str) -> Iterator[str]:
     assert type(ours) is type(theirs)
     names = [shape.name for shape in field_specs(type(theirs))]
     for name in names:
         if re.search("error_code$", name):
             code, other = E(int(getattr(ours, name))), E(int(getattr(theirs, name)))
-            if code in NOT_HERE.get(key, ()) or other in NOT_YET or (key is ApiKey.METADATA and other in NOT_MADE):
+            if (
+                code in MISSING_STATE.get(key, ())
+                or other in KAFKA_STARTING
+                or (key is ApiKey.METADATA and other in TOPIC_NOT_CREATED)
+            ):
                 return
             if code is not other:
                 yield f"{path}.{name}: {code.name} instead of {other.name}"
@@ -147,14 +156,14 @@ def _of_entities(key: ApiKey, ours: Any, theirs: Any, path: str) -> Iterator[str
         yield from differences(key, getattr(ours, name), getattr(theirs, name), f"{path}.{name}")
 
 
-def test_a_topic_has_the_settings_of_kafkas(broker: Running) -> None:
+def test_topic_settings_match_kafkas(broker: Running) -> None:
     described = next(
-        frame for name, frame in ANSWERS.items() if name.endswith(".topics-describe.0") and name[:2] == "32"
+        frame for name, frame in RESPONSES.items() if name.endswith(".topics-describe.0") and name[:2] == "32"
     )
     (theirs,) = answer(described.api_key, described.version, described.raw).results
     with Client(broker.address) as client:
-        asked = [{"resource_type": 2, "resource_name": "multi", "configuration_keys": None}]
-        (ours,) = client.call(ApiKey.DESCRIBE_CONFIGS, 4, resources=asked).results
+        request = [{"resource_type": 2, "resource_name": "multi", "configuration_keys": None}]
+        (ours,) = client.call(ApiKey.DESCRIBE_CONFIGS, 4, resources=request).results
     kinds = {row.name: row.config_type for row in ours.configs}
     other = {row.name for row in theirs.configs if kinds.get(row.name) != row.config_type}
     assert other == {f"{side}.replication.throttled.replicas" for side in ("leader", "follower")}

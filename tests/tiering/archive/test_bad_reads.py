@@ -1,4 +1,4 @@
-"""What does not parse is never taken for nothing: it is read again, made anew from the records, or said."""
+"""An unparsable object is never treated as absent: it is read again, rebuilt from the batches, or reported."""
 
 import asyncio
 from collections.abc import Iterator
@@ -32,34 +32,34 @@ def flipped(raw: bytes, at: int) -> bytes:
 
 
 @pytest.mark.parametrize("damaged", [1, 2])
-def test_without_snapshots_the_batches_say_what_is_open(tmp_path: Path, damaged: int) -> None:
-    made = MadePartition("t")
-    made.data(1)
-    first = made.data(2, producer=(7, 0))
-    made.data(3)
-    bucket = bucket_of([(made, [(0, 1), (1, 2), (2, 3)])])
-    for info in [one for one in bucket.store.list("") if one.key.endswith(".indexes")][-damaged:]:
+def test_open_transactions_are_rebuilt_from_batches_if_snapshots_are_corrupt(tmp_path: Path, damaged: int) -> None:
+    partition = MadePartition("t")
+    partition.data(1)
+    first = partition.data(2, producer=(7, 0))
+    partition.data(3)
+    bucket = bucket_of([(partition, [(0, 1), (1, 2), (2, 3)])])
+    for info in [listed for listed in bucket.store.list("") if listed.key.endswith(".indexes")][-damaged:]:
         bucket.store.put(info.key, bytes(info.size), crc32c=crc32c(bytes(info.size)))
     with closing(Catalog.open(tmp_path / "catalog")) as catalog:
-        assert BucketInventory(bucket, catalog).scan()[made.topic_id].partitions[0].last_stable == first
+        assert BucketInventory(bucket, catalog).scan()[partition.topic_id].partitions[0].last_stable == first
 
 
 @pytest.mark.parametrize(("times", "lost"), [(1, ()), (3, ((60, 120),))])
-def test_a_manifest_that_came_damaged_is_no_gap_for_long(
+def test_manifest_corrupted_in_transit_is_retried_by_the_next_scan(
     looking: Looking, monkeypatch: pytest.MonkeyPatch, times: int, lost: object
 ) -> None:
-    sound, manifest, left = looking.store.get_with_info, looking.keys(60)[-1], iter(range(times))
+    real_get, manifest, left = looking.store.get_with_info, looking.keys(60)[-1], iter(range(times))
 
-    def on_the_way(key: str) -> Any:
-        info, raw = sound(key)
+    def corrupt_in_transit(key: str) -> Any:
+        info, raw = real_get(key)
         return info, flipped(raw, 0) if key == manifest and next(left, None) is not None else raw
 
-    monkeypatch.setattr(looking.store, "get_with_info", on_the_way)
+    monkeypatch.setattr(looking.store, "get_with_info", corrupt_in_transit)
     assert looking.part().remote.lost == lost
     assert looking.part().remote.lost == ()
 
 
-def test_a_head_that_rots_brings_no_deleted_record_back_in_silence(looking: Looking) -> None:
+def test_corrupt_head_keeps_the_last_log_start_and_is_reported(looking: Looking) -> None:
     looking.look()
     key = KEYS.head("plain", PLAIN, 0)
     HEAD.put(looking.store, key, replace(head_of(looking), log_start=70))
@@ -70,25 +70,27 @@ def test_a_head_that_rots_brings_no_deleted_record_back_in_silence(looking: Look
 
 
 @pytest.mark.parametrize("with_crc", [True, False])
-def test_a_transaction_index_that_came_damaged_hides_no_abort(
+def test_transaction_index_corrupted_in_transit_hides_no_abort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_crc: bool
 ) -> None:
     looking = Looking(tmp_path, "txn")
-    part, sound, spoilt = looking.part().remote.id, looking.store.get, set[str]()
+    part, real_get, corrupted = looking.part().remote.id, looking.store.get, set[str]()
     rows = looking.catalog.segments(part)
     if not with_crc:
         looking.catalog.mark_copy_finished(
             *(replace(row, remote=replace(row.remote, indexes_crc=None)) for row in rows)
         )
     else:
-        crcs = [replace(row.remote, indexes_crc=crc32c(sound(row.remote.indexes_key))) for row in rows]
-        looking.catalog.mark_copy_finished(*(replace(row, remote=one) for row, one in zip(rows, crcs, strict=True)))
+        crcs = [replace(row.remote, indexes_crc=crc32c(real_get(row.remote.indexes_key))) for row in rows]
+        looking.catalog.mark_copy_finished(
+            *(replace(row, remote=remote) for row, remote in zip(rows, crcs, strict=True))
+        )
 
-    def on_the_way(key: str, *span: int, **how: Any) -> bytes:
-        raw = sound(key, *span, **how)
-        if not key.endswith(".indexes") or key in spoilt:
+    def corrupt_in_transit(key: str, *span: int, **kwargs: Any) -> bytes:
+        raw = real_get(key, *span, **kwargs)
+        if not key.endswith(".indexes") or key in corrupted:
             return raw
-        spoilt.add(key)
+        corrupted.add(key)
         return flipped(raw, len(raw) - 25)  # in the producer id of the last abort
 
     async def aborted(cache: str) -> tuple[AbortedTxn, ...]:
@@ -100,6 +102,6 @@ def test_a_transaction_index_that_came_damaged_hides_no_abort(
 
     with closing(looking.catalog):
         expected = asyncio.run(aborted("sound"))
-        monkeypatch.setattr(looking.store, "get", on_the_way)
+        monkeypatch.setattr(looking.store, "get", corrupt_in_transit)
         assert expected
         assert asyncio.run(aborted("spoilt")) == expected

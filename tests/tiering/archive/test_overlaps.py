@@ -1,4 +1,4 @@
-"""Replicas close their segments at other offsets: what they hold twice is read once, with all that was aborted."""
+"""Overlapping segments from different replicas are read as one log, with all aborted transactions."""
 
 import asyncio
 from dataclasses import replace
@@ -17,12 +17,12 @@ BASES, END = (0, 72, 144), 216
 
 
 def source(base: int) -> tuple[bytes, list[AbortedEntry]]:
-    """A segment that Kafka wrote, and the transactions whose abort lies in it."""
+    """Return a segment written by Kafka, and its transaction index."""
     path = golden("aiven") / "local-txn" / "txn-0" / f"{base:020d}.log"
     return path.read_bytes(), parse_txn_index(path.with_suffix(".txnindex").read_bytes())
 
 
-def test_overlapping_segments_are_one_log(tmp_path: Path) -> None:
+def test_overlapping_segments_are_read_as_one_log(tmp_path: Path) -> None:
     logs, entries = zip(*map(source, BASES), strict=True)
     log, catalog = RemoteLog(), Catalog.open(tmp_path / "catalog.sqlite")
     for at, end in ((0, 144), (1, END)):  # the second begins in the middle of the first
@@ -30,7 +30,7 @@ def test_overlapping_segments_are_one_log(tmp_path: Path) -> None:
         indexes = replace(indexed(raw, BASES[at]), transaction=encode_txn_index([*entries[at], *entries[at + 1]]))
         segment = log.add(raw, BASES[at], end, indexes)
         catalog.mark_copy_finished(CatalogSegment(remote=segment, state=CopyState.COPY_FINISHED))
-    aborted = [entry for some in entries for entry in some]
+    aborted = [entry for index in entries for entry in index]
 
     async def work() -> None:
         reader = RemoteReader(log.store, catalog, tmp_path / "cache", FakeClock(), SMALL)

@@ -1,4 +1,4 @@
-"""Looks at a bucket that refuses every write: what is shown of it, and what changes from one look to the next."""
+"""Scans of a read-only bucket: the topics they report, and the changes from one scan to the next."""
 
 import json
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ def looking(tmp_path: Path) -> Iterator[Looking]:
     made.catalog.close()
 
 
-def test_a_bucket_of_aivens_plugin_is_shown_as_kafka_would(looking: Looking) -> None:
+def test_aiven_bucket_has_the_offsets_and_epochs_that_kafka_reports(looking: Looking) -> None:
     topic = looking.topic()
     assert (topic.name, topic.topic_id, dict(topic.config)) == ("plain", PLAIN, {})
     (part,) = topic.partitions
@@ -45,27 +45,27 @@ def test_a_bucket_of_aivens_plugin_is_shown_as_kafka_would(looking: Looking) -> 
     assert part.remote.size_bytes == sum(info.size for info in looking.store.list("tier/") if info.key.endswith(".log"))
 
 
-def test_a_transaction_that_ends_beyond_the_bucket_is_told(tmp_path: Path) -> None:
-    first, second = (Looking(make(tmp_path / name), "txn") for name in ("ended", "open"))
+def test_transaction_open_at_the_remote_end_is_reported(tmp_path: Path) -> None:
+    first, second = (Looking(make_directory(tmp_path / name), "txn") for name in ("ended", "open"))
     assert first.part().open_from is None
     last = first.catalog.segments(first.part().remote.id)[-1].remote
     where, raw = last.layout.producer_snapshot, first.store.get(last.indexes_key)
-    one, *others = parse_snapshot(raw[where.start : where.stop])
-    changed = encode_snapshot([replace(one, txn_first_offset=150), *others])
+    producer, *others = parse_snapshot(raw[where.start : where.stop])
+    changed = encode_snapshot([replace(producer, txn_first_offset=150), *others])
     second.put(last.indexes_key, raw[: where.start] + changed + raw[where.stop :])
     assert second.part().open_from == 150
     second.survey = second.anew()
-    assert second.part().open_from == 150, "the catalog does not know it"
+    assert second.part().open_from == 150, "it must come from the catalog"
     first.catalog.close()
     second.catalog.close()
 
 
-def make(folder: Path) -> Path:
+def make_directory(folder: Path) -> Path:
     folder.mkdir()
     return folder
 
 
-def test_what_has_not_changed_is_not_asked_for_again(looking: Looking) -> None:
+def test_unchanged_objects_are_not_read_again(looking: Looking) -> None:
     first = looking.look()
     assert looking.gets
     again = looking.look()
@@ -73,10 +73,10 @@ def test_what_has_not_changed_is_not_asked_for_again(looking: Looking) -> None:
     assert [key for key in looking.gets if not key.endswith("archive.json")] == []
     looking.survey = looking.anew()
     assert looking.look().topics == first.topics
-    assert [key for key in looking.gets if not key.endswith("archive.json")] == [], "the catalog knows it"
+    assert [key for key in looking.gets if not key.endswith("archive.json")] == [], "the catalog has it"
 
 
-def test_new_segments_come_and_old_ones_go(looking: Looking) -> None:
+def test_added_and_deleted_segments_are_detected(looking: Looking) -> None:
     kept = looking.take_away(*looking.keys(180))
     assert looking.part().log_end == 180
     looking.put_back(kept)
@@ -93,8 +93,8 @@ def test_new_segments_come_and_old_ones_go(looking: Looking) -> None:
     assert looking.catalog.covering(PART, 0) is None
 
 
-def test_a_manifest_that_was_written_again_is_no_gap(looking: Looking) -> None:
-    """As when its segment has moved to another key."""
+def test_rewritten_manifest_is_not_a_gap(looking: Looking) -> None:
+    """Key rotation rewrites manifests."""
     looking.look()
     *_, manifest = looking.keys(60)
     looking.put(manifest, json.dumps(json.loads(looking.store.get(manifest)), indent=1).encode())
@@ -105,7 +105,7 @@ def test_a_manifest_that_was_written_again_is_no_gap(looking: Looking) -> None:
     assert manifest not in looking.gets
 
 
-def test_a_manifest_without_its_data_is_a_gap(looking: Looking) -> None:
+def test_manifest_without_its_log_is_a_gap(looking: Looking) -> None:
     _, log, _ = looking.keys(60)
     kept = looking.take_away(log)
     part = looking.part()
@@ -116,7 +116,7 @@ def test_a_manifest_without_its_data_is_a_gap(looking: Looking) -> None:
     assert looking.catalog.covering(PART, 60) is not None
 
 
-def test_a_segment_that_loses_its_data_later_is_a_gap_from_then_on(looking: Looking) -> None:
+def test_known_segment_that_loses_its_log_becomes_a_gap(looking: Looking) -> None:
     assert looking.part().remote.lost == ()
     _, log, _ = looking.keys(60)
     kept = looking.take_away(log)
@@ -127,21 +127,21 @@ def test_a_segment_that_loses_its_data_later_is_a_gap_from_then_on(looking: Look
     assert looking.part().remote.lost == ()
 
 
-def test_a_gap_at_the_end_keeps_the_end(looking: Looking) -> None:
+def test_gap_at_the_end_keeps_the_log_end_offset(looking: Looking) -> None:
     indexes, log, _ = looking.keys(180)
     looking.take_away(indexes, log)
     part = looking.part()
     assert (part.readable_to, part.log_end, part.remote.lost) == (180, END, ((180, END),))
 
 
-def test_a_segment_without_a_manifest_does_not_exist(looking: Looking) -> None:
+def test_segment_without_a_manifest_is_ignored(looking: Looking) -> None:
     *_, manifest = looking.keys(180)
     looking.take_away(manifest)
     part = looking.part()
     assert (part.log_end, part.remote.lost) == (180, ())
 
 
-def test_of_two_ids_under_one_name_the_newest_has_it(looking: Looking) -> None:
+def test_newest_of_two_topic_ids_gets_the_name(looking: Looking) -> None:
     other = Uuid(bytes(16 - 1) + b"\x07")
     looking.copy_as(other, written_ms=1)
     assert {topic.name: topic.topic_id for topic in looking.look().topics.values()} == {
@@ -155,7 +155,7 @@ def test_of_two_ids_under_one_name_the_newest_has_it(looking: Looking) -> None:
     assert names == {"plain", f"plain.{PLAIN}"}
 
 
-def test_a_look_that_fails_in_the_middle_tells_what_it_has_changed(looking: Looking) -> None:
+def test_scan_that_fails_partway_still_reports_its_changes(looking: Looking) -> None:
     looking.look()
     _, log, _ = looking.keys(60)
     looking.take_away(log)
@@ -164,8 +164,8 @@ def test_a_look_that_fails_in_the_middle_tells_what_it_has_changed(looking: Look
 
     def refuse(operation: str, key: str) -> None:
         if operation == "get_with_info" and str(other) in key:
-            until("the partition beside it", lambda: looking.catalog.covering(PART, 60) is None)
-            raise RemoteUnavailable("away")
+            until("the other partition is scanned", lambda: looking.catalog.covering(PART, 60) is None)
+            raise RemoteUnavailable("unavailable")
 
     looking.store.before = refuse
     with pytest.raises(RemoteUnavailable):
@@ -178,7 +178,7 @@ def test_a_look_that_fails_in_the_middle_tells_what_it_has_changed(looking: Look
     assert PART not in found.rearranged
 
 
-def test_an_empty_bucket_is_not_believed(looking: Looking) -> None:
+def test_bucket_that_becomes_empty_is_treated_as_unavailable(looking: Looking) -> None:
     looking.look()
     looking.take_away(*[info.key for info in looking.store.list("tier/")])
     with pytest.raises(RemoteUnavailable):
@@ -186,7 +186,7 @@ def test_an_empty_bucket_is_not_believed(looking: Looking) -> None:
     assert looking.catalog.covering(PART, 0) is not None
 
 
-def test_another_archive_is_refused(looking: Looking) -> None:
+def test_changed_archive_id_is_refused(looking: Looking) -> None:
     create_archive(looking.store, KEYS, Archive(archive_id=Uuid(bytes(16)), created_ms=0))
     looking.look()
     looking.take_away(KEYS.archive)
@@ -195,8 +195,7 @@ def test_another_archive_is_refused(looking: Looking) -> None:
         looking.look()
 
 
-def test_what_tierd_keeps_beside_the_segments_counts(looking: Looking) -> None:
-    """Log start of a head, ends that it knows of, the topic file's settings and partitions; and its tombstone."""
+def test_heads_topic_files_and_tombstones_are_applied(looking: Looking) -> None:
     looking.look()
     head = replace(head_of(looking), log_start=70, copied_to=300)
     update_head(looking.store, KEYS, lambda _: head, topic="plain", topic_id=PLAIN, partition=0)
@@ -219,34 +218,34 @@ def test_what_tierd_keeps_beside_the_segments_counts(looking: Looking) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_many_looks_come_to_what_one_would(looking: Looking, tmp_path: Path, seed: int) -> None:
-    """Objects come, go and come back in any order: what is shown and read never depends on what was seen before."""
-    chance, away = Random(seed), dict[str, bytes]()
+def test_incremental_scans_match_a_fresh_scan(looking: Looking, tmp_path: Path, seed: int) -> None:
+    """Objects disappear and return in random order. The result must not depend on earlier scans."""
+    rng, removed = Random(seed), dict[str, bytes]()
     if seed % 2:
         looking.look()
         update_head(looking.store, KEYS, lambda _: head_of(looking), topic="plain", topic_id=PLAIN, partition=0)
     keys = [info.key for info in looking.store.list("tier/")]
     for step in range(25):
-        some = chance.sample(keys, chance.randint(1, 4))
-        back = {key: away.pop(key) for key in some if key in away}
+        chosen = rng.sample(keys, rng.randint(1, 4))
+        back = {key: removed.pop(key) for key in chosen if key in removed}
         looking.put_back(back)
-        away |= looking.take_away(*(key for key in some if key not in back))
-        if len(away) == len(keys):
-            looking.put_back(away)
-            away.clear()
+        removed |= looking.take_away(*(key for key in chosen if key not in back))
+        if len(removed) == len(keys):
+            looking.put_back(removed)
+            removed.clear()
         fresh = Catalog.open(tmp_path / f"{step}.sqlite")
-        once = BucketInventory(Bucket(ReadOnlyStore(looking.store), KEYS, "memory:"), fresh).scan()
-        if not once:  # what was there before is kept then
+        expected = BucketInventory(Bucket(ReadOnlyStore(looking.store), KEYS, "memory:"), fresh).scan()
+        if not expected:  # an empty bucket keeps the previous result
             fresh.close()
             continue
-        assert looking.look().topics == once
+        assert looking.look().topics == expected
         offsets = range(0, END, 20)
         assert [looking.catalog.covering(PART, at) for at in offsets] == [fresh.covering(PART, at) for at in offsets]
         fresh.close()
 
 
-def test_what_a_later_leader_does_not_name_any_more_is_not_shown(looking: Looking) -> None:
-    """An unclean election has dropped the end, and the broker that led on names only what is left."""
+def test_segment_that_a_later_leader_drops_from_the_head_is_hidden(looking: Looking) -> None:
+    """An unclean election discarded the end of the log, and the new leader's head lists only the rest."""
     looking.look()
     for key in [info.key for info in looking.store.list("tier/") if info.key.endswith(".rsm-manifest")]:
         raw = looking.store.get(key)
@@ -261,8 +260,8 @@ def test_what_a_later_leader_does_not_name_any_more_is_not_shown(looking: Lookin
     assert looking.part().readable_to == last.base
 
 
-def test_strange_numbers_and_misplaced_documents_count_for_nothing(looking: Looking) -> None:
-    """One object must not make millions of partitions, nor a copy of a head speak for another partition."""
+def test_huge_partition_numbers_and_misplaced_metadata_are_ignored(looking: Looking) -> None:
+    """One object must not create millions of partitions, and a copied head must not apply to another partition."""
     for key in looking.keys(0):
         looking.put(key.replace("/0/", "/4000000000/"), looking.store.get(key))
     head = Head(topic="plain", topic_id=PLAIN, partition=5, epoch=3, incarnation=PLAIN, updated_ms=0, copied_to=999)
@@ -274,29 +273,29 @@ def test_strange_numbers_and_misplaced_documents_count_for_nothing(looking: Look
     assert len(looking.topic().partitions) == MAX_PARTITIONS
 
 
-def test_a_head_that_does_not_parse_leaves_it_to_the_segments(looking: Looking) -> None:
+def test_corrupt_head_falls_back_to_the_segments(looking: Looking) -> None:
     looking.put(KEYS.head("plain", PLAIN, 0), b"{")
     assert looking.part().log_end == END
 
 
-def test_an_answer_holds_all_that_gives_or_takes_a_name(looking: Looking) -> None:
-    """And of the rest so much that nobody waits long; every change is in one."""
-    topic, news = looking.topic(), PendingTopicChanges()
+def test_first_change_batch_has_all_renames_and_removals(looking: Looking) -> None:
+    """Other changes are sent in small batches, each change exactly once."""
+    topic, pending = looking.topic(), PendingTopicChanges()
     ids = [Uuid(number.to_bytes(16, "big")) for number in range(120)]
-    news.changed = {one: replace(topic, topic_id=one) for one in ids}
-    news.renamed, news.removed = {ids[0], ids[-1]}, {PLAIN}
+    pending.changed = {item: replace(topic, topic_id=item) for item in ids}
+    pending.renamed, pending.removed = {ids[0], ids[-1]}, {PLAIN}
     seen = []
-    while news.changed:
-        topics, gone = news.pop_batch()
+    while pending.changed:
+        topics, gone = pending.pop_batch()
         assert gone == (() if seen else (PLAIN,))
-        assert seen or [one.topic_id for one in topics[:2]] == [ids[0], ids[-1]]
+        assert seen or [item.topic_id for item in topics[:2]] == [ids[0], ids[-1]]
         assert len(topics) <= 52
-        seen += [one.topic_id for one in topics]
+        seen += [item.topic_id for item in topics]
     assert sorted(seen) == ids
-    assert news.pop_batch() == ((), ())
+    assert pending.pop_batch() == ((), ())
 
 
-def test_the_store_refuses_every_write(looking: Looking) -> None:
+def test_read_only_store_refuses_every_write(looking: Looking) -> None:
     store = ReadOnlyStore(looking.store)
     for write in (
         lambda: store.put("k", b"", crc32c=0),
@@ -309,13 +308,13 @@ def test_the_store_refuses_every_write(looking: Looking) -> None:
     assert store.head(looking.keys(0)[0]).size
 
 
-def test_a_look_by_heads_lists_no_partition_whose_head_is_as_it_was(looking: Looking) -> None:
+def test_scan_by_heads_skips_partitions_with_an_unchanged_head(looking: Looking) -> None:
     looking.look()
     head, key = head_of(looking), KEYS.head("plain", PLAIN, 0)
     looking.put(key, HEAD.encode(head))
-    before, asked = looking.survey.scan(by_heads=True), list[str]()
-    looking.store.before = lambda _, key: asked.append(key)
+    before, requested = looking.survey.scan(by_heads=True), list[str]()
+    looking.store.before = lambda _, key: requested.append(key)
     assert looking.survey.scan(by_heads=True) == before
-    assert all(key.startswith(KEYS.own_folder) for key in asked)
+    assert all(key.startswith(KEYS.own_folder) for key in requested)
     looking.put(key, HEAD.encode(replace(head, log_start=60)))
     assert looking.survey.scan(by_heads=True)[PLAIN].partitions[0].log_start == 60

@@ -1,4 +1,4 @@
-"""An archive, too, warns of lifecycle rules that take away what it serves."""
+"""Archive mode warns about lifecycle rules that delete the objects it serves."""
 
 import logging
 from pathlib import Path
@@ -17,7 +17,7 @@ from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.bucket_poller import BucketPoller
 
 
-def test_a_rule_that_deletes_is_told_and_one_that_only_an_owner_lacks_is_not(
+def test_expiration_rule_is_logged_once_and_writer_only_warnings_are_not(
     tmp_path: Path, moto_endpoint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     s3 = S3(endpoint=moto_endpoint, region="us-east-1", access_key_id="a", secret_access_key="s")
@@ -32,11 +32,11 @@ def test_a_rule_that_deletes_is_told_and_one_that_only_an_owner_lacks_is_not(
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
     store = MonitoredStore(ReadOnlyStore(plain), SystemClock())
     survey = BucketInventory(type(bucket)(store, bucket.keys, bucket.url), catalog)
-    keeper = BucketPoller(survey, 3_600_000, forget=lambda _: None, rearranged=lambda _: None)
+    poller = BucketPoller(survey, 3_600_000, forget=lambda _: None, rearranged=lambda _: None)
 
     with caplog.at_level(logging.WARNING, "tierd"):
-        for _ in range(2):  # again each day: what is new then
-            keeper.log_config_warnings()
+        for _ in range(2):  # the daily repeat logs only new warnings
+            poller.log_config_warnings()
     catalog.close()
     plain.close()
     (line,) = [record.getMessage() for record in caplog.records if record.name.startswith("tierd")]

@@ -1,4 +1,4 @@
-"""Records for Kafka's topic of remote log metadata, held against those that Kafka wrote itself."""
+"""Compares the generated `__remote_log_metadata` records with those that Kafka wrote."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
 from tierd.tiering.handover.remote_log_metadata import metadata_partition, segment_copied
 
-# What Kafka's RemoteLogMetadataTopicPartitioner 4.3.1 says for 1, 3, 50 and 2^31 - 1 partitions.
+# The results of Kafka 4.3.1's RemoteLogMetadataTopicPartitioner for 1, 3, 50 and 2^31 - 1 partitions.
 PARTITIONS = {
     ("pysNnPZjQveUrPTnyXRpQQ", 0): (0, 2, 31, 1631494781),
     ("pysNnPZjQveUrPTnyXRpQQ", 1): (0, 2, 16, 1883296616),
@@ -27,23 +27,25 @@ PARTITIONS = {
 def recorded(variant: str) -> list[bytes]:
     raw = (golden("aiven") / f"local-{variant}" / "__remote_log_metadata-0" / f"{0:020d}.log").read_bytes()
     batches = [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw)]
-    return [one.value or b"" for header, batch in batches for one in iter_records(batch, header)]
+    return [record.value or b"" for header, batch in batches for record in iter_records(batch, header)]
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_they_are_those_that_kafka_wrote(variant: str) -> None:
-    """All but two fields of the second: when the copy was done nobody has noted, and custom metadata repeat the key."""
+def test_records_match_those_written_by_kafka(variant: str) -> None:
+    """Two fields of COPY_FINISHED differ: its time is not recorded, and Kafka's custom metadata repeats the key."""
     found = recorded(variant)
-    made = [record for path in manifests(variant) for record in segment_copied(parse_manifest(path.read_bytes(), ""))]
-    assert made[::2] == found[::2]
-    for mine, theirs in zip(made[1::2], found[1::2], strict=True):
-        who = len(mine) - 11 - 4  # the last fields: broker, 4 bytes, time, 8, custom metadata, state and tags
-        assert mine[: who + 4] == theirs[: who + 4]
+    generated = [
+        record for path in manifests(variant) for record in segment_copied(parse_manifest(path.read_bytes(), ""))
+    ]
+    assert generated[::2] == found[::2]
+    for mine, theirs in zip(generated[1::2], found[1::2], strict=True):
+        broker_at = len(mine) - 11 - 4  # the last fields: broker, 4 bytes, time, 8, custom metadata, state and tags
+        assert mine[: broker_at + 4] == theirs[: broker_at + 4]
         assert mine[-3:] == b"\0\1\0"
-        assert theirs[who + 12 :] == b"\0\1\0" or (variant == "txn-enc" and theirs.endswith(b"\1\0"))
+        assert theirs[broker_at + 12 :] == b"\0\1\0" or (variant == "txn-enc" and theirs.endswith(b"\1\0"))
 
 
-def test_each_partition_has_its_place() -> None:
-    for (topic_id, number), places in PARTITIONS.items():
+def test_metadata_partition_matches_kafkas_partitioner() -> None:
+    for (topic_id, number), expected in PARTITIONS.items():
         part = PartitionId(Uuid.parse(topic_id), number)
-        assert tuple(metadata_partition(part, n) for n in (1, 3, 50, 2**31 - 1)) == places
+        assert tuple(metadata_partition(part, n) for n in (1, 3, 50, 2**31 - 1)) == expected

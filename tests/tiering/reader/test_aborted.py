@@ -1,4 +1,4 @@
-"""read_committed answers name the aborted transactions that touch their bytes, wherever the markers lie."""
+"""read_committed responses list the aborted transactions that overlap their data, wherever the markers are."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def entries(directory: Path) -> list[AbortedEntry]:
 
 @pytest.mark.parametrize("directory", TRANSACTIONAL_PARTITIONS, ids=lambda path: path.name)
 @pytest.mark.parametrize("max_bytes", [1, 2000, 1 << 20])
-def test_recorded_transactions(directory: Path, max_bytes: int, tmp_path: Path) -> None:
+def test_aborted_transactions_match_kafkas_indexes(directory: Path, max_bytes: int, tmp_path: Path) -> None:
     log, all_aborted = recorded(directory), entries(directory)
 
     async def work() -> None:
@@ -43,7 +43,7 @@ def test_recorded_transactions(directory: Path, max_bytes: int, tmp_path: Path) 
     run(work)
 
 
-def quiet_segment(log: RemoteLog, base: int, *, abort: AbortedEntry | None = None) -> None:
+def add_plain_segment(log: RemoteLog, base: int, *, abort: AbortedEntry | None = None) -> None:
     """A segment of one plain batch, with a transaction index when *abort* is given."""
     raw = encode_batch([Record(base, 1, b"k", b"v"), Record(base + 9, 1, b"k", b"v")], base_offset=base)
     files = indexed(raw, base)
@@ -58,11 +58,11 @@ def quiet_segment(log: RemoteLog, base: int, *, abort: AbortedEntry | None = Non
     )
 
 
-def test_a_marker_many_segments_on_is_found_and_costs_one_look_at_the_rows(tmp_path: Path) -> None:
+def test_distant_marker_is_found_without_repeating_catalog_lookups(tmp_path: Path) -> None:
     log = RemoteLog()
     for base in range(0, 3000, 10):
         abort = AbortedEntry(7, 3, 2505, 2506) if base == 2500 else None
-        quiet_segment(log, base, abort=abort)
+        add_plain_segment(log, base, abort=abort)
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
@@ -75,7 +75,7 @@ def test_a_marker_many_segments_on_is_found_and_costs_one_look_at_the_rows(tmp_p
             assert [(txn.producer_id, txn.first_offset) for txn in slice.aborted] == [(7, 3)]
             content(slice)
             assert log.rows.asked - before < 10
-            quiet_segment(log, 3000, abort=AbortedEntry(8, 2900, 3005, 3006))
+            add_plain_segment(log, 3000, abort=AbortedEntry(8, 2900, 3005, 3006))
             slice = await reader.read(PART, 2900, max_bytes=1, stop=FAR, committed=True)
             assert [(txn.producer_id, txn.first_offset) for txn in slice.aborted] == [(8, 2900)]
             content(slice)
@@ -86,10 +86,10 @@ def test_a_marker_many_segments_on_is_found_and_costs_one_look_at_the_rows(tmp_p
     run(work)
 
 
-def test_no_later_index_is_fetched_once_one_entry_settles_it(tmp_path: Path) -> None:
+def test_later_indexes_are_not_fetched_once_no_transaction_can_be_open(tmp_path: Path) -> None:
     log = RemoteLog()
     for base in range(0, 100, 10):
-        quiet_segment(log, base, abort=AbortedEntry(base, base, base + 9, base + 10))
+        add_plain_segment(log, base, abort=AbortedEntry(base, base, base + 9, base + 10))
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
@@ -101,7 +101,7 @@ def test_no_later_index_is_fetched_once_one_entry_settles_it(tmp_path: Path) -> 
     assert len(set(log.gets)) == 2
 
 
-def test_markers_are_data_like_any_other(tmp_path: Path) -> None:
+def test_markers_are_returned_and_found_by_timestamp(tmp_path: Path) -> None:
     log = RemoteLog()
     data = encode_batch(
         [Record(0, 5, b"k", b"v")], producer_id=3, producer_epoch=0, base_sequence=0, attributes=TRANSACTIONAL
@@ -125,6 +125,6 @@ def test_markers_are_data_like_any_other(tmp_path: Path) -> None:
     run(work)
 
 
-def test_the_recordings_have_transactions() -> None:
+def test_recorded_partitions_include_transactions() -> None:
     assert TRANSACTIONAL_PARTITIONS
     assert (golden("kafka") / "final" / "txn-0") in TRANSACTIONAL_PARTITIONS

@@ -1,4 +1,4 @@
-"""The buckets that Kafka with Aiven's plugin wrote: every byte of the source segments comes back."""
+"""Reads from buckets written by Kafka with Aiven's plugin return exactly the source segments."""
 
 import asyncio
 from dataclasses import replace
@@ -30,7 +30,7 @@ OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, 
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_every_byte_comes_back(variant: str, tmp_path: Path) -> None:
+def test_reads_return_every_byte_of_the_source(variant: str, tmp_path: Path) -> None:
     store, rows = recorded_bucket(variant)
     first = rows.segments[0]
     local = golden("aiven") / f"local-{variant}" / f"{first.topic}-0"
@@ -49,7 +49,7 @@ def test_every_byte_comes_back(variant: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("variant", ["txn", "txn-enc"])
-def test_aborted_transactions_of_a_recorded_bucket(variant: str, tmp_path: Path) -> None:
+def test_aborted_transactions_match_the_source_indexes(variant: str, tmp_path: Path) -> None:
     store, rows = recorded_bucket(variant)
     first = rows.segments[0]
     local = golden("aiven") / f"local-{variant}" / f"{first.topic}-0"
@@ -79,7 +79,7 @@ def test_aborted_transactions_of_a_recorded_bucket(variant: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("variant", ["plain-chunks", "zstd", "enc", "enc-nocomp"])
-def test_times_of_a_recorded_bucket(variant: str, tmp_path: Path) -> None:
+def test_timestamp_lookups_match_the_source(variant: str, tmp_path: Path) -> None:
     store, rows = recorded_bucket(variant)
     first = rows.segments[0]
     local = golden("aiven") / f"local-{variant}" / f"{first.topic}-0"
@@ -100,7 +100,7 @@ def test_times_of_a_recorded_bucket(variant: str, tmp_path: Path) -> None:
     run(work)
 
 
-# --- compressed and encrypted ones ---------------------------------------------------------------------------------
+# Compressed and encrypted segments.
 def damage(store: MemoryStore, key: str, at: int) -> None:
     raw = bytearray(store.get(key))
     raw[at] ^= 1
@@ -117,29 +117,31 @@ async def first_bytes(store: MemoryStore, rows: Rows, directory: Path, ring: Key
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_a_read_fetches_the_chunks_that_it_needs(variant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_fetches_only_the_chunks_it_needs(variant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store, rows = recorded_bucket(variant)
     segment = rows.segments[1]
     key = segment.manifest_key
     chunks = parse_manifest(store.get(key), key).chunks
-    asked: list[tuple[int | None, int | None]] = []
+    requested: list[tuple[int | None, int | None]] = []
     get = store.get
 
-    def watched(key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
+    def recording_get(
+        key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None
+    ) -> bytes:
         if key == segment.log_key:
-            asked.append((start, stop))
+            requested.append((start, stop))
         return get(key, start, stop, if_match=if_match)
 
-    monkeypatch.setattr(store, "get", watched)
+    monkeypatch.setattr(store, "get", recording_get)
     run(lambda: first_bytes(store, rows, tmp_path, recorded_ring(), segment.next_base - 1))
     ends = {chunks.chunk(number).stored.stop for number in range(chunks.count)}
-    assert asked
-    assert all(start in {0, *ends} and stop in ends for start, stop in asked)
-    assert min(start or 0 for start, _ in asked) > segment.log_bytes // 4
+    assert requested
+    assert all(start in {0, *ends} and stop in ends for start, stop in requested)
+    assert min(start or 0 for start, _ in requested) > segment.log_bytes // 4
 
 
 @pytest.mark.parametrize("variant", ["enc", "enc-nocomp", "txn-enc"])
-def test_without_the_key_a_read_says_which_one_is_missing(
+def test_read_without_the_encryption_key_names_the_key(
     variant: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store, rows = recorded_bucket(variant)
@@ -150,7 +152,7 @@ def test_without_the_key_a_read_says_which_one_is_missing(
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_a_damaged_object_gives_no_byte(variant: str, tmp_path: Path) -> None:
+def test_corrupt_object_raises_instead_of_returning_data(variant: str, tmp_path: Path) -> None:
     store, rows = recorded_bucket(variant)
     for at in (0, 5, 1000):
         damage(store, rows.segments[0].log_key, at)
@@ -161,7 +163,7 @@ def test_a_damaged_object_gives_no_byte(variant: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)
-def test_what_was_damaged_on_the_way_is_fetched_once_more(
+def test_range_corrupted_in_transit_is_fetched_again(
     variant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, rows = recorded_bucket(variant)
@@ -182,7 +184,7 @@ def test_what_was_damaged_on_the_way_is_fetched_once_more(
     assert rows.segments[0].log_key in seen
 
 
-def test_indexes_that_do_not_decrypt_are_done_without_but_for_aborted_transactions(tmp_path: Path) -> None:
+def test_undecryptable_indexes_are_ignored_except_the_transaction_index(tmp_path: Path) -> None:
     store, rows = recorded_bucket("txn-enc")
     segment = rows.segments[0]
     expected = run(lambda: first_bytes(store, rows, tmp_path / "whole", recorded_ring(), segment.next_base - 1))
@@ -199,7 +201,7 @@ def test_indexes_that_do_not_decrypt_are_done_without_but_for_aborted_transactio
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_heads_and_lists_know_stored_sizes(variant: str) -> None:
+def test_heads_and_listings_agree_on_stored_sizes(variant: str) -> None:
     store, _ = recorded_bucket(variant)
     listed = list_segments(store, KEYS, "tier/")
     rows = [row for found in listed if (row := load_row(store, KEYS, found, {})) is not None]
@@ -213,7 +215,7 @@ def test_heads_and_lists_know_stored_sizes(variant: str) -> None:
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_what_producers_did_comes_out_of_the_last_segment(variant: str) -> None:
+def test_producer_state_is_read_from_the_last_segment(variant: str) -> None:
     store, rows = recorded_bucket(variant)
     last = rows.segments[-1]
     local = golden("aiven") / f"local-{variant}" / f"{last.topic}-0"
@@ -222,7 +224,7 @@ def test_what_producers_did_comes_out_of_the_last_segment(variant: str) -> None:
     assert seed.leader_epochs.startswith(b"0\n")
 
 
-def test_no_start_without_a_key_that_segments_use(tmp_path: Path) -> None:
+def test_startup_is_refused_without_a_key_that_segments_use(tmp_path: Path) -> None:
     store, _ = recorded_bucket("enc")
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
     rows = [row for found in list_segments(store, KEYS, "tier/") if (row := load_row(store, KEYS, found, {}))]

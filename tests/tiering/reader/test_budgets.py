@@ -1,4 +1,4 @@
-"""What all readers of the bucket share: memory for what is in flight, and indexes that are kept; and where they end."""
+"""Limits shared by all readers: download memory, index memory, and the end of read-ahead."""
 
 import asyncio
 import threading
@@ -16,7 +16,7 @@ RANGE = SMALL.first_bytes
 
 
 @pytest.mark.parametrize("at_once", [1, 3])
-def test_ranges_of_all_readers_have_one_memory_budget(tmp_path: Path, at_once: int) -> None:
+def test_downloads_share_one_memory_budget(tmp_path: Path, at_once: int) -> None:
     log, go = synthetic(8, 10), threading.Event()
 
     def before(operation: str, key: str) -> None:
@@ -31,7 +31,7 @@ def test_ranges_of_all_readers_have_one_memory_budget(tmp_path: Path, at_once: i
             reads = [reader.read(PART, base, max_bytes=1, stop=FAR, committed=False) for base in bases]
             tasks = [asyncio.create_task(read) for read in reads]
             try:
-                while len(tickets := [ticket for ticket in under_way(reader) if ticket.urgent]) < len(bases):
+                while len(tickets := [ticket for ticket in pending_tickets(reader) if ticket.urgent]) < len(bases):
                     await asyncio.sleep(0)
                 for _ in range(10):
                     await asyncio.sleep(0)
@@ -44,34 +44,34 @@ def test_ranges_of_all_readers_have_one_memory_budget(tmp_path: Path, at_once: i
     run(work)
 
 
-def under_way(reader: RemoteReader) -> list[Ticket]:
-    """What the downloads that have begun hold, or wait for."""
+def pending_tickets(reader: RemoteReader) -> list[Ticket]:
+    """Return the tickets of all started downloads, granted or not."""
     slots = [slot for slots in reader._pool._segments.values() for slot in slots.all()]
     return [slot.ticket for slot in slots if slot.ticket is not None]
 
 
-def test_an_index_that_left_the_memory_is_read_from_the_disk(tmp_path: Path) -> None:
+def test_index_evicted_from_memory_is_read_from_the_disk_cache(tmp_path: Path) -> None:
     log = synthetic(4, 40)
 
     async def work() -> None:
         async with reader_of(log, tmp_path, replace(SMALL, index_bytes=1)) as reader:
-            for place in (31, 91):  # the second time no segment's index is in memory, and its range not cached
+            for delta in (31, 91):  # in the second round, neither the index is in memory nor the range cached
                 for segment in log.rows.segments:
-                    content(await reader.read(PART, segment.base + place, max_bytes=1, stop=FAR, committed=False))
+                    content(await reader.read(PART, segment.base + delta, max_bytes=1, stop=FAR, committed=False))
             assert len(reader._indexes._loaded) == 1
 
     run(work)
-    asked = Counter(key for key in log.gets if key.endswith(".indexes"))
-    assert len(asked) == 4
-    assert set(asked.values()) == {1}
+    requests = Counter(key for key in log.gets if key.endswith(".indexes"))
+    assert len(requests) == 4
+    assert set(requests.values()) == {1}
 
 
-async def settled(reader: RemoteReader) -> None:
+async def wait_until_idle(reader: RemoteReader) -> None:
     while reader._index_loads or any(slot.loading for slots in reader._pool._segments.values() for slot in slots.all()):
         await asyncio.sleep(0)
 
 
-def test_read_ahead_crosses_segments_and_ends_where_the_disk_goes_on(tmp_path: Path) -> None:
+def test_read_ahead_crosses_segments_and_stops_at_the_local_log(tmp_path: Path) -> None:
     log = synthetic(4, 10)
     stop = log.rows.segments[2].base
     options = replace(SMALL, read_ahead=20)
@@ -84,12 +84,12 @@ def test_read_ahead_crosses_segments_and_ends_where_the_disk_goes_on(tmp_path: P
                 assert slice.stop is not None
                 content(slice)
                 offset = slice.stop
-                await settled(reader)
+                await wait_until_idle(reader)
 
     run(work)
     assert [was_read(log, number) for number in range(4)] == [True, True, False, False]
 
 
 def was_read(log: RemoteLog, number: int) -> bool:
-    """Whether bytes of segment *number* were asked for."""
+    """Return whether the log of segment *number* was requested."""
     return log.rows.segments[number].log_key in log.gets

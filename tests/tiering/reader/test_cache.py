@@ -1,4 +1,4 @@
-"""Files under one budget: the oldest idle ones go, those that are out never, a full disk is a clear error."""
+"""The disk cache evicts idle files in LRU order, keeps files in use, and reports a full disk."""
 
 import asyncio
 import errno
@@ -25,7 +25,7 @@ def put(cache: DiskCache, name: str, size_bytes: int, gone: list[str] | None = N
     return cache.add(name, size_bytes, lambda: gone.append(name) if gone is not None else None)
 
 
-def test_least_recently_used_files_make_room(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
+def test_least_recently_used_idle_files_are_evicted(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
     cache, gone = DiskCache(tmp_path / "c", 30, 9, threads), list[str]()
     list(cache.existing_files())
     files = [put(cache, name, 10, gone) for name in "abc"]
@@ -48,7 +48,7 @@ def test_least_recently_used_files_make_room(tmp_path: Path, threads: ThreadPool
     assert os.listdir(tmp_path / "c") == ["e"]
 
 
-def test_a_name_is_free_at_once(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
+def test_dropped_name_can_be_reused_immediately(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
     cache = DiskCache(tmp_path, 100, 9, threads)
     for _ in range(20):
         cache.drop(put(cache, "a", 10))
@@ -58,7 +58,7 @@ def test_a_name_is_free_at_once(tmp_path: Path, threads: ThreadPoolExecutor) -> 
         cache.drop(file)
 
 
-def test_a_reservation_waits_for_a_release_or_is_refused(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
+def test_reservation_waits_for_a_release_or_is_refused(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
     async def work() -> None:
         cache = DiskCache(tmp_path, 30, 9, threads)
         file = put(cache, "a", 20)
@@ -80,7 +80,7 @@ def test_a_reservation_waits_for_a_release_or_is_refused(tmp_path: Path, threads
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
-def test_a_full_disk_leaves_no_half_file(
+def test_failed_write_leaves_no_partial_file(
     code: int, tmp_path: Path, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(fd: int, data: memoryview) -> int:
@@ -94,7 +94,7 @@ def test_a_full_disk_leaves_no_half_file(
     assert not os.listdir(tmp_path)
 
 
-def test_what_an_earlier_run_left_is_found_oldest_first(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
+def test_files_of_an_earlier_run_are_listed_oldest_first(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
     cache = DiskCache(tmp_path, 100, 9, threads)
     for number, name in enumerate("cab"):
         cache.write(name, iter([b"x" * 3]))

@@ -1,4 +1,4 @@
-"""Objects that are damaged, deleted or replaced, and downloads that fail: nobody gets wrong bytes."""
+"""Corrupt, deleted or replaced objects and failed downloads never result in wrong data."""
 
 import errno
 import os
@@ -24,7 +24,7 @@ from tierd.remote.segment.index_bundle import IndexFiles
 
 
 @pytest.mark.parametrize("damage", ["none", "stray", "falling", "beyond"])
-def test_an_offset_index_that_is_no_good_is_done_without(tmp_path: Path, damage: str) -> None:
+def test_corrupt_offset_index_is_ignored(tmp_path: Path, damage: str) -> None:
     log, good = RemoteLog(), synthetic(1, 60)
     raw = bodies(good.batches)
     files = indexed(raw, 0)
@@ -40,7 +40,7 @@ def test_an_offset_index_that_is_no_good_is_done_without(tmp_path: Path, damage:
     run(work)
 
 
-def test_a_damaged_range_is_fetched_once_more(tmp_path: Path) -> None:
+def test_corrupt_range_is_fetched_again(tmp_path: Path) -> None:
     log = synthetic(1, 40)
     key = log.rows.segments[0].log_key
     whole = log.store.get(key)
@@ -48,12 +48,12 @@ def test_a_damaged_range_is_fetched_once_more(tmp_path: Path) -> None:
     broken[200] ^= 1
     log.gets.clear()
 
-    def damage_first_answer(operation: str, key_read: str) -> None:
+    def corrupt_first_response(operation: str, key_read: str) -> None:
         if operation == "get" and key_read == key:
             log.gets.append(key)
             log.store._objects[key].data = bytes(broken) if len(log.gets) == 1 else whole
 
-    log.store.before = damage_first_answer
+    log.store.before = corrupt_first_response
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
@@ -63,7 +63,7 @@ def test_a_damaged_range_is_fetched_once_more(tmp_path: Path) -> None:
     assert len(log.gets) > 2
 
 
-def test_bytes_that_stay_bad_never_reach_anybody_and_are_not_cached(tmp_path: Path) -> None:
+def test_persistently_corrupt_data_is_neither_returned_nor_cached(tmp_path: Path) -> None:
     log = synthetic(1, 40)
     key = log.rows.segments[0].log_key
     whole = log.store.get(key)
@@ -77,7 +77,7 @@ def test_bytes_that_stay_bad_never_reach_anybody_and_are_not_cached(tmp_path: Pa
                 slice = await reader.read(PART, 0, max_bytes=900, stop=FAR, committed=False)
                 data = content(slice)
                 changed = [at for at in range(min(len(data), 900)) if data[at] != whole[at]]
-                # Base offset and leader epoch lie outside the CRC; all else must be as it was.
+                # The CRC does not cover base offset and leader epoch. Everything else must be unchanged.
                 assert all(at % 1009 in range(16) for at in changed) or not changed
 
         try:
@@ -88,30 +88,30 @@ def test_bytes_that_stay_bad_never_reach_anybody_and_are_not_cached(tmp_path: Pa
             (tmp_path / name).unlink()
 
 
-def test_a_failed_download_leaves_nothing_and_is_tried_again(tmp_path: Path) -> None:
+def test_failed_download_leaves_no_file_and_is_retried(tmp_path: Path) -> None:
     log = synthetic(2, 40)
-    away = True
+    is_unavailable = True
 
     def fail(operation: str, key: str) -> None:
-        if away and operation == "get":
-            raise RemoteUnavailable("away")
+        if is_unavailable and operation == "get":
+            raise RemoteUnavailable("unavailable")
 
     log.store.before = fail
 
     async def work() -> None:
-        nonlocal away
+        nonlocal is_unavailable
         async with reader_of(log, tmp_path) as reader:
             for _ in range(3):
                 with pytest.raises(RemoteUnavailable):
                     await reader.read(PART, 7, max_bytes=1, stop=FAR, committed=False)
             assert not os.listdir(tmp_path)
-            away = False
+            is_unavailable = False
             assert await read_all(reader, 0, 3000) == bodies(log.batches)
 
     run(work)
 
 
-def test_a_segment_deleted_meanwhile_is_looked_up_again(tmp_path: Path) -> None:
+def test_concurrently_deleted_segment_is_looked_up_again(tmp_path: Path) -> None:
     log = synthetic(3, 40)
     first = log.rows.segments[0]
     log.store.delete([first.log_key])
@@ -132,7 +132,7 @@ def test_a_segment_deleted_meanwhile_is_looked_up_again(tmp_path: Path) -> None:
     run(work)
 
 
-def test_a_damaged_object_is_said_ever_more_rarely(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_object_is_logged_with_decreasing_frequency(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     log = synthetic(1, 40)
     stored = log.store._objects[log.rows.segments[0].log_key]
     stored.data = stored.data[:100] + bytes(len(stored.data) - 100)
@@ -147,7 +147,7 @@ def test_a_damaged_object_is_said_ever_more_rarely(tmp_path: Path, caplog: pytes
     assert [vars(record)["times"] for record in caplog.records if "corrupt range" in record.message] == [1, 2, 4]
 
 
-def test_another_object_in_its_place_is_not_read(tmp_path: Path) -> None:
+def test_replaced_object_is_not_read(tmp_path: Path) -> None:
     log = synthetic(1, 40)
     segment = log.rows.segments[0]
     log.store.keep(segment.log_key, log.store.get(segment.log_key) + b"x", None)
@@ -161,7 +161,7 @@ def test_another_object_in_its_place_is_not_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("whole_folder", [False, True])
-def test_a_cache_that_somebody_removes_while_it_is_used_is_filled_again(tmp_path: Path, *, whole_folder: bool) -> None:
+def test_externally_deleted_cache_is_filled_again(tmp_path: Path, *, whole_folder: bool) -> None:
     log = synthetic(3, 40)
     cache = tmp_path / "cache"
 
@@ -179,9 +179,7 @@ def test_a_cache_that_somebody_removes_while_it_is_used_is_filled_again(tmp_path
     run(work)
 
 
-def test_a_file_that_cannot_be_opened_once_is_not_given_up_for_good(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cache_file_is_usable_after_a_transient_open_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = synthetic(1, 40)
 
     async def work() -> None:

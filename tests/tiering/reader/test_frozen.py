@@ -1,4 +1,4 @@
-"""A consumer at an archived offset asks for it again and again; the bucket does not hear it each time."""
+"""A consumer's retries at an offset in Glacier do not each cause a GET."""
 
 import pytest
 
@@ -10,28 +10,28 @@ from tierd.tiering.reader.glacier_backoff import BACKOFF, GlacierBackoff
 KEY = "t/0/0.log"
 
 
-def test_a_frozen_object_is_asked_for_less_and_less_often_until_it_is_thawed() -> None:
+def test_gets_of_an_archived_object_back_off_until_it_is_restored() -> None:
     clock = FakeClock()
-    frozen = GlacierBackoff(clock)
-    asked: list[int] = []
-    is_thawed = False
+    backoff = GlacierBackoff(clock)
+    request_times: list[int] = []
+    is_restored = False
 
     def get(key: str = KEY) -> None:
-        with frozen.guard(key):
-            asked.append(clock.monotonic_ms() - begun_ms)
-            if not is_thawed:
+        with backoff.guard(key):
+            request_times.append(clock.monotonic_ms() - start_ms)
+            if not is_restored:
                 raise ObjectArchived(key, "InvalidObjectState", "thaw it")
 
-    begun_ms = clock.monotonic_ms()
+    start_ms = clock.monotonic_ms()
     for _ in range(1800):
         with pytest.raises(Archived, match=r"t/0/0\.log: InvalidObjectState: thaw it"):
             get()
         clock.advance(100)
-    assert asked == [0, 1000, 3000, 7000, 15000, 31000, 63000, 63000 + BACKOFF.max_ms]
+    assert request_times == [0, 1000, 3000, 7000, 15000, 31000, 63000, 63000 + BACKOFF.max_ms]
     with pytest.raises(Archived):
         get("another")
-    is_thawed = True
+    is_restored = True
     clock.advance(BACKOFF.max_ms)
     get()
     get()
-    assert len(asked) == 11, "a thawed one is asked for as any other"
+    assert len(request_times) == 11, "a restored object has no backoff"

@@ -35,7 +35,7 @@ def test_time_lookups_are_correct(tmp_path, whole_bytes, checksum, byte, mask):
     async def work():
         async with reader_of(log, tmp_path, replace(SMALL, whole_indexes_bytes=whole_bytes)) as reader:
             found = [await reader.by_time(PART, 1000 + 10 * offset, start=0, stop=FAR) for offset in range(60)]
-            assert [one.offset for one in found] == list(range(60))
+            assert [result.offset for result in found] == list(range(60))
 
     run(work)
 

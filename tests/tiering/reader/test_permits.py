@@ -1,4 +1,4 @@
-"""The memory budget: never above it, urgent first, nothing lost when somebody gives up."""
+"""Download permits respect the budget, serve urgent tickets first, and survive cancellation."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from tierd.tiering.reader.download_permits import DownloadPermits, Ticket
 
 
 class Load:
-    """Holds tickets until told, and keeps the order in which they were granted."""
+    """Holds tickets until `finish` is called, and records the order of the grants."""
 
     def __init__(self, permits: DownloadPermits) -> None:
         self.permits = permits
@@ -18,7 +18,7 @@ class Load:
         self.tickets: dict[str, Ticket] = {}
         self._done: dict[str, asyncio.Event] = {}
 
-    def ask(self, name: str, size_bytes: int, *, urgent: bool = False) -> None:
+    def request(self, name: str, size_bytes: int, *, urgent: bool = False) -> None:
         self.tickets[name], self._done[name] = Ticket(size_bytes, urgent), asyncio.Event()
         self.tasks[name] = asyncio.create_task(self._hold(name))
 
@@ -30,22 +30,22 @@ class Load:
     async def finish(self, name: str) -> None:
         self._done[name].set()
         await self.tasks[name]
-        await settle()
+        await run_pending_tasks()
 
 
-async def settle() -> None:
+async def run_pending_tasks() -> None:
     for _ in range(10):
         await asyncio.sleep(0)
 
 
-def test_urgent_ones_first_and_each_kind_in_order() -> None:
+def test_urgent_tickets_go_first_and_each_queue_is_fifo() -> None:
     async def work() -> None:
         load = Load(DownloadPermits(100, slots=3))
-        load.ask("a", 60)
-        await settle()
+        load.request("a", 60)
+        await run_pending_tasks()
         for name, urgent in (("b", False), ("c", False), ("d", True), ("e", True)):
-            load.ask(name, 60, urgent=urgent)
-        await settle()
+            load.request(name, 60, urgent=urgent)
+        await run_pending_tasks()
         assert load.granted == ["a"]
         load.permits.promote(load.tickets["c"])
         for name in ("a", "d", "e", "c", "b"):
@@ -55,15 +55,15 @@ def test_urgent_ones_first_and_each_kind_in_order() -> None:
     run(work)
 
 
-def test_read_ahead_leaves_a_slot_to_those_who_wait() -> None:
+def test_read_ahead_leaves_one_slot_for_urgent_tickets() -> None:
     async def work() -> None:
         load = Load(DownloadPermits(1000, slots=3))
         for name in "abc":
-            load.ask(name, 1)
-        await settle()
+            load.request(name, 1)
+        await run_pending_tasks()
         assert load.granted == ["a", "b"]
-        load.ask("now", 1, urgent=True)
-        await settle()
+        load.request("now", 1, urgent=True)
+        await run_pending_tasks()
         assert load.granted == ["a", "b", "now"]
         for name in ("a", "b", "now", "c"):
             await load.finish(name)
@@ -71,12 +71,12 @@ def test_read_ahead_leaves_a_slot_to_those_who_wait() -> None:
     run(work)
 
 
-def test_more_than_everything_counts_as_everything() -> None:
+def test_oversized_ticket_takes_the_whole_budget() -> None:
     async def work() -> None:
         load = Load(DownloadPermits(100, slots=9))
-        load.ask("huge", 5000, urgent=True)
-        load.ask("small", 1, urgent=True)
-        await settle()
+        load.request("huge", 5000, urgent=True)
+        load.request("small", 1, urgent=True)
+        await run_pending_tasks()
         assert load.granted == ["huge"]
         await load.finish("huge")
         await load.finish("small")
@@ -85,20 +85,20 @@ def test_more_than_everything_counts_as_everything() -> None:
 
 
 @pytest.mark.parametrize("victim", ["a", "b"])
-def test_who_gives_up_gives_back(victim: str) -> None:
+def test_cancelled_ticket_releases_its_permit(victim: str) -> None:
     async def work() -> None:
         load = Load(DownloadPermits(100, slots=2))
         for name in "abc":
-            load.ask(name, 100, urgent=True)
-        await settle()
+            load.request(name, 100, urgent=True)
+        await run_pending_tasks()
         load.tasks[victim].cancel()
         await asyncio.gather(load.tasks[victim], return_exceptions=True)
-        await settle()
+        await run_pending_tasks()
         for name in "abc":
             if name != victim:
                 await load.finish(name)
-        load.ask("last", 100)
-        await settle()
+        load.request("last", 100)
+        await run_pending_tasks()
         assert load.granted[-1] == "last"
         await load.finish("last")
 

@@ -1,4 +1,4 @@
-"""The pure parts: which ranges, where batches lie, what to fetch ahead."""
+"""Extent selection, batch tables, cache file names and read-ahead planning, none of which needs I/O."""
 
 from array import array
 from dataclasses import dataclass, replace
@@ -30,7 +30,7 @@ from tierd.tiering.reader.read_ahead import (
 
 @dataclass(frozen=True)
 class Layout:
-    """A segment of batches of given sizes, and which of them the index knows."""
+    """The batch sizes of a segment, and which batches are in the offset index."""
 
     sizes: list[int]
     indexed: list[bool]
@@ -56,7 +56,7 @@ def layouts(draw: st.DrawFn) -> Layout:
 
 
 @given(layouts(), st.integers(1, 60), st.data())
-def test_extents_fill_a_segment_without_overlap_and_end_where_batches_do(
+def test_extents_cover_a_segment_without_overlap_at_batch_boundaries(
     layout: Layout, want: int, data: st.DataObject
 ) -> None:
     taken, ends = ExtentMap(), {*layout.starts, layout.size_bytes}
@@ -79,7 +79,7 @@ def test_extents_fill_a_segment_without_overlap_and_end_where_batches_do(
 
 
 @given(layouts(), st.integers(0, 40))
-def test_boundaries_lead_to_a_batch_at_or_before_the_one_asked_for(layout: Layout, number: int) -> None:
+def test_boundary_lookup_never_skips_the_requested_batch(layout: Layout, number: int) -> None:
     known = layout.known()
     holder = min(number, len(layout.sizes) - 1)
     assert known.at_or_below(100 + number) <= layout.starts[holder]
@@ -87,7 +87,7 @@ def test_boundaries_lead_to_a_batch_at_or_before_the_one_asked_for(layout: Layou
         assert known.at_or_above(position) >= position
 
 
-def test_a_segment_is_shared_out_evenly() -> None:
+def test_segment_is_divided_into_even_extents() -> None:
     known = BatchBoundaries(0, range(1000), range(10, 10_010, 10), 10_010)
     taken, lengths, position = ExtentMap(), [], 0
     while position < known.size_bytes:
@@ -99,7 +99,7 @@ def test_a_segment_is_shared_out_evenly() -> None:
     assert max(lengths) - min(lengths) < 40
 
 
-def test_overlaps_are_a_bug() -> None:
+def test_overlapping_extents_are_rejected() -> None:
     taken = ExtentMap()
     taken.add(Extent(ByteRange(10, 20), open_end=False))
     for start, stop in ((5, 11), (19, 25), (12, 15), (10, 20), (30, 30)):
@@ -111,7 +111,9 @@ def test_overlaps_are_a_bug() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.integers(0, 3), st.integers(61, 90)), min_size=1), st.data())
-def test_cut_takes_what_fits(batches: list[tuple[int, int, int]], data: st.DataObject) -> None:
+def test_batch_selection_respects_the_size_and_offset_limits(
+    batches: list[tuple[int, int, int]], data: st.DataObject
+) -> None:
     bases, nexts, stops, offset, end = [], [], [], 7, 0
     for count, gap, size in batches:
         bases.append(offset + gap)
@@ -120,9 +122,9 @@ def test_cut_takes_what_fits(batches: list[tuple[int, int, int]], data: st.DataO
         nexts.append(offset)
         stops.append(end)
     table = BatchTable(array("q", bases), array("q", nexts), array("q", stops))
-    asked = data.draw(st.integers(0, offset + 2))
-    number = table.find(asked)
-    later = [n for n, after in enumerate(nexts) if after > asked]
+    wanted = data.draw(st.integers(0, offset + 2))
+    number = table.find(wanted)
+    later = [n for n, after in enumerate(nexts) if after > wanted]
     assert number == (later[0] if later else None)
     if number is None:
         return
@@ -148,7 +150,7 @@ def batch(offset: int) -> bytes:
     return encode_batch([Record(offset, 1, b"key", b"value")])
 
 
-def test_walk_stops_at_every_cut_and_refuses_every_flipped_bit_that_matters() -> None:
+def test_batch_table_handles_truncation_and_detects_bit_flips() -> None:
     raw = batch(5) + batch(6) + batch(9)
     whole = len(batch(5))
     for size in range(len(raw)):
@@ -159,17 +161,17 @@ def test_walk_stops_at_every_cut_and_refuses_every_flipped_bit_that_matters() ->
         changed[bit // 8] ^= 1 << bit % 8
         at = bit // 8 % whole
         if at in range(12, 16):
-            continue  # the leader epoch: no CRC covers it, readers do not need it
+            continue  # the leader epoch is not covered by the CRC, and readers do not need it
         try:
             table = build_batch_table(memoryview(changed), "x", 0, floor=5, ceiling=10)
         except CorruptFile:
             continue
-        # A length that reaches beyond the data looks like a batch cut off; a base offset may move within the segment.
+        # An excessive length looks like a truncated batch, and a base offset may change within the segment's range.
         assert table is None or table.length < len(raw) or at < 8
 
 
 @given(st.lists(st.integers(0, 200), min_size=1, max_size=6), st.lists(st.integers(1, 150), min_size=1), st.data())
-def test_pieces_say_the_same_as_the_whole(values: list[int], cuts: list[int], data: st.DataObject) -> None:
+def test_streamed_and_whole_input_give_the_same_result(values: list[int], cuts: list[int], data: st.DataObject) -> None:
     raw = bytearray(b"".join(encode_batch([Record(n, 1, None, bytes(size))]) for n, size in enumerate(values)))
     if data.draw(st.booleans()):
         bit = data.draw(st.integers(0, 8 * len(raw) - 1))
@@ -189,7 +191,7 @@ def test_pieces_say_the_same_as_the_whole(values: list[int], cuts: list[int], da
     assert outcome([*cuts, len(raw)]) == outcome([len(raw)])
 
 
-def test_walk_holds_offsets_to_the_segment() -> None:
+def test_batch_offsets_must_ascend_within_the_segment() -> None:
     raw = batch(5) + batch(6)
     with pytest.raises(CorruptFile):
         build_batch_table(memoryview(raw), "x", 0, floor=6, ceiling=10)
@@ -200,7 +202,7 @@ def test_walk_holds_offsets_to_the_segment() -> None:
 
 
 @given(st.binary(min_size=16, max_size=16), st.tuples(*[st.integers(1, 99)] * 4))
-def test_names_round_trip(id: bytes, numbers: tuple[int, int, int, int]) -> None:
+def test_extent_names_round_trip(id: bytes, numbers: tuple[int, int, int, int]) -> None:
     start, size, first, count = numbers
     name = ExtentName(Uuid(id), start, start + size, first, first + count)
     assert ExtentName.parse(str(name)) == name
@@ -210,7 +212,7 @@ def test_names_round_trip(id: bytes, numbers: tuple[int, int, int, int]) -> None
     "text",
     ["", "x", "A" * 22, "A" * 22 + ".1.2.3", "A" * 21 + "B.0.1.0.1", "A" * 22 + ".2.1.0.1", "A" * 22 + ".offset"],
 )
-def test_what_is_no_extent_name(text: str) -> None:
+def test_invalid_extent_names_are_rejected(text: str) -> None:
     assert ExtentName.parse(text) is None
 
 
@@ -226,7 +228,7 @@ def states(*sizes: int, known: bool = True) -> list[SegmentState]:
     ]
 
 
-def test_the_plan_fills_its_window_across_segments_and_only_once() -> None:
+def test_plan_fills_the_window_across_segments_without_repeats() -> None:
     chain = states(1000, 1000, 1000)
     steps = plan_read_ahead(chain, 500, 900, 200)
     assert all(isinstance(step, FetchExtent) for step in steps)
@@ -241,7 +243,7 @@ def test_the_plan_fills_its_window_across_segments_and_only_once() -> None:
     assert plan_read_ahead(chain, 700, 900, 200)
 
 
-def test_the_plan_waits_for_an_index_and_for_an_open_end() -> None:
+def test_plan_stops_at_a_missing_index_or_an_open_end() -> None:
     known, unknown = states(100, 100), states(100, known=False)
     steps = plan_read_ahead([known[0], unknown[0]], 0, 1000, 50)
     assert [type(step) for step in steps] == [FetchExtent, FetchExtent, LoadIndex]
@@ -257,13 +259,13 @@ def test_the_plan_waits_for_an_index_and_for_an_open_end() -> None:
     assert step.extent.range.start == 17
 
 
-def test_all_readers_together_read_ahead_at_most_half_the_cache() -> None:
+def test_total_read_ahead_is_at_most_half_the_cache() -> None:
     assert window_bytes(100, 1000, 1) == 100
     assert window_bytes(100, 1000, 50) * 50 <= 500
     assert window_bytes(100, 10, 0) == 5
 
 
-def test_streams_follow_their_readers_and_the_silent_ones_go() -> None:
+def test_streams_advance_and_idle_ones_are_evicted() -> None:
     segment, streams = states(10)[0].segment, ReadStreams(2)
     for offset in (1, 2, 3):
         streams.advance(PART, offset * 100, offset, ReadStream(segment, 0, sequential=True, used_ms=offset * 10_000))
@@ -278,6 +280,6 @@ def test_streams_follow_their_readers_and_the_silent_ones_go() -> None:
     assert streams.count_active(now_ms=45_000) == 1
 
 
-def test_positions_of_a_synthetic_log_ascend() -> None:
+def test_synthetic_segments_are_contiguous() -> None:
     log = synthetic(2, 5)
     assert all(a.next_base == b.base for a, b in pairwise(log.rows.segments))

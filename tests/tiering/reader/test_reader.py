@@ -1,4 +1,4 @@
-"""Reads of the bucket give the bytes of the log, whatever is cached or missing."""
+"""Remote reads return the bytes of the log, whatever the state of the cache."""
 
 import asyncio
 import os
@@ -32,7 +32,7 @@ from tierd.tiering.reader.remote_reader import RemoteReader
 
 
 @pytest.mark.parametrize("max_bytes", [1, 700, 5000, 1 << 20])
-def test_a_consumer_gets_every_byte_across_segments(tmp_path: Path, max_bytes: int) -> None:
+def test_consumer_gets_every_byte_across_segments(tmp_path: Path, max_bytes: int) -> None:
     log = synthetic(4, 40)
 
     async def work() -> None:
@@ -48,7 +48,7 @@ def test_a_consumer_gets_every_byte_across_segments(tmp_path: Path, max_bytes: i
 
 
 @pytest.mark.parametrize("directory", partitions("kafka", "final"), ids=lambda path: path.name)
-def test_recorded_partitions_come_back_from_every_offset(directory: Path, tmp_path: Path) -> None:
+def test_recorded_partitions_are_readable_from_every_offset(directory: Path, tmp_path: Path) -> None:
     log = recorded(directory)
 
     async def work() -> None:
@@ -64,7 +64,7 @@ def test_recorded_partitions_come_back_from_every_offset(directory: Path, tmp_pa
 
 
 @pytest.mark.parametrize("directory", partitions("kafka", "final"), ids=lambda path: path.name)
-def test_recorded_partitions_read_from_the_start_by_any_step(directory: Path, tmp_path: Path) -> None:
+def test_recorded_partitions_are_readable_with_any_fetch_size(directory: Path, tmp_path: Path) -> None:
     log = recorded(directory)
 
     async def work() -> None:
@@ -75,7 +75,7 @@ def test_recorded_partitions_read_from_the_start_by_any_step(directory: Path, tm
     run(work)
 
 
-def test_nothing_at_or_above_stop(tmp_path: Path) -> None:
+def test_no_batch_at_or_after_stop_is_returned(tmp_path: Path) -> None:
     log = synthetic(2, 20)
 
     async def work() -> None:
@@ -89,7 +89,7 @@ def test_nothing_at_or_above_stop(tmp_path: Path) -> None:
     run(work)
 
 
-def test_the_first_batch_comes_whole_even_when_it_is_larger_than_any_range(tmp_path: Path) -> None:
+def test_first_batch_is_complete_even_if_larger_than_a_range(tmp_path: Path) -> None:
     log = RemoteLog()
     raw = b"".join(
         encode_batch([Record(n, n, None, os.urandom(size))]) for n, size in enumerate((10, 50_000, 20, 30_000))
@@ -106,33 +106,33 @@ def test_the_first_batch_comes_whole_even_when_it_is_larger_than_any_range(tmp_p
     run(work)
 
 
-def test_a_read_from_a_segments_start_does_not_wait_for_its_index(tmp_path: Path) -> None:
+def test_read_at_a_segment_start_does_not_wait_for_the_index(tmp_path: Path) -> None:
     log = synthetic(2, 40)
-    log_asked, count = threading.Event(), log.store.before
+    log_requested, count = threading.Event(), log.store.before
 
     def before(operation: str, key: str) -> None:
         count(operation, key)
         if key.endswith(".log"):
-            log_asked.set()
+            log_requested.set()
         elif key.endswith(".indexes"):
-            assert log_asked.wait(60), "the index came first"
+            assert log_requested.wait(60), "the index came first"
 
     log.store.before = before
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
             for segment in log.rows.segments:
-                log_asked.clear()
+                log_requested.clear()
                 slice = await reader.read(PART, segment.base, max_bytes=1 << 20, stop=FAR, committed=False)
                 assert content(slice) == log.expected(segment.base, 1024)
-            log_asked.set()
+            log_requested.set()
             assert await read_all(reader, 0, 3000) == bodies(log.batches)
 
     run(work)
     assert Counter(key for key in log.gets if key.endswith(".indexes")).most_common(1)[0][1] == 1
 
 
-def test_a_batch_larger_than_the_first_range_comes_with_one_request(tmp_path: Path) -> None:
+def test_batch_larger_than_the_first_range_takes_one_request(tmp_path: Path) -> None:
     log = RemoteLog()
     raw = b"".join(encode_batch([Record(n, n, None, os.urandom(1900))]) for n in range(10))
     log.add(raw, 0, 10, indexed(raw, 0))
@@ -147,7 +147,7 @@ def test_a_batch_larger_than_the_first_range_comes_with_one_request(tmp_path: Pa
     assert [key.rsplit(".")[-1] for key in log.gets] == ["indexes", "log"]
 
 
-def test_many_readers_share_one_download(tmp_path: Path) -> None:
+def test_concurrent_readers_share_one_download(tmp_path: Path) -> None:
     log = synthetic(1, 40)
 
     async def work() -> None:
@@ -161,7 +161,7 @@ def test_many_readers_share_one_download(tmp_path: Path) -> None:
     assert len(log.gets) == 2
 
 
-def test_a_read_given_up_lands_in_the_cache(tmp_path: Path) -> None:
+def test_download_of_a_cancelled_read_is_cached(tmp_path: Path) -> None:
     log = synthetic(1, 40)
 
     async def work() -> None:
@@ -177,7 +177,7 @@ def test_a_read_given_up_lands_in_the_cache(tmp_path: Path) -> None:
     assert len(log.gets) == 2
 
 
-def test_the_cache_survives_a_restart_and_damage_to_it(tmp_path: Path) -> None:
+def test_cache_is_reused_after_a_restart_and_corrupt_files_are_replaced(tmp_path: Path) -> None:
     log = synthetic(3, 40)
 
     async def work(expected_gets: int | None) -> None:
@@ -194,19 +194,19 @@ def test_the_cache_survives_a_restart_and_damage_to_it(tmp_path: Path) -> None:
         data = bytearray(path.read_bytes())
         data[len(data) // 2] ^= 1
         path.write_bytes(data)
-    (tmp_path / "stranger").write_bytes(b"x")
+    (tmp_path / "unknown").write_bytes(b"x")
     (tmp_path / "half.tmp").write_bytes(b"x")
     files[1].write_bytes(b"short")
     run(lambda: work(None))
     assert 0 < len(log.gets) < len(files)
-    assert not (tmp_path / "stranger").exists()
+    assert not (tmp_path / "unknown").exists()
     assert not (tmp_path / "half.tmp").exists()
     for path in files[::2]:
         path.unlink(missing_ok=True)
     run(lambda: work(None))
 
 
-def test_budget_holds_while_files_are_out(tmp_path: Path) -> None:
+def test_cache_limit_holds_while_files_are_in_use(tmp_path: Path) -> None:
     log = synthetic(4, 40)
     options = replace(SMALL, cache_bytes=20_000)
 
@@ -235,7 +235,7 @@ def test_budget_holds_while_files_are_out(tmp_path: Path) -> None:
     run(work)
 
 
-def test_descriptors_out_are_bounded(tmp_path: Path) -> None:
+def test_reads_wait_at_the_open_file_limit(tmp_path: Path) -> None:
     log = synthetic(4, 40)
     options = replace(SMALL, open_files=2)
 
@@ -267,7 +267,7 @@ def test_forgotten_segments_leave_the_cache(tmp_path: Path) -> None:
     assert not os.listdir(tmp_path)
 
 
-def test_empty_ranges_are_passed_over(tmp_path: Path) -> None:
+def test_empty_ranges_are_skipped(tmp_path: Path) -> None:
     log = synthetic(1, 10)
     log.add(b"", 30, 50, IndexFiles(offset=b"", timestamp=b"", producer_snapshot=b"", leader_epoch=b""))
     tail = encode_batch([Record(55, 1, b"k", b"v")])
@@ -283,10 +283,10 @@ def test_empty_ranges_are_passed_over(tmp_path: Path) -> None:
     run(work)
 
 
-def test_a_sequential_reader_is_read_ahead_of_and_a_random_one_is_not(tmp_path: Path) -> None:
+def test_read_ahead_starts_only_for_a_sequential_reader(tmp_path: Path) -> None:
     log = synthetic(3, 40)
 
-    async def settled(reader: RemoteReader) -> None:
+    async def wait_until_idle(reader: RemoteReader) -> None:
         while (
             any(slot.loading for slots in reader._pool._segments.values() for slot in slots.all())
             or reader._index_loads
@@ -296,12 +296,12 @@ def test_a_sequential_reader_is_read_ahead_of_and_a_random_one_is_not(tmp_path: 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
             slice = await reader.read(PART, 0, max_bytes=1 << 20, stop=FAR, committed=False)
-            await settled(reader)
+            await wait_until_idle(reader)
             assert len([key for key in log.gets if key.endswith(".log")]) == 1
             assert slice.stop is not None
             content(slice)
             content(await reader.read(PART, slice.stop, max_bytes=1, stop=FAR, committed=False))
-            await settled(reader)
+            await wait_until_idle(reader)
             ahead = len([key for key in log.gets if key.endswith(".log")])
             assert ahead >= 1 + SMALL.read_ahead
             log.gets.clear()
@@ -311,8 +311,8 @@ def test_a_sequential_reader_is_read_ahead_of_and_a_random_one_is_not(tmp_path: 
     run(work)
 
 
-def test_many_small_segments_cost_a_reader_no_more_than_few(tmp_path: Path) -> None:
-    """A window of read-ahead holds all of them."""
+def test_catalog_lookups_are_bounded_with_many_small_segments(tmp_path: Path) -> None:
+    """One read-ahead window spans all segments."""
     log = synthetic(300, 1, value_bytes=10)
 
     async def work() -> None:

@@ -1,4 +1,4 @@
-"""Many readers at once, a cache that is far too small, a bucket that fails and damages: bytes stay right."""
+"""Data stays correct with concurrent readers, a tiny cache, and a bucket that fails or corrupts objects."""
 
 import asyncio
 import contextlib
@@ -17,35 +17,35 @@ TIGHT = replace(
 )
 
 
-class Crowd:
-    """Everybody who uses one reader, throwing the same dice."""
+class Workload:
+    """Concurrent clients of one reader, which share a random number generator."""
 
-    def __init__(self, log: RemoteLog, reader: RemoteReader, dice: random.Random) -> None:
-        self.log, self.reader, self.dice = log, reader, dice
+    def __init__(self, log: RemoteLog, reader: RemoteReader, rng: random.Random) -> None:
+        self.log, self.reader, self.rng = log, reader, rng
 
     async def consumer(self, sequential: bool) -> None:
-        dice, offset = self.dice, self.dice.randrange(self.log.end)
+        rng, offset = self.rng, self.rng.randrange(self.log.end)
         for _ in range(25):
-            max_bytes = dice.choice([1, 1500, 9000])
+            max_bytes = rng.choice([1, 1500, 9000])
             try:
                 slice = await self.reader.read(PART, offset, max_bytes=max_bytes, stop=FAR, committed=False)
             except RemoteUnavailable:
                 continue
-            if dice.random() < 0.3:
-                await others()
+            if rng.random() < 0.3:
+                await yield_to_others()
             data, expected, after = content(slice), self.log.expected(offset, max_bytes), slice.stop
             assert expected.startswith(data)
             assert bool(data) == bool(expected)
-            offset = after if sequential and after is not None else dice.randrange(self.log.end)
+            offset = after if sequential and after is not None else rng.randrange(self.log.end)
 
     async def forgetter(self) -> None:
         for _ in range(40):
-            await others()
-            self.reader.forget(self.dice.choice(self.log.rows.segments).segment_id)
+            await yield_to_others()
+            self.reader.forget(self.rng.choice(self.log.rows.segments).segment_id)
 
     async def by_time(self) -> None:
         for _ in range(20):
-            number = self.dice.randrange(self.log.end)
+            number = self.rng.randrange(self.log.end)
             with contextlib.suppress(RemoteUnavailable):
                 found = await self.reader.by_time(PART, 1000 + 10 * number, start=0, stop=FAR)
                 assert found is not None
@@ -53,9 +53,9 @@ class Crowd:
 
     async def impatient(self) -> None:
         for _ in range(20):
-            offset = self.dice.randrange(self.log.end)
+            offset = self.rng.randrange(self.log.end)
             task = asyncio.create_task(self.reader.read(PART, offset, max_bytes=1, stop=FAR, committed=False))
-            await self.dice.choice([others, lambda: asyncio.sleep(0)])()
+            await self.rng.choice([yield_to_others, lambda: asyncio.sleep(0)])()
             task.cancel()
             (done,) = await asyncio.gather(task, return_exceptions=True)
             if not isinstance(done, BaseException):
@@ -64,23 +64,23 @@ class Crowd:
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(4))
-def test_readers_beside_each_other(tmp_path: Path, seed: int) -> None:
-    log, dice = synthetic(4, 40), random.Random(seed)
+def test_concurrent_reads_are_correct_and_leak_nothing(tmp_path: Path, seed: int) -> None:
+    log, rng = synthetic(4, 40), random.Random(seed)
 
     def sometimes_fail(operation: str, key: str) -> None:
-        if operation == "get" and dice.random() < 0.05:
+        if operation == "get" and rng.random() < 0.05:
             raise RemoteUnavailable("now and then")
 
     log.store.before = sometimes_fail
 
     async def work() -> None:
         async with reader_of(log, tmp_path, TIGHT) as reader:
-            crowd = Crowd(log, reader, dice)
-            consumers = [crowd.consumer(sequential=n % 2 == 0) for n in range(8)]
-            await asyncio.gather(*consumers, crowd.forgetter(), crowd.by_time(), crowd.impatient())
+            workload = Workload(log, reader, rng)
+            consumers = [workload.consumer(sequential=n % 2 == 0) for n in range(8)]
+            await asyncio.gather(*consumers, workload.forgetter(), workload.by_time(), workload.impatient())
             log.store.before = lambda operation, key: None
-            await asyncio.wait_for(crowd.consumer(sequential=True), 60)
-            await _settled(reader)
+            await asyncio.wait_for(workload.consumer(sequential=True), 60)
+            await _wait_until_idle(reader)
             assert reader._cache._open == 0
             assert reader._cache.used_bytes == sum(file.size_bytes for file in reader._cache._files.values())
             assert reader._cache.used_bytes <= TIGHT.cache_bytes
@@ -88,29 +88,27 @@ def test_readers_beside_each_other(tmp_path: Path, seed: int) -> None:
     run(work)
 
 
-async def others() -> None:
-    """Let everybody else have some turns."""
+async def yield_to_others() -> None:
     for _ in range(20):
         await asyncio.sleep(0)
 
 
-async def _settled(reader: RemoteReader) -> None:
-    """Nothing is under way any more."""
+async def _wait_until_idle(reader: RemoteReader) -> None:
     while True:
         landing = [slot.loading for slots in reader._pool._segments.values() for slot in slots.all() if slot.loading]
-        under_way = [*landing, *reader._index_loads.values(), *reader._indexes._loading.values()]
-        if not under_way:
+        in_flight = [*landing, *reader._index_loads.values(), *reader._indexes._loading.values()]
+        if not in_flight:
             return
-        await asyncio.gather(*under_way, return_exceptions=True)
+        await asyncio.gather(*in_flight, return_exceptions=True)
 
 
-def test_damage_is_never_passed_on(tmp_path: Path) -> None:
-    log, dice = synthetic(2, 40), random.Random(7)
+def test_corrupt_batches_are_never_returned(tmp_path: Path) -> None:
+    log, rng = synthetic(2, 40), random.Random(7)
     for segment in log.rows.segments:
         data = bytearray(log.store.get(segment.log_key))
         batch = 991
-        for number in dice.sample(range(40), 6):
-            data[number * batch + dice.randrange(60, batch)] ^= 1
+        for number in rng.sample(range(40), 6):
+            data[number * batch + rng.randrange(60, batch)] ^= 1
         log.store._objects[segment.log_key].data = bytes(data)
 
     async def work() -> None:

@@ -1,4 +1,4 @@
-"""Look-ups by time agree with a walk over every record."""
+"""Timestamp lookups agree with a scan of every record."""
 
 from pathlib import Path
 
@@ -27,15 +27,17 @@ def largest(log: RemoteLog, start: int, stop: int) -> tuple[int, int] | None:
 
 
 @pytest.mark.parametrize("directory", RECORDED, ids=lambda path: path.name)
-def test_first_record_at_a_time(directory: Path, tmp_path: Path) -> None:
+def test_first_record_at_a_timestamp_matches_a_full_scan(directory: Path, tmp_path: Path) -> None:
     log = recorded(directory)
     times = sorted({record.timestamp_ms for record, _ in log.records()})
-    asked = sorted({0, *times[:: max(1, len(times) // 25)], *(t + 1 for t in times[-3:]), *(t - 1 for t in times[:3])})
+    queries = sorted(
+        {0, *times[:: max(1, len(times) // 25)], *(t + 1 for t in times[-3:]), *(t - 1 for t in times[:3])}
+    )
     middle = (log.start + log.end) // 2
 
     async def work() -> None:
         async with reader_of(log, tmp_path) as reader:
-            for at in asked:
+            for at in queries:
                 for start, stop in ((log.start, FAR), (middle, FAR), (log.start, middle)):
                     found = await reader.by_time(PART, at, start=start, stop=stop)
                     assert found == first_at(log, at, start, stop), (at, start, stop)
@@ -44,7 +46,7 @@ def test_first_record_at_a_time(directory: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("directory", RECORDED, ids=lambda path: path.name)
-def test_largest_timestamp(directory: Path, tmp_path: Path) -> None:
+def test_largest_timestamp_matches_a_full_scan(directory: Path, tmp_path: Path) -> None:
     log = recorded(directory)
     bases = [segment.base for segment in log.rows.segments]
     ranges = [(start, stop) for start in (*bases[:3], log.start + 7) for stop in (FAR, log.end - 5, log.start + 40)]
@@ -59,7 +61,7 @@ def test_largest_timestamp(directory: Path, tmp_path: Path) -> None:
     run(work)
 
 
-def test_a_time_index_that_is_no_good_costs_a_walk_and_no_answer(tmp_path: Path) -> None:
+def test_corrupt_time_index_falls_back_to_a_scan(tmp_path: Path) -> None:
     log, source = RemoteLog(), synthetic(1, 30)
     raw = b"".join(batch for _, batch in source.batches)
     offset = indexed(raw, 0).offset
@@ -72,7 +74,7 @@ def test_a_time_index_that_is_no_good_costs_a_walk_and_no_answer(tmp_path: Path)
     run(work)
 
 
-def test_the_largest_timestamp_is_known_without_a_request(tmp_path: Path) -> None:
+def test_largest_timestamp_from_the_manifest_needs_no_request(tmp_path: Path) -> None:
     log = RemoteLog()
     raw = b"".join(encode_batch([Record(n, at, None, b"v")]) for n, at in enumerate((5, 90, 7, 90)))
     log.add(raw, 0, 4, indexed(raw, 0), knows_largest=True)

@@ -1,4 +1,4 @@
-"""Topics in the file that a freshly formatted Kafka reads at its first start; whether it takes them tests/e2e shows."""
+"""Adding topics to Kafka's `bootstrap.checkpoint`. The tests in tests/e2e show that Kafka accepts the file."""
 
 import pytest
 
@@ -20,42 +20,42 @@ FORMATTED = bytes.fromhex(
     "0000026a7057f8002000000000000001a22f8632b7000001a22f8632b7ffffffffffffffffffffffffffff000000011a0000"
     "0008000000040600000000"
 )
-"""As `kafka-storage.sh format --standalone` of Kafka 4.3.1 has left it."""
+"""The file written by `kafka-storage.sh format --standalone` of Kafka 4.3.1."""
 DIRECTORY = Uuid.parse("pg2V57h6Q-ieqnbLpTHdaA")
 ORDERS = BootstrapTopic(name="orders", topic_id=Uuid(b"\x07" * 16), config={"retention.ms": "-1"}, leader_epochs=[3, 1])
 
 
 def values(raw: bytes) -> list[bytes | None]:
     return [
-        one.value
+        record.value
         for at, header in iter_batches(raw)
         if not header.control
-        for one in iter_records(raw[at : at + header.size_bytes], header)
+        for record in iter_records(raw[at : at + header.size_bytes], header)
     ]
 
 
-def told(*topics: BootstrapTopic, raw: bytes = FORMATTED) -> bytes:
+def add_topics(*topics: BootstrapTopic, raw: bytes = FORMATTED) -> bytes:
     return with_topics(raw, "bootstrap.checkpoint", 1, DIRECTORY, topics)
 
 
-def test_topics_come_behind_what_is_there() -> None:
-    """The records are as Kafka's own tool wrote them for the same topic."""
-    raw = told(ORDERS)
+def test_topic_records_follow_the_existing_records() -> None:
+    """The expected bytes are those that Kafka's own tool wrote for the same topic."""
+    raw = add_topics(ORDERS)
     before, after = values(FORMATTED), values(raw)
     assert after[: len(before)] == before
     topic, *partitions, config = after[len(before) :]
     assert topic == b"\1\2\0" + b"\7orders" + b"\7" * 16 + b"\0"
     first = b"\1\3\1" + bytes(4) + b"\7" * 16 + b"\2\0\0\0\1" * 2 + b"\1\1" + b"\0\0\0\1" + b"\0\0\0\3"
     assert partitions[0] == first + bytes(4) + b"\2" + DIRECTORY.raw + b"\0"
-    assert [len(one or b"") for one in partitions] == [len(partitions[0])] * 2
+    assert [len(record or b"") for record in partitions] == [len(partitions[0])] * 2
     assert config == b"\1\4\0" + b"\2" + b"\7orders" + b"\rretention.ms" + b"\3-1" + b"\0"
 
 
-def test_offsets_go_on_and_the_sums_are_right() -> None:
+def test_batches_have_contiguous_offsets_and_valid_crcs() -> None:
     many = [
         BootstrapTopic(name=f"t{i}", topic_id=ORDERS.topic_id, config={}, leader_epochs=[0] * 600) for i in range(4)
     ]
-    raw = told(*many)
+    raw = add_topics(*many)
     expected = 0
     for at, header in iter_batches(raw):
         assert header.base_offset == expected
@@ -64,12 +64,12 @@ def test_offsets_go_on_and_the_sums_are_right() -> None:
     assert expected == 8 + 4 * 601
 
 
-def test_it_is_the_same_when_done_again() -> None:
-    assert told(ORDERS, raw=told(ORDERS)) == told(ORDERS)
-    assert told(raw=told(ORDERS)) == FORMATTED
+def test_repeating_replaces_the_earlier_topics() -> None:
+    assert add_topics(ORDERS, raw=add_topics(ORDERS)) == add_topics(ORDERS)
+    assert add_topics(raw=add_topics(ORDERS)) == FORMATTED
 
 
-def test_another_file_is_refused() -> None:
+def test_file_without_header_or_footer_is_rejected() -> None:
     for raw in (b"", FORMATTED[:83], FORMATTED[83:], FORMATTED[:-1]):
         with pytest.raises(CorruptFile):
-            told(raw=raw)
+            add_topics(raw=raw)

@@ -1,4 +1,4 @@
-"""Restores that end before the bucket does: at which batch, with whole transactions, and with all files that fit."""
+"""Point-in-time restores: the end offset, transaction consistency, and the truncated segment's files."""
 
 import random
 import shutil
@@ -45,8 +45,8 @@ def producers_of(log: bytes) -> ProducerStateManager:
     return producers
 
 
-def settled(log: list[tuple[BatchHeader, bytes]], cut: int) -> int:
-    """*cut*, or lower where a transaction is open."""
+def stable_cut(log: list[tuple[BatchHeader, bytes]], cut: int) -> int:
+    """Move *cut* back until no transaction is open."""
     while True:
         producers = producers_of(b"".join(raw for header, raw in log if header.next_offset <= cut))
         if producers.first_open is None:
@@ -59,25 +59,25 @@ def logs_of(folder: Path) -> bytes:
 
 
 def check_folder(folder: Path, cut: int) -> None:
-    """Snapshot, transaction indexes and epochs are as the log has them."""
+    """Check that the snapshot, transaction indexes and leader epochs match the log."""
     log = logs_of(folder)
     snapshot = folder / file_names.snapshot_file(cut)
     if snapshot.exists():
-        told = sorted(parse_snapshot(snapshot.read_bytes()), key=lambda one: one.producer_id)
-        assert told == sorted(producers_of(log).entries(), key=lambda one: one.producer_id)
-        assert all(one.txn_first_offset is None for one in told)
+        snapshot_entries = sorted(parse_snapshot(snapshot.read_bytes()), key=lambda entry: entry.producer_id)
+        assert snapshot_entries == sorted(producers_of(log).entries(), key=lambda entry: entry.producer_id)
+        assert all(entry.txn_first_offset is None for entry in snapshot_entries)
     for path in folder.glob("*.log"):
         index = path.with_suffix(".txnindex")
         listed = parse_txn_index(index.read_bytes()) if index.exists() else []
         assert listed == find_aborted(folder, int(path.stem), path.stat().st_size)
     assert all(
-        one.start_offset < cut for one in parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+        entry.start_offset < cut for entry in parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
     )
 
 
 @contextmanager
 def opened(restoring: Restoring, name: str) -> Iterator[Log]:
-    """As tierd's engine opens it, which reads nothing again."""
+    """Open the restored partition with tierd's storage engine, which needs no recovery."""
     place = Place(restoring.root / "opened")
     shutil.copytree(restoring.to, place.data)
     directory = place.open()
@@ -89,16 +89,16 @@ def opened(restoring: Restoring, name: str) -> Iterator[Log]:
 
 
 @pytest.mark.parametrize("variant", ["txn", "txn-enc"])
-def test_any_offset_of_a_log_with_transactions(tmp_path: Path, variant: str) -> None:
+def test_cut_at_any_offset_leaves_no_open_transaction(tmp_path: Path, variant: str) -> None:
     log = batches(variant)
     (plan,) = recorded(tmp_path, variant).plan().partitions
-    places = sorted({*random.Random(6).sample(range(plan.log_end), 5), 0, plan.log_end})
-    for number, offset in enumerate(places):
+    offsets = sorted({*random.Random(6).sample(range(plan.log_end), 5), 0, plan.log_end})
+    for number, offset in enumerate(offsets):
         (tmp_path / f"{number}").mkdir()
         restoring = recorded(tmp_path / f"{number}", variant)
         (restored,) = restoring(ends={str(plan.name): offset})
-        begun = max((header.base_offset for header, _ in log if header.base_offset <= offset), default=0)
-        expected = settled(log, begun if offset < plan.log_end else offset)
+        batch_start = max((header.base_offset for header, _ in log if header.base_offset <= offset), default=0)
+        expected = stable_cut(log, batch_start if offset < plan.log_end else offset)
         folder = restoring.to / str(plan.name)
         assert (restored.log_end, restored.lost) == (expected, ()), offset
         assert logs_of(folder) == b"".join(raw for header, raw in log if header.next_offset <= expected)
@@ -107,8 +107,8 @@ def test_any_offset_of_a_log_with_transactions(tmp_path: Path, variant: str) -> 
         assert end == {plan.name: expected}
 
 
-def test_a_time(tmp_path: Path) -> None:
-    """Before the first batch that reaches it, wherever later ones of an earlier time are."""
+def test_cut_is_before_the_first_batch_that_reaches_the_time(tmp_path: Path) -> None:
+    """Later batches with earlier timestamps do not matter."""
     part = MadePartition("t")
     for timestamp_ms in (100, 200, 150, 300, 250, 120, 400):
         part.data(timestamp_ms, 2)
@@ -123,7 +123,7 @@ def test_a_time(tmp_path: Path) -> None:
     assert epochs == [EpochEntry(EPOCH, 0)]
 
 
-def test_what_ends_before_it_begins_is_empty_where_it_begins(tmp_path: Path) -> None:
+def test_cut_before_the_log_start_gives_an_empty_log_at_the_log_start(tmp_path: Path) -> None:
     part = MadePartition("t")
     for timestamp_ms in (100, 200, 300):
         part.data(timestamp_ms, 5)
@@ -134,7 +134,7 @@ def test_what_ends_before_it_begins_is_empty_where_it_begins(tmp_path: Path) -> 
         assert (log.log_start, log.log_end) == (5, 5)
 
 
-def test_the_engine_opens_it_and_goes_on(tmp_path: Path) -> None:
+def test_storage_engine_opens_a_cut_log(tmp_path: Path) -> None:
     restoring = recorded(tmp_path, "plain")
     restoring(ends={"plain-0": 100})
     with opened(restoring, "plain-0") as log:
@@ -143,36 +143,36 @@ def test_the_engine_opens_it_and_goes_on(tmp_path: Path) -> None:
 
 
 def two_logs() -> tuple[MadePartition, MadePartition]:
-    """A transaction in both, the second one's record long before its marker; the times are a minute apart."""
+    """Two logs with a shared transaction, whose record in the second log is long before its marker."""
     one, two = MadePartition("one"), MadePartition("two")
-    minute, who = 60_000, (7, 2)
+    minute, producer = 60_000, (7, 2)
     one.data(minute)
     two.data(minute)
-    two.data(2 * minute, producer=who)
+    two.data(2 * minute, producer=producer)
     for _ in range(4):
         two.data(3 * minute)
     one.data(9 * minute)
-    one.data(4 * minute, producer=who)
-    two.marker(5 * minute, who)
-    one.marker(5 * minute, who)
+    one.data(4 * minute, producer=producer)
+    two.marker(5 * minute, producer)
+    one.marker(5 * minute, producer)
     two.data(6 * minute)
     one.data(6 * minute)
     return one, two
 
 
-def test_a_transaction_that_is_cut_in_one_partition_is_cut_in_all(tmp_path: Path) -> None:
-    """A record of a later time ends the one log early, before a transaction; the other has all of it."""
+def test_transaction_cut_in_one_partition_is_cut_in_all(tmp_path: Path) -> None:
+    """A late timestamp ends the first log before the transaction, while the second log has all of it."""
     one, two = two_logs()
     bucket = bucket_of([(one, [(0, 1), (1, 2), (2, one.end)]), (two, [(0, 3), (3, 6), (6, two.end)])])
     plan = {str(one.name): one for one in Restoring(bucket, tmp_path).plan(until_ms=8 * 60_000).partitions}
     assert {name: (one.log_end, one.torn) for name, one in plan.items()} == {"one-0": (1, False), "two-0": (1, True)}
-    made = {str(one.plan.name): one for one in Restoring(bucket, tmp_path)(until_ms=8 * 60_000)}
-    assert {name: one.log_end for name, one in made.items()} == {"one-0": 1, "two-0": 1}
+    restored = {str(one.plan.name): one for one in Restoring(bucket, tmp_path)(until_ms=8 * 60_000)}
+    assert {name: one.log_end for name, one in restored.items()} == {"one-0": 1, "two-0": 1}
     assert logs_of(tmp_path / "restored" / "two-0") == two.log(0, 1)
     check_folder(tmp_path / "restored" / "two-0", 1)
 
 
-def test_what_hangs_at_the_end_is_cut_wherever_a_cut_is(tmp_path: Path) -> None:
+def test_hanging_transaction_is_removed_only_by_a_point_in_time_restore(tmp_path: Path) -> None:
     part = MadePartition("t")
     part.data(1)
     part.data(2, producer=(5, 0))
@@ -181,11 +181,11 @@ def test_what_hangs_at_the_end_is_cut_wherever_a_cut_is(tmp_path: Path) -> None:
     (plan,) = Restoring(bucket, tmp_path).plan(until_ms=1_000).partitions
     assert (plan.log_end, plan.torn) == (1, True)
     (plan,) = Restoring(bucket, tmp_path).plan().partitions
-    assert plan.log_end == 3, "without a cut it is as it was"
+    assert plan.log_end == 3, "a full restore keeps it"
 
 
-def test_other_transactions_stay(tmp_path: Path) -> None:
-    """An earlier one of the same producer, and one of another."""
+def test_unrelated_transactions_are_kept(tmp_path: Path) -> None:
+    """An earlier transaction of the same producer and one of another producer are unaffected."""
     one, two = MadePartition("one"), MadePartition("two")
     for number, part in enumerate((one, two)):
         part.data(1_000, producer=(7, 0))
@@ -200,7 +200,7 @@ def test_other_transactions_stay(tmp_path: Path) -> None:
     assert ends == {"one-0": 4, "two-0": 4}
 
 
-def test_a_cut_in_what_is_lost_is_refused(tmp_path: Path) -> None:
+def test_cut_in_a_corrupt_segment_is_refused(tmp_path: Path) -> None:
     store, rows = recorded_bucket("plain")
     replaced(store, next(one.log_key for one in rows.segments if one.base == 60), flip)
     restoring = Restoring(Bucket(store, KEYS, "memory:"), tmp_path)
@@ -209,7 +209,7 @@ def test_a_cut_in_what_is_lost_is_refused(tmp_path: Path) -> None:
     assert [one.log_end for one in restoring.plan(ends={"plain-0": 150}).partitions] == [150]
 
 
-def test_replicas_that_closed_their_segments_at_other_offsets(tmp_path: Path) -> None:
+def test_overlapping_segments_are_restored_as_one_log(tmp_path: Path) -> None:
     part = MadePartition("t")
     for number in range(20):
         part.data(100 + number, 2, producer=(3, 1) if number in (4, 5) else None, sequence=2 * (number - 4))
@@ -224,8 +224,8 @@ def test_replicas_that_closed_their_segments_at_other_offsets(tmp_path: Path) ->
     assert sorted(int(path.stem) for path in folder.glob("*.log")) == [0, 10, 19, 31]
     check_folder(folder, part.end)
     for base in (10, 19):
-        told = parse_snapshot((folder / file_names.snapshot_file(base)).read_bytes())
-        assert [one.producer_id for one in told] == [3]
+        snapshot_entries = parse_snapshot((folder / file_names.snapshot_file(base)).read_bytes())
+        assert [entry.producer_id for entry in snapshot_entries] == [3]
     with opened(restoring, "t-0") as log:
         assert log.log_end == part.end
     (plan,) = restoring.plan(until_ms=104).partitions

@@ -1,4 +1,4 @@
-"""The power goes, or the process, at the steps of a restore that is cut: what has its name is whole, and it goes on."""
+"""After a crash or power failure at any step of a restore, finished directories are complete and a rerun resumes."""
 
 import shutil
 from pathlib import Path
@@ -31,24 +31,24 @@ def work(restoring: Restoring, disk: Disk, plan: RestorePlan) -> None:
 
 @pytest.mark.parametrize("power", [True, False])
 @pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.full)], ids=["some", "all"])
-def test_at_any_step(tmp_path: Path, power: bool, stride: int) -> None:
+def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool, stride: int) -> None:
     store, _ = recorded_bucket("txn")
     restoring = Restoring(Bucket(store, KEYS, "memory:"), tmp_path)
     plan = restoring.plan(ends={"txn-0": 104})
     work(restoring, PosixDisk(), plan)
     whole = files(restoring.to)
-    dice, steps = Random(7), 0
+    rng, steps = Random(7), 0
     while True:
         shutil.rmtree(restoring.to)
         restoring.to.mkdir()
-        steps += dice.randint(1, stride)
+        steps += rng.randint(1, stride)
         disk = ModelDisk(restoring.to, dies_at=steps)
         try:
             work(restoring, disk, plan)
             break
         except PowerCut:
             if power:
-                disk.lose_unsynced(dice if dice.random() < 0.7 else None)
+                disk.lose_unsynced(rng if rng.random() < 0.7 else None)
         for folder in restoring.to.iterdir():
             if folder.is_dir() and file_names.parse_marked_directory(folder.name) is None:
                 prefix = f"{folder.name}/"

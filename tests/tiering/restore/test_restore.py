@@ -1,4 +1,4 @@
-"""Directories made again out of buckets: every file as it was, what is lost by name, and runs that are cut off."""
+"""Restoring partition directories: exact files, reports of lost offsets, and interrupted runs."""
 
 import errno
 import itertools
@@ -44,33 +44,33 @@ def recorded(tmp_path: Path, variant: str = "plain", ring: KeyRing | None = None
 
 
 def keys(store: MemoryStore, base: int) -> dict[str, str]:
-    """Those of the segment at *base* by their suffix."""
+    """Return the object keys of the segment at *base*, by suffix."""
     found = [info.key for info in store.list("tier/") if f"/{base:020d}-" in info.key]
     return {key[key.rindex(".") :]: key for key in found}
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_every_file_is_as_the_broker_had_it(tmp_path: Path, variant: str) -> None:
+def test_restored_files_equal_the_brokers_files(tmp_path: Path, variant: str) -> None:
     restoring, store = recorded(tmp_path, variant)
     before = {info.key: info.etag for info in store.list("")}
     (restored,) = restoring()
     (plan,) = restoring.plan().partitions
     folder = restoring.to / f"{plan.name}"
     source = golden("aiven") / f"local-{variant}" / f"{plan.name}"
-    made = {name for name in files(folder) if file_names.parse_segment_file(name)}
-    for name in made:
+    created = {name for name in files(folder) if file_names.parse_segment_file(name)}
+    for name in created:
         if (source / name).exists():
             assert (folder / name).read_bytes() == (source / name).read_bytes(), name
-    bases = [one.base for one in plan.segments]
+    bases = [item.base for item in plan.segments]
     had = {f"{base:020d}{suffix}" for base in bases for suffix in (".log", ".index", ".timeindex", ".txnindex")}
-    had |= {f"{one.next_base:020d}.snapshot" for one in plan.segments}
-    assert made == {name for name in had if (source / name).exists() or name in made}
-    assert {f"{base:020d}{suffix}" for base in bases for suffix in (".log", ".index", ".timeindex")} <= made
+    had |= {f"{item.next_base:020d}.snapshot" for item in plan.segments}
+    assert created == {name for name in had if (source / name).exists() or name in created}
+    assert {f"{base:020d}{suffix}" for base in bases for suffix in (".log", ".index", ".timeindex")} <= created
     epochs = parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
     assert epochs == [
-        one
-        for one in parse_epochs((source / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
-        if one.start_offset < plan.log_end
+        item
+        for item in parse_epochs((source / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+        if item.start_offset < plan.log_end
     ]
     assert (restored.log_start, restored.log_end, restored.lost) == (0, plan.log_end, ())
     topic_id = parse_partition_metadata((folder / file_names.PARTITION_METADATA).read_bytes())
@@ -84,18 +84,18 @@ def checkpoint(restoring: Restoring, name: str) -> dict[TopicPartition, int]:
     return parse_checkpoint((restoring.to / name).read_bytes())
 
 
-def test_a_missing_object_is_named_and_the_rest_is_there(tmp_path: Path) -> None:
+def test_missing_object_is_reported_and_other_segments_are_restored(tmp_path: Path) -> None:
     restoring, store = recorded(tmp_path)
     store.delete([keys(store, 60)[".log"]])
     (restored,) = restoring()
     (lost,) = restored.lost
     assert (lost.start, lost.stop, lost.accepted) == (60, 120, False)
-    assert sorted(one for one in files(restoring.to / "plain-0") if one.endswith(".log")) == [
+    assert sorted(item for item in files(restoring.to / "plain-0") if item.endswith(".log")) == [
         f"{base:020d}.log" for base in (0, 120, 180)
     ]
 
 
-def test_damage_is_named_after_a_second_try(tmp_path: Path) -> None:
+def test_corrupt_segment_is_reported_after_a_second_download(tmp_path: Path) -> None:
     restoring, store = recorded(tmp_path)
     key = keys(store, 60)[".log"]
     replaced(store, key, lambda raw: raw[:500] + flip(raw[500:600]) + raw[600:])
@@ -106,11 +106,10 @@ def test_damage_is_named_after_a_second_try(tmp_path: Path) -> None:
     assert (lost.start, lost.stop) == (60, 120)
     assert "CRC" in lost.reason
     assert gets.count(key) == 2
-    assert not [one for one in files(restoring.to) if one.endswith(".tmp")]
+    assert not [item for item in files(restoring.to) if item.endswith(".tmp")]
 
 
-def test_offsets_are_not_given_out_again(tmp_path: Path) -> None:
-    """The last segment is lost: what is written next goes behind it."""
+def test_offsets_of_a_lost_last_segment_are_not_reused(tmp_path: Path) -> None:
     restoring, store = recorded(tmp_path)
     store.delete([keys(store, 180)[".indexes"]])
     (restored,) = restoring()
@@ -120,14 +119,14 @@ def test_offsets_are_not_given_out_again(tmp_path: Path) -> None:
     assert checkpoint(restoring, file_names.RECOVERY_POINT_CHECKPOINT) == {PLAIN: 240}
 
 
-def test_what_is_whole_is_not_fetched_again(tmp_path: Path) -> None:
+def test_resumed_restore_skips_finished_segments(tmp_path: Path) -> None:
     restoring, store = recorded(tmp_path)
     last = keys(store, 180)[".log"]
     gets: list[str] = []
 
     def cut(operation: str, key: str) -> None:
         if operation == "get" and key == last:
-            raise RemoteUnavailable("it is away")
+            raise RemoteUnavailable("the bucket is unreachable")
 
     store.before = cut
     with pytest.raises(RemoteUnavailable):
@@ -145,7 +144,7 @@ def test_what_is_whole_is_not_fetched_again(tmp_path: Path) -> None:
     assert (gets, files(restoring.to / "plain-0")) == ([last], whole)
 
 
-def test_a_full_disk_ends_it_and_room_lets_it_go_on(tmp_path: Path) -> None:
+def test_restore_resumes_after_a_full_disk(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring.disk = disk = FailingDisk()
     disk.fail(errno.ENOSPC, "pwrite", below=restoring.to)
@@ -157,15 +156,12 @@ def test_a_full_disk_ends_it_and_room_lets_it_go_on(tmp_path: Path) -> None:
     assert restored.lost == ()
 
 
-class Small(FailingDisk):
-    """Has so little room."""
-
+class NearlyFullDisk(FailingDisk):
     def free_bytes(self, path: Path) -> int:
         return 20_000
 
 
-def test_it_may_end_at_any_step(tmp_path: Path) -> None:
-    """And whatever it had made is gone on from."""
+def test_restore_resumes_after_an_io_error_at_any_step(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring()
     whole = files(restoring.to)
@@ -186,7 +182,7 @@ def test_it_may_end_at_any_step(tmp_path: Path) -> None:
     assert ended > 5
 
 
-def test_another_topic_of_the_name_is_not_taken_for_it(tmp_path: Path) -> None:
+def test_directory_of_another_topic_with_the_same_name_is_refused(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring()
     restoring.journal = RestoreJournal(asked=RestoreRequest(url=restoring.bucket.url))
@@ -194,32 +190,32 @@ def test_another_topic_of_the_name_is_not_taken_for_it(tmp_path: Path) -> None:
         restoring()
 
 
-def test_it_does_not_begin_without_room(tmp_path: Path) -> None:
+def test_restore_is_refused_without_enough_free_space(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
-    restoring.disk = Small()
+    restoring.disk = NearlyFullDisk()
     with pytest.raises(DiskFull, match=r"bytes are needed and 20000 are free"):
         restoring()
     assert list(restoring.to.iterdir()) == []
 
 
-def test_without_the_key_nothing_counts_as_lost(tmp_path: Path) -> None:
+def test_missing_encryption_key_is_an_error_and_not_a_loss(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path, "enc", ring=NO_KEYS)
     with pytest.raises(KeyMissing, match="key1"):
         restoring()
     assert not (restoring.to / "enc-0").exists()
 
 
-def test_only_what_is_asked_for(tmp_path: Path) -> None:
+def test_topic_selection_and_its_errors(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
-    assert [one.topic.name for one in restoring.plan("plain").topics] == ["plain"]
+    assert [item.topic.name for item in restoring.plan("plain").topics] == ["plain"]
     with pytest.raises(UsageError, match="no topic 'plane': did you mean plain"):
         restoring.plan("plane")
     with pytest.raises(StartRefused, match="contains no topic to restore"):
         Restoring(Bucket(MemoryStore(FakeClock()), KEYS, "memory:"), tmp_path).plan()
 
 
-def test_what_tierd_wrote(tmp_path: Path) -> None:
-    """Log start inside a segment, an accepted gap, and no heed of what retention has released."""
+def test_restore_applies_the_log_start_and_accepted_gaps_of_the_head(tmp_path: Path) -> None:
+    """The log start offset is inside a segment, and the segments before it are not restored."""
 
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
@@ -241,12 +237,12 @@ def test_what_tierd_wrote(tmp_path: Path) -> None:
         assert (restored.plan.name, restored.log_start, restored.log_end) == (name, start, rows[-1].next_base)
         (lost,) = restored.lost
         assert (lost.start, lost.stop, lost.accepted) == (gone.base, gone.next_base, True)
-        made = files(restoring.to / str(name))
-        assert {one for one in made if one.endswith(".log")} == {
-            file_names.log_file(one.base) for one in rows if one not in (rows[0], gone)
+        created = files(restoring.to / str(name))
+        assert {item for item in created if item.endswith(".log")} == {
+            file_names.log_file(item.base) for item in rows if item not in (rows[0], gone)
         }
-        segments = {one for one in made if file_names.parse_segment_file(one) and not one.endswith(".snapshot")}
-        assert all(made[one] == source[one] for one in segments)
+        segments = {item for item in created if file_names.parse_segment_file(item) and not item.endswith(".snapshot")}
+        assert all(created[item] == source[item] for item in segments)
         assert checkpoint(restoring, file_names.LOG_START_CHECKPOINT) == {name: start}
 
     drive(tmp_path, work)

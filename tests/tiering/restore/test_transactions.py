@@ -1,4 +1,4 @@
-"""Where logs may end so that every transaction is whole or not there, over made-up histories of producers."""
+"""Cuts leave every transaction complete or absent, over generated producer histories."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -11,20 +11,20 @@ from tierd.tiering.restore.transaction_boundaries import Transaction, find_consi
 
 @dataclass
 class History:
-    """Producers write transactions, one after the other each, into logs that others write to, too."""
+    """Producers write consecutive transactions to shared logs."""
 
     raises: bool
-    """Whether the end of a transaction raises its producer's epoch."""
+    """Whether ending a transaction bumps the producer epoch."""
     logs: dict[int, list[Transaction]] = field(default_factory=lambda: {part: [] for part in range(3)})
     ends: dict[int, int] = field(default_factory=lambda: dict.fromkeys(range(3), 0))
     names: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
-    """Which transaction begins in a log at an offset."""
+    """The transaction that starts at each partition and offset."""
     open: dict[int, dict[int, Transaction]] = field(default_factory=dict)
     epochs: dict[int, int] = field(default_factory=dict)
     begun: dict[int, int] = field(default_factory=dict)
     now_ms: int = 0
     ahead_ms: int = 0
-    """The clients' clock."""
+    """The skew of the clients' clock."""
 
     def write(self, producer: int, part: int) -> None:
         self.now_ms += 10
@@ -49,29 +49,29 @@ class History:
         mine = self.open.pop(producer, {})
         self.epochs[producer] = epoch = self.epochs.get(producer, 0) + self.raises
         self.now_ms += 10
-        for part, one in mine.items():
+        for part, txn in mine.items():
             self.now_ms += 1
             self.ends[part] += 1
-            self.logs[part].append(replace(one, stop=self.ends[part], ended_epoch=epoch, ended_ms=self.now_ms))
+            self.logs[part].append(replace(txn, stop=self.ends[part], ended_epoch=epoch, ended_ms=self.now_ms))
 
     def close(self) -> None:
-        """What is open stays so."""
+        """Add the open transactions to the logs, without markers."""
         for mine in self.open.values():
-            for part, one in mine.items():
-                self.logs[part].append(one)
+            for part, txn in mine.items():
+                self.logs[part].append(txn)
 
-    def named(self, part: int, one: Transaction) -> tuple[int, int]:
-        return self.names[part, one.first]
+    def named(self, part: int, txn: Transaction) -> tuple[int, int]:
+        return self.names[part, txn.first]
 
     def truth(self, cuts: dict[int, int]) -> dict[int, int]:
-        """The same with the transactions' names known."""
+        """Compute the exact result from the transactions' true identities."""
         cuts = dict(cuts)
         while True:
             gone = {
-                self.named(part, one) for part, own in self.logs.items() for one in own if one.is_cut_at(cuts[part])
+                self.named(part, txn) for part, own in self.logs.items() for txn in own if txn.is_cut_at(cuts[part])
             }
             lower = {
-                part: min([cuts[part], *(one.first for one in own if self.named(part, one) in gone)])
+                part: min([cuts[part], *(txn.first for txn in own if self.named(part, txn) in gone)])
                 for part, own in self.logs.items()
             }
             if lower == cuts:
@@ -79,57 +79,61 @@ class History:
             cuts = lower
 
 
-DEEDS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 5)), max_size=60)
+ACTIONS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 5)), max_size=60)
 
 
-def made(deeds: Sequence[tuple[int, int]], *, raises: bool, ahead_ms: int = 0) -> History:
+def build_history(actions: Sequence[tuple[int, int]], *, raises: bool, ahead_ms: int = 0) -> History:
     history = History(raises, ahead_ms=ahead_ms)
-    for producer, what in deeds:
-        if what < 3:
-            history.write(producer, what)
-        elif what == 3:
+    for producer, action in actions:
+        if action < 3:
+            history.write(producer, action)
+        elif action == 3:
             history.end(producer)
         else:
-            history.ends[what - 4] += 1  # somebody without a transaction
+            history.ends[action - 4] += 1  # a non-transactional write
     history.close()
     return history
 
 
-@given(DEEDS, st.lists(st.integers(0, 20), min_size=3, max_size=3))
-def test_the_highest_offsets_without_a_part_of_a_transaction(deeds: list[tuple[int, int]], asked: list[int]) -> None:
-    history = made(deeds, raises=True)
-    cuts = {part: min(asked[part], end) for part, end in history.ends.items()}
+@given(ACTIONS, st.lists(st.integers(0, 20), min_size=3, max_size=3))
+def test_cuts_are_exact_if_every_transaction_bumps_the_epoch(
+    actions: list[tuple[int, int]], targets: list[int]
+) -> None:
+    history = build_history(actions, raises=True)
+    cuts = {part: min(targets[part], end) for part, end in history.ends.items()}
     assert find_consistent_cuts(cuts, history.logs) == history.truth(cuts)
 
 
-@given(DEEDS, st.lists(st.integers(0, 20), min_size=3, max_size=3), st.sampled_from([0, -1_000_000, 1_000_000]))
-def test_epochs_that_stay(deeds: list[tuple[int, int]], asked: list[int], ahead_ms: int) -> None:
-    """As older clients have it: times tell, and more may go than must, but never a part, whatever their clock says."""
-    history = made(deeds, raises=False, ahead_ms=ahead_ms)
-    cuts = {part: min(asked[part], end) for part, end in history.ends.items()}
+@given(ACTIONS, st.lists(st.integers(0, 20), min_size=3, max_size=3), st.sampled_from([0, -1_000_000, 1_000_000]))
+def test_no_transaction_is_split_without_epoch_bumps(
+    actions: list[tuple[int, int]], targets: list[int], ahead_ms: int
+) -> None:
+    """With older clients, markers are matched by time. More may be cut than necessary, but never a part."""
+    history = build_history(actions, raises=False, ahead_ms=ahead_ms)
+    cuts = {part: min(targets[part], end) for part, end in history.ends.items()}
     settled = find_consistent_cuts(cuts, history.logs)
     truth = history.truth(cuts)
     assert all(settled[part] <= truth[part] for part in cuts)
     if not ahead_ms and not history.open:
-        assert settled == truth, "nobody's clock is wrong: nothing goes that need not"
+        assert settled == truth, "with correct clocks, the cuts are exact"
     kept: dict[tuple[int, int], set[bool]] = {}
     for part, own in history.logs.items():
-        for one in own:
-            whole = not one.is_cut_at(settled[part])
-            assert whole or one.first >= settled[part]
-            kept.setdefault(history.named(part, one), set()).add(whole)
+        for txn in own:
+            whole = not txn.is_cut_at(settled[part])
+            assert whole or txn.first >= settled[part]
+            kept.setdefault(history.named(part, txn), set()).add(whole)
     assert all(len(found) == 1 for found in kept.values())
 
 
-def test_transactions_of_other_times_and_producers_are_others() -> None:
-    one = Transaction(producer_id=1, epoch=0, open_ms=0, first=5, stop=9, ended_epoch=0, ended_ms=1_000)
-    later = replace(one, ended_ms=900_000)
-    stranger = replace(one, producer_id=2)
-    for other in (later, stranger):
-        assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [one], "b": [other]}) == {"a": 5, "b": 20}
-    assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [one], "b": [replace(one, ended_ms=1_500)]}) == {
+def test_other_times_producers_and_marker_epochs_are_other_transactions() -> None:
+    txn = Transaction(producer_id=1, epoch=0, open_ms=0, first=5, stop=9, ended_epoch=0, ended_ms=1_000)
+    later = replace(txn, ended_ms=900_000)
+    other_producer = replace(txn, producer_id=2)
+    for other in (later, other_producer):
+        assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [txn], "b": [other]}) == {"a": 5, "b": 20}
+    assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [txn], "b": [replace(txn, ended_ms=1_500)]}) == {
         "a": 5,
         "b": 5,
     }
-    fenced = replace(one, ended_epoch=1, ended_ms=1_500)
-    assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [one], "b": [fenced]}) == {"a": 5, "b": 20}
+    fenced = replace(txn, ended_epoch=1, ended_ms=1_500)
+    assert find_consistent_cuts({"a": 7, "b": 20}, {"a": [txn], "b": [fenced]}) == {"a": 5, "b": 20}

@@ -1,4 +1,4 @@
-"""Buckets that a real Kafka wrote, and a real server."""
+"""Verifying buckets written by a real Kafka, and a bucket on a real S3 server."""
 
 import shutil
 from pathlib import Path
@@ -30,19 +30,19 @@ def _recorded(tmp_path: Path, variant: str) -> Looked:
 
 
 @pytest.mark.parametrize("variant", ["plain", "plain-chunks", "txn", "zstd", "enc", "enc-nocomp", "txn-enc"])
-def test_a_bucket_that_kafka_wrote_is_whole(tmp_path: Path, variant: str) -> None:
+def test_bucket_written_by_kafka_verifies(tmp_path: Path, variant: str) -> None:
     look = _recorded(tmp_path, variant)
     report = look()
     assert (report.verdict, reasons(report)) == (Verdict.OK, "")
     assert report.archive_id is None
-    (one,) = report.checkpoint.reports
-    assert isinstance(one, PartitionReport)
-    assert one.looked_into == one.segments >= 3
+    (partition,) = report.checkpoint.reports
+    assert isinstance(partition, PartitionReport)
+    assert partition.looked_into == partition.segments >= 3
     assert not (tmp_path / "bucket" / ".tierd-meta").exists()
 
 
 @pytest.mark.parametrize("variant", ["plain", "txn", "zstd", "enc"])
-def test_every_flipped_byte_of_its_logs_is_found(tmp_path: Path, variant: str) -> None:
+def test_flipped_bits_in_kafkas_logs_are_detected(tmp_path: Path, variant: str) -> None:
     look = _recorded(tmp_path, variant)
     path = sorted((tmp_path / "bucket").rglob("*.log"))[1]
     raw = path.read_bytes()
@@ -54,8 +54,8 @@ def test_every_flipped_byte_of_its_logs_is_found(tmp_path: Path, variant: str) -
 
 
 @pytest.mark.parametrize("folder", partitions("kafka", "final"), ids=lambda path: path.name)
-def test_whatever_tierd_copies_is_whole(tmp_path: Path, folder: Path) -> None:
-    """Compacted, transactional, of all codecs, with log starts that moved."""
+def test_every_partition_uploaded_by_tierd_verifies(tmp_path: Path, folder: Path) -> None:
+    """This covers compacted and transactional topics, all codecs, and advanced log start offsets."""
 
     async def work(bench: Bench) -> None:
         view = bench.local.adopt(folder, bench.root / "data", SETTINGS)
@@ -75,22 +75,22 @@ def test_whatever_tierd_copies_is_whole(tmp_path: Path, folder: Path) -> None:
 
 
 @pytest.mark.s3
-def test_on_a_real_server(tmp_path: Path, weed_server: Weed) -> None:
-    there = in_weed(weed_server, "verify")
+def test_corruption_and_loss_are_detected_on_a_real_server(tmp_path: Path, weed_server: Weed) -> None:
+    server = in_weed(weed_server, "verify")
 
     def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
         for info in bench.store.list("p/"):
             whole, raw = bench.store.get_with_info(info.key)
-            key = there.bucket.keys.prefix + info.key.removeprefix("p/")
-            there.bucket.store.put(key, raw, crc32c=crc.crc32c(raw), metadata=whole.metadata)
+            key = server.bucket.keys.prefix + info.key.removeprefix("p/")
+            server.bucket.store.put(key, raw, crc32c=crc.crc32c(raw), metadata=whole.metadata)
         for fresh in (FRESH, DEEP):
-            report = Looked(there.bucket)(fresh)
+            report = Looked(server.bucket)(fresh)
             assert (report.verdict, told(report)) == (Verdict.OK, [(Verdict.OK, 0, rows[-1].next_base)])
-        key = there.bucket.keys.prefix + rows[1].log_key.removeprefix("p/")
-        replaced(there.bucket.store, key, flip)
-        assert Looked(there.bucket)(FRESH).verdict is Verdict.FAILURE, "the server states another CRC-32C"
-        there.bucket.store.delete([key])
-        assert told(Looked(there.bucket)())[1] == (Verdict.FAILURE, rows[1].base, rows[1].next_base)
+        key = server.bucket.keys.prefix + rows[1].log_key.removeprefix("p/")
+        replaced(server.bucket.store, key, flip)
+        assert Looked(server.bucket)(FRESH).verdict is Verdict.FAILURE, "the server reports a different CRC-32C"
+        server.bucket.store.delete([key])
+        assert told(Looked(server.bucket)())[1] == (Verdict.FAILURE, rows[1].base, rows[1].next_base)
 
     with_copy(tmp_path, work)
-    there.bucket.store.close()
+    server.bucket.store.close()

@@ -1,4 +1,4 @@
-"""A segment's bytes: what a real Kafka wrote is found whole, and damage is found where it is."""
+"""Segment content checks: Kafka's segments pass, and corruption is reported at the right offsets."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -26,7 +26,7 @@ CHUNK = 5_000
 
 
 class Segment:
-    """The files of a closed segment, as a manifest would tell of it."""
+    """The files of a closed segment, with the values that its manifest would have."""
 
     def __init__(self, folder: Path, base: int, next_base: int) -> None:
         def file(suffix: str, at: int = base) -> bytes:
@@ -36,11 +36,11 @@ class Segment:
         self.log = file(".log")
         self.batches: list[tuple[int, BatchHeader]] = list(iter_batches(self.log))
         epochs = parse_epochs((folder / "leader-epoch-checkpoint").read_bytes())
-        before = [one for one in epochs if one.start_offset <= base]
-        inside = [one for one in epochs if base < one.start_offset < next_base]
+        before = [item for item in epochs if item.start_offset <= base]
+        inside = [item for item in epochs if base < item.start_offset < next_base]
         starts = [EpochStart(before[-1].epoch, base)] if before else []
         largest = max((header.max_timestamp_ms for _, header in self.batches), default=-1)
-        self.told = ExpectedSegment(
+        self.expected = ExpectedSegment(
             log_key="x.log",
             indexes_key="x.indexes",
             segment_id=Uuid(bytes(16)),
@@ -48,7 +48,7 @@ class Segment:
             next_base=next_base,
             size_bytes=len(self.log),
             largest_timestamp_ms=None if largest < 0 else largest,
-            epochs=(*starts, *(EpochStart(one.epoch, one.start_offset) for one in inside)),
+            epochs=(*starts, *(EpochStart(item.epoch, item.start_offset) for item in inside)),
         )
         self.files = IndexFiles(
             offset=file(".index"),
@@ -60,7 +60,7 @@ class Segment:
 
     def check(self, log: bytes | None = None, files: IndexFiles | None = None) -> list[Finding]:
         data = self.log if log is None else log
-        return check_content(self.told, pieces(data), files or self.files)
+        return check_content(self.expected, pieces(data), files or self.files)
 
 
 def pieces(data: bytes, size: int = CHUNK) -> Iterator[bytes | bytearray]:
@@ -76,19 +76,19 @@ def closed(folder: Path) -> Iterator[Segment]:
 
 @pytest.fixture
 def segment() -> Segment:
-    """Several batches with index entries."""
+    """A segment with several batches and index entries."""
     return next(
-        one for one in closed(golden("kafka") / "clean" / "codec-none-0") if len(one.files.offset) >= 2 * ENTRY_BYTES
+        item for item in closed(golden("kafka") / "clean" / "codec-none-0") if len(item.files.offset) >= 2 * ENTRY_BYTES
     )
 
 
 @pytest.mark.parametrize("folder", RECORDED, ids=lambda path: path.name)
-def test_what_kafka_wrote_is_whole(folder: Path) -> None:
+def test_segments_written_by_kafka_have_no_failures(folder: Path) -> None:
     for segment in closed(folder):
-        assert [one for one in segment.check() if one.verdict is Verdict.FAILURE] == []
+        assert [item for item in segment.check() if item.verdict is Verdict.FAILURE] == []
 
 
-def test_pieces_go_forward_and_let_go() -> None:
+def test_forward_reader_returns_ranges_for_any_piece_size() -> None:
     data = bytes(range(256)) * 40
     for size in (1, 7, 300, 20_000):
         stream = ForwardReader(pieces(data, size))
@@ -96,53 +96,57 @@ def test_pieces_go_forward_and_let_go() -> None:
             assert bytes(stream.read(start, length)) == data[start : start + length]
 
 
-def test_a_broken_batch_is_a_range_that_ends_where_the_index_leads(segment: Segment) -> None:
+def test_corrupt_batch_is_reported_up_to_the_next_index_entry(segment: Segment) -> None:
     position, header = segment.batches[1]
     log = bytearray(segment.log)
     log[position + 70] ^= 1
     (found,) = segment.check(bytes(log))
     assert (found.verdict, found.start) == (Verdict.FAILURE, header.base_offset)
     assert f"byte {position}" in found.reason
-    assert header.next_offset <= found.stop < segment.told.next_base
+    assert header.next_offset <= found.stop < segment.expected.next_base
 
 
-def test_without_an_index_nothing_behind_a_broken_batch_is_found(segment: Segment) -> None:
+def test_without_an_index_a_corrupt_batch_fails_the_rest_of_the_segment(segment: Segment) -> None:
     position, header = segment.batches[1]
     log = bytearray(segment.log)
     log[position + 70] ^= 1
     found = segment.check(bytes(log), replace(segment.files, offset=b""))
-    assert [(one.start, one.stop) for one in found] == [(header.base_offset, segment.told.next_base)]
+    assert [(item.start, item.stop) for item in found] == [(header.base_offset, segment.expected.next_base)]
 
 
-def test_a_stream_that_breaks_is_one_finding_though_the_index_names_more(segment: Segment) -> None:
-    """A chunk that does not decrypt: nothing comes behind it, so nothing is said about what would."""
+def test_stream_error_gives_a_single_finding(segment: Segment) -> None:
+    """No data follows a chunk that fails to decrypt, so later index entries are not tried."""
 
     def breaking() -> Iterator[bytes | bytearray]:
         yield segment.log[: segment.batches[1][0] + 20]
         raise CorruptFile("x.log", 0, "that does not decrypt")
 
-    (found,) = check_content(segment.told, breaking(), segment.files)
-    assert (found.verdict, found.start, found.stop) == (Verdict.FAILURE, segment.told.base, segment.told.next_base)
+    (found,) = check_content(segment.expected, breaking(), segment.files)
+    assert (found.verdict, found.start, found.stop) == (
+        Verdict.FAILURE,
+        segment.expected.base,
+        segment.expected.next_base,
+    )
     assert found.reason == "x.log: byte 0: that does not decrypt"
 
 
-def test_every_truncation_of_the_log_is_found(segment: Segment) -> None:
+def test_every_truncation_is_detected(segment: Segment) -> None:
     for size in range(0, len(segment.log), 97):
-        assert any(one.verdict is Verdict.FAILURE for one in segment.check(segment.log[:size])), size
+        assert any(item.verdict is Verdict.FAILURE for item in segment.check(segment.log[:size])), size
 
 
-def test_every_flipped_byte_of_a_batch_is_found_but_those_that_no_crc_covers(segment: Segment) -> None:
-    """Base offset and leader epoch lie outside of it: the manifest knows the epoch, and offsets ascend."""
+def test_every_flipped_byte_except_the_base_offset_is_detected(segment: Segment) -> None:
+    """The CRC does not cover the leader epoch, but the manifest records it."""
     position, header = segment.batches[1]
     for at in range(position, position + header.size_bytes, 3):
         log = bytearray(segment.log)
         log[at] ^= 0x40
         found = segment.check(bytes(log))
         if at - position not in range(8):
-            assert any(one.verdict is Verdict.FAILURE for one in found), at - position
+            assert any(item.verdict is Verdict.FAILURE for item in found), at - position
 
 
-def test_an_offset_index_that_leads_past_a_record(segment: Segment) -> None:
+def test_wrong_offset_index_entry_is_detected(segment: Segment) -> None:
     raw = bytearray(segment.files.offset)
     raw[7] ^= 1
     (found,) = segment.check(files=replace(segment.files, offset=bytes(raw)))
@@ -152,17 +156,16 @@ def test_an_offset_index_that_leads_past_a_record(segment: Segment) -> None:
     assert segment.check(files=replace(segment.files, offset=bytes(other)))
 
 
-def test_a_time_index_that_passes_over_later_records(segment: Segment) -> None:
+def test_time_index_that_would_skip_records_is_detected(segment: Segment) -> None:
     raw = segment.files.timestamp
     assert len(raw) >= 2 * TIME_BYTES
-    raw = (int.from_bytes(raw[:8], "big") - 1).to_bytes(8, "big") + raw[
-        -4:
-    ]  # the last entry alone, of the first's time
+    # Keep only the last entry's offset, with a timestamp before the first entry's.
+    raw = (int.from_bytes(raw[:8], "big") - 1).to_bytes(8, "big") + raw[-4:]
     (found,) = segment.check(files=replace(segment.files, timestamp=raw))
     assert "time index" in found.reason
 
 
-def test_files_that_do_not_parse(segment: Segment) -> None:
+def test_unparsable_index_files_are_reported(segment: Segment) -> None:
     for name in ("offset", "timestamp", "producer_snapshot", "leader_epoch"):
         (found,) = segment.check(files=replace(segment.files, **{name: b"nonsense!"}))
         assert found.verdict is Verdict.FAILURE
@@ -176,24 +179,24 @@ def test_files_that_do_not_parse(segment: Segment) -> None:
     assert segment.check(files=replace(segment.files, producer_snapshot=bytes(raw)))
 
 
-def test_an_epoch_that_the_manifest_does_not_have(segment: Segment) -> None:
-    told = segment.told
-    segment.told = replace(told, epochs=(EpochStart(told.epochs[0].epoch + 1, told.base),))
+def test_leader_epoch_that_differs_from_the_manifest_is_reported(segment: Segment) -> None:
+    expected = segment.expected
+    segment.expected = replace(expected, epochs=(EpochStart(expected.epochs[0].epoch + 1, expected.base),))
     (found,) = segment.check()
     assert "has leader epoch" in found.reason
 
 
-def test_a_largest_timestamp_that_is_another_is_a_warning(segment: Segment) -> None:
-    segment.told = replace(segment.told, largest_timestamp_ms=1)
-    assert [one.verdict for one in segment.check()] == [Verdict.WARNING]
+def test_largest_timestamp_mismatch_is_a_warning(segment: Segment) -> None:
+    segment.expected = replace(segment.expected, largest_timestamp_ms=1)
+    assert [item.verdict for item in segment.check()] == [Verdict.WARNING]
 
 
-def test_a_log_that_goes_on_behind_the_segment(segment: Segment) -> None:
-    segment.told = replace(segment.told, next_base=segment.told.next_base - 5)
-    assert any("past the end of the segment" in one.reason for one in segment.check())
+def test_batch_past_the_segment_end_is_reported(segment: Segment) -> None:
+    segment.expected = replace(segment.expected, next_base=segment.expected.next_base - 5)
+    assert any("past the end of the segment" in item.reason for item in segment.check())
 
 
-def test_aborted_transactions_are_named_by_the_index_and_by_nothing_else() -> None:
+def test_missing_and_wrong_transaction_index_entries_are_reported() -> None:
     with_aborts = [
         segment for folder in RECORDED for segment in closed(folder) if segment.files.transaction is not None
     ]
@@ -201,12 +204,12 @@ def test_aborted_transactions_are_named_by_the_index_and_by_nothing_else() -> No
     lost = 0
     for segment in with_aborts:
         found = segment.check(files=replace(segment.files, transaction=None))
-        lost += any("no entry for the transaction" in one.reason for one in found)
+        lost += any("no entry for the transaction" in item.reason for item in found)
         assert segment.files.transaction is not None
         raw = bytearray(segment.files.transaction)
         raw[2:10] = (12345).to_bytes(8, "big")  # the producer
         assert any(
-            "transaction index" in one.reason
-            for one in segment.check(files=replace(segment.files, transaction=bytes(raw)))
+            "transaction index" in item.reason
+            for item in segment.check(files=replace(segment.files, transaction=bytes(raw)))
         )
     assert lost

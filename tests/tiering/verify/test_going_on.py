@@ -1,4 +1,4 @@
-"""Budgets, samples, and runs that go on where the last one ended."""
+"""Verification budgets, samples, and resuming from a checkpoint."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -19,13 +19,13 @@ from tierd.tiering.verify.request_budget import Budget, CountedStore
 from tierd.tiering.verify.verifier import EmptyBucket
 
 
-def test_a_budget_ends_a_run_and_the_next_ones_finish_it(tmp_path: Path) -> None:
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+def test_run_stops_at_its_budget_and_later_runs_finish_the_pass(tmp_path: Path) -> None:
+    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
         replaced(bench.store, rows[0].log_key, flip)
         offsets = []
         for _ in range(100):
-            report = look(budget=Budget(bytes=rows[0].size_bytes * 5 // 2), threads=2)
-            assert report.verdict is Verdict.FAILURE, "what an earlier run has found is told, too"
+            report = verify(budget=Budget(bytes=rows[0].size_bytes * 5 // 2), threads=2)
+            assert report.verdict is Verdict.FAILURE, "the findings of earlier runs are included"
             if report.complete:
                 break
             assert report.checkpoint.cursor is not None
@@ -34,17 +34,17 @@ def test_a_budget_ends_a_run_and_the_next_ones_finish_it(tmp_path: Path) -> None
         assert report.complete
         assert offsets == sorted(set(offsets))
         assert 1 < len(offsets) < len(rows)
-        (one,) = report.checkpoint.reports
-        assert one.looked_into == len(rows)
+        (partition,) = report.checkpoint.reports
+        assert partition.looked_into == len(rows)
         assert told(report)[-1] == (Verdict.OK, told(report)[-1][1], rows[-1].next_base)
 
     with_copy(tmp_path, work)
 
 
-def test_the_smallest_budget_still_gets_further(tmp_path: Path) -> None:
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+def test_smallest_budget_still_makes_progress(tmp_path: Path) -> None:
+    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
         runs = 0
-        while not (report := look(budget=Budget(requests=1))).complete:
+        while not (report := verify(budget=Budget(requests=1))).complete:
             runs += 1
             assert runs <= len(rows)
         assert runs == len(rows) - 1
@@ -53,51 +53,51 @@ def test_the_smallest_budget_still_gets_further(tmp_path: Path) -> None:
     with_copy(tmp_path, work)
 
 
-def test_samples_take_turns(tmp_path: Path) -> None:
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+def test_successive_samples_cover_all_segments(tmp_path: Path) -> None:
+    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
         read = set()
         bench.store.before = lambda operation, key: read.add(key) if key.endswith(".log") else None
-        looked = [look(replace(DEEP, percent=25.0)).checkpoint.reports[0].looked_into for _ in range(4)]
+        checked = [verify(replace(DEEP, percent=25.0)).checkpoint.reports[0].looked_into for _ in range(4)]
         assert read == {row.log_key for row in rows}
         sampled = [sum(is_in_sample(row.segment_id, 25.0, turn) for row in rows) for turn in range(4)]
         assert sum(sampled) == len(rows)
-        assert looked == [max(count, 1) for count in sampled]
-        assert look.kept is not None
-        assert look.kept.turn == 3
+        assert checked == [max(count, 1) for count in sampled]
+        assert verify.kept is not None
+        assert verify.kept.turn == 3
 
     with_copy(tmp_path, work)
 
 
-def test_a_bucket_that_goes_away_keeps_what_was_found(tmp_path: Path) -> None:
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
-        def away(operation: str, key: str) -> None:
+def test_checkpoint_keeps_the_progress_when_the_bucket_becomes_unavailable(tmp_path: Path) -> None:
+    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+        def fail_third_segment(operation: str, key: str) -> None:
             if key == rows[2].log_key:
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = away
+        bench.store.before = fail_third_segment
         with pytest.raises(RemoteUnavailable):
-            look(threads=1)
-        assert look.kept is not None
-        assert look.kept.cursor is not None
-        assert look.kept.cursor.offset == rows[1].next_base
+            verify(threads=1)
+        assert verify.kept is not None
+        assert verify.kept.cursor is not None
+        assert verify.kept.cursor.offset == rows[1].next_base
         bench.store.before = lambda operation, key: None
-        report = look()
+        report = verify()
         assert report.complete
         assert told(report) == [(Verdict.OK, 0, rows[-1].next_base)]
 
     with_copy(tmp_path, work)
 
 
-def test_the_standing_survives_a_file(tmp_path: Path) -> None:
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+def test_checkpoint_round_trips_through_a_file(tmp_path: Path) -> None:
+    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
         bench.store.delete([rows[0].log_key])
         replaced(bench.store, rows[1].log_key, flip)
-        look(budget=Budget(requests=20))
-        assert look.kept is not None
+        verify(budget=Budget(requests=20))
+        assert verify.kept is not None
         file = tmp_path / "verify.json"
         assert load_checkpoint(file) is None
-        save_checkpoint(PosixDisk(), file, look.kept)
-        assert load_checkpoint(file) == look.kept
+        save_checkpoint(PosixDisk(), file, verify.kept)
+        assert load_checkpoint(file) == verify.kept
         file.write_bytes(b"{")
         with pytest.raises(CorruptFile):
             load_checkpoint(file)
@@ -105,8 +105,8 @@ def test_the_standing_survives_a_file(tmp_path: Path) -> None:
     with_copy(tmp_path, work)
 
 
-def test_nothing_is_written_through_a_counted_store(tmp_path: Path) -> None:
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+def test_counted_store_refuses_writes(tmp_path: Path) -> None:
+    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
         before = bench.objects()
         store = CountedStore(bench.store)
         with pytest.raises(RequestRefused):
@@ -125,8 +125,8 @@ def test_nothing_is_written_through_a_counted_store(tmp_path: Path) -> None:
     with_copy(tmp_path, work)
 
 
-def test_another_prefix_is_not_taken_for_a_whole_archive(tmp_path: Path) -> None:
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+def test_empty_prefix_is_an_error(tmp_path: Path) -> None:
+    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
         with pytest.raises(EmptyBucket, match="no tierd archive and no segments"):
             Looked(Bucket(bench.store, Keys("q/"), "memory:q/"))()
 

@@ -108,7 +108,7 @@ def test_verdict_depends_on_the_recorded_policy(tmp_path, capsys, shape, policy)
         code, partition = restore(bench, capsys)
         reported = partition["lost" if verdict is FAILURE else "warnings"]
         assert code == (1 if verdict is FAILURE else 0)
-        assert [(one["start"], one["stop"]) for one in reported] == [(missing.start, missing.stop)]
+        assert [(item["start"], item["stop"]) for item in reported] == [(missing.start, missing.stop)]
         assert len(list((tmp_path / "r" / "t-0").glob("*.log"))) >= len(bases), "the remaining records are restored"
         assert (tmp_path / "r" / "cleaner-offset-checkpoint").exists() is (verdict is WARNING)
 
@@ -161,7 +161,7 @@ def test_loss_known_to_the_broker_fails_until_it_is_accepted(tmp_path, capsys):
         await accept("t", 0, 14, 20, who="ada", why="disk failure", dry=False)
         assert problems(bench, DEEP) == problems(bench, FRESH) == [(WARNING, 14, 20)]
         code, partition = restore(bench, capsys)
-        assert (code, [one["accepted"] for one in partition["lost"]]) == (0, [True])
+        assert (code, [item["accepted"] for item in partition["lost"]]) == (0, [True])
 
     drive(tmp_path, work)
 
@@ -203,8 +203,8 @@ def test_smallest_sample_checks_one_segment_and_all_record_counts(tmp_path):
         await archive(bench, write_without(tmp_path, range(10, 20), bases=(0, 20)), adopted=False)
         verify = Looked(Bucket(bench.store, KEYS, "memory:"))
         reports = [verify(replace(DEEP, percent=0.001)) for _ in range(2)]
-        assert [(one.complete, one.checkpoint.reports[0].looked_into) for one in reports] == [(True, 1)] * 2
-        assert [told(one)[0] for one in reports] == [(OK, 0, 10), (FAILURE, 0, 20)], "each run takes another segment"
+        assert [(item.complete, item.checkpoint.reports[0].looked_into) for item in reports] == [(True, 1)] * 2
+        assert [told(item)[0] for item in reports] == [(OK, 0, 10), (FAILURE, 0, 20)], "each run takes another segment"
 
     drive(tmp_path, work)
 

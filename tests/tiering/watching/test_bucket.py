@@ -1,4 +1,4 @@
-"""Which buckets the tierds of a Kafka cluster do not write to."""
+"""Buckets that watch mode refuses to write to."""
 
 import asyncio
 from dataclasses import replace
@@ -16,20 +16,20 @@ from tierd.remote.store import ObjectInfo
 
 
 class Unconditional(MemoryStore):
-    def put(self, *what: Any, **how: Any) -> ObjectInfo:
-        return super().put(*what, **(how | {"if_match": None}))
+    def put(self, *args: Any, **kwargs: Any) -> ObjectInfo:
+        return super().put(*args, **(kwargs | {"if_match": None}))
 
 
-def test_one_without_conditional_writes_is_refused(tmp_path: Path) -> None:
+def test_bucket_without_conditional_writes_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "meta.properties").write_bytes((golden("kafka") / "final" / "meta.properties").read_bytes())
 
     async def run() -> None:
-        one = Neighbour(tmp_path, Unconditional(SystemClock()), tmp_path / "data", 1, "127.0.0.1:1", "*")
-        one.tierer.context.bucket = replace(one.bucket, url="s3://old/")
-        with pytest.raises(StartRefused, match="no conditional writes"):
-            await one.tierer.join_archive()
-        assert not list(one.store.list(""))
-        await one.close()
+        instance = Neighbour(tmp_path, Unconditional(SystemClock()), tmp_path / "data", 1, "127.0.0.1:1", "*")
+        instance.tierer.context.bucket = replace(instance.bucket, url="s3://old/")
+        with pytest.raises(StartRefused, match="does not support conditional writes"):
+            await instance.tierer.join_archive()
+        assert not list(instance.store.list(""))
+        await instance.close()
 
     asyncio.run(run())

@@ -1,4 +1,4 @@
-"""What follows from what Kafka's directories and its cluster say: pure decisions."""
+"""Watch mode logic without I/O: leadership, upload views, polling, broker updates and backlog estimates."""
 
 import asyncio
 from dataclasses import replace
@@ -21,7 +21,7 @@ REPLICA = Replica(name=TopicPartition("orders", 0), id=PART, directory=HERE, bas
 ENDS = EndOffsets(high_watermark=45, last_stable=44, leader_epoch=3)
 
 
-def stock(*ranges: tuple[int, int]) -> PinnedSegments:
+def pinned_segments(*ranges: tuple[int, int]) -> PinnedSegments:
     closed = (
         SegmentView(base=base, next_base=stop, size_bytes=1, largest_timestamp_ms=None, append_ms=0)
         for base, stop in ranges
@@ -32,86 +32,87 @@ def stock(*ranges: tuple[int, int]) -> PinnedSegments:
 @pytest.mark.parametrize(
     ("copied_to", "base"), [(None, None), (0, None), (10, None), (11, 10), (19, 10), (20, None), (99, None)]
 )
-def test_a_segment_lies_across_the_copied_end(copied_to: int | None, base: int | None) -> None:
-    found = segment_spanning(stock((0, 10), (10, 20)), copied_to)
+def test_segment_spanning_the_remote_end_is_found(copied_to: int | None, base: int | None) -> None:
+    found = segment_spanning(pinned_segments((0, 10), (10, 20)), copied_to)
     assert (None if found is None else found.base) == base
 
 
 def topics(leader: int | None, topic_id: Uuid = PART.topic_id) -> dict[str, ClusterTopic]:
-    one = ClusterTopic(id=topic_id, compacted=False, partitions={0: Placement(leader, frozenset())})
-    return {"orders": one}
+    topic = ClusterTopic(id=topic_id, compacted=False, partitions={0: Placement(leader, frozenset())})
+    return {"orders": topic}
 
 
-def test_a_broker_leads_what_the_cluster_says_under_this_very_id() -> None:
-    def known(topics: dict[str, ClusterTopic]) -> BrokerState:
+def test_leadership_requires_the_same_topic_id() -> None:
+    def broker(topics: dict[str, ClusterTopic]) -> BrokerState:
         return BrokerState(2, include_compacted=False, topics=topics)
 
-    assert known(topics(2)).leads(REPLICA)
-    assert not known(topics(1)).leads(REPLICA)
-    assert not known(topics(None)).leads(REPLICA)
-    assert not known(topics(2, Uuid(b"n" * 16))).leads(REPLICA)
-    assert not known({}).leads(REPLICA)
-    assert not known(topics(1)).is_current(REPLICA)  # it is not in sync
-    assert known(topics(None)).is_current(REPLICA)
+    assert broker(topics(2)).leads(REPLICA)
+    assert not broker(topics(1)).leads(REPLICA)
+    assert not broker(topics(None)).leads(REPLICA)
+    assert not broker(topics(2, Uuid(b"n" * 16))).leads(REPLICA)
+    assert not broker({}).leads(REPLICA)
+    assert not broker(topics(1)).is_current(REPLICA)  # it is not in sync
+    assert broker(topics(None)).is_current(REPLICA)
 
 
-def test_the_copier_sees_nothing_that_overlaps_or_can_never_be_stable() -> None:
-    pinned = stock((0, 10), (10, 20), (15, 30), (30, 40))
+def test_upload_view_excludes_overlapping_and_unconfirmable_segments() -> None:
+    pinned = pinned_segments((0, 10), (10, 20), (15, 30), (30, 40))
     assert uploadable_prefix(pinned, 0).spans == [(0, 10), (10, 20)]
     assert uploadable_prefix(pinned, 5).spans == []
     assert uploadable_prefix(pinned, 30).spans[-1] == (30, 40)
-    dropped = replace(stock((0, 10), (10, 20), (30, 40)), unconfirmed=frozenset({10, 30}), contiguous_from=30)
+    dropped = replace(pinned_segments((0, 10), (10, 20), (30, 40)), unconfirmed=frozenset({10, 30}), contiguous_from=30)
     assert uploadable_prefix(dropped, 0).spans == [(0, 10), (30, 40)]
 
 
-def test_ends_are_asked_for_while_somebody_writes_and_once_more() -> None:
-    book = EndOffsetCache()
+def test_end_offsets_are_polled_during_writes_and_once_afterwards() -> None:
+    cache = EndOffsetCache()
     first, second = (0, 100, 1), (0, 200, 2)
-    assert book.due({PART: first}) == {PART}
-    book.record_response({PART: first}, {PART: ENDS})
-    assert book.due({PART: first}) == {PART}
-    book.record_response({PART: first}, {PART: ENDS})
-    assert book.due({PART: first}) == set()
-    assert book.due({PART: second}) == {PART}
-    book.record_response({PART: second}, {})  # its leader has not answered
-    assert book.due({PART: second}) == {PART}
-    book.retain([])
-    assert (book.by_partition, book.due({PART: first})) == ({}, {PART})
+    assert cache.due({PART: first}) == {PART}
+    cache.record_response({PART: first}, {PART: ENDS})
+    assert cache.due({PART: first}) == {PART}
+    cache.record_response({PART: first}, {PART: ENDS})
+    assert cache.due({PART: first}) == set()
+    assert cache.due({PART: second}) == {PART}
+    cache.record_response({PART: second}, {})  # its leader did not respond
+    assert cache.due({PART: second}) == {PART}
+    cache.retain([])
+    assert (cache.by_partition, cache.due({PART: first})) == ({}, {PART})
 
 
 @pytest.mark.parametrize(
     ("pinned", "start"), [((), 30), (((0, 20), (20, 30)), 0), (((0, 10), (20, 30)), 20), (((0, 20),), 30)]
 )
-def test_what_is_pinned_is_served_up_to_the_first_hole(pinned: tuple[tuple[int, int], ...], start: int) -> None:
-    assert describe_replica(REPLICA, stock(*pinned), ENDS, 1).start == start
+def test_pinned_segments_are_served_back_to_the_first_gap(pinned: tuple[tuple[int, int], ...], start: int) -> None:
+    assert describe_replica(REPLICA, pinned_segments(*pinned), ENDS, 1).start == start
 
 
-def test_the_broker_hears_only_of_what_has_changed() -> None:
-    one = describe_replica(REPLICA, None, ENDS, 1)
+def test_broker_process_receives_only_changes() -> None:
+    partition = describe_replica(REPLICA, None, ENDS, 1)
 
     async def run() -> None:
-        telling = PartitionUpdates()
-        telling.replace_all([one])
-        assert await telling.next_changes() == ((one,), (), True)
-        telling.replace_all([one])
+        updates = PartitionUpdates()
+        updates.replace_all([partition])
+        assert await updates.next_changes() == ((partition,), (), True)
+        updates.replace_all([partition])
         later = EndOffsets(high_watermark=50, last_stable=50, leader_epoch=3)
-        telling.update_ends({PART: later})
-        telling.replace_all([describe_replica(REPLICA, None, later, 1)])  # it has been told in another way
-        waiting = asyncio.ensure_future(telling.next_changes())
+        updates.update_ends({PART: later})
+        # the broker process already has these end offsets
+        updates.replace_all([describe_replica(REPLICA, None, later, 1)])
+        waiting = asyncio.ensure_future(updates.next_changes())
         await asyncio.sleep(0)
         assert not waiting.done()
-        telling.replace_all([])
+        updates.replace_all([])
         assert await waiting == ((), (PART,), True)
 
     asyncio.run(run())
 
 
-def test_how_long_a_backlog_takes_is_said_topic_by_topic() -> None:
-    pace = UploadRate()
-    assert pace.bytes_s == 0
+def test_backlog_time_is_estimated_per_topic() -> None:
+    rate = UploadRate()
+    assert rate.bytes_s == 0
     for second in range(0, 900, 10):
-        pace.record(second * 1000, 0 if second < 600 else (second - 600) * 2_000)
-    assert pace.bytes_s == pytest.approx(2_000, rel=0.1)
+        rate.record(second * 1000, 0 if second < 600 else (second - 600) * 2_000)
+    assert rate.bytes_s == pytest.approx(2_000, rel=0.1)
     waiting = [
         PartitionBacklog("orders", 0, [600_000] * 3),
         PartitionBacklog("orders", 600_000, []),

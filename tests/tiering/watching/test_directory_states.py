@@ -74,9 +74,10 @@ def encode(start, stop, encode_one=make_batch):
     return b"".join(map(encode_one, range(start, stop)))
 
 
-def read_pins(stock):
+def read_pins(pinned):
     return b"".join(
-        (stock.directory / file_names.log_file(one.base)).read_bytes()[: one.size_bytes] for one in stock.closed
+        (pinned.directory / file_names.log_file(segment.base)).read_bytes()[: segment.size_bytes]
+        for segment in pinned.closed
     )
 
 
@@ -116,12 +117,12 @@ def test_provisional_pins_move_to_the_assigned_id(directory, pins, holder):
     replica = scan_assigned(directory)
     pins.transfer(provisional.id, replica)
     pins.pin(replica, stable_to=35)
-    stock = pins.segments(replica.id)
-    assert (pins.parts, stock.unconfirmed) == ((replica.id,), frozenset())
-    assert read_pins(stock) == encode(0, 30)
-    assert [path.name for path in stock.directory.parent.iterdir()] == [str(replica.id)]
+    pinned = pins.segments(replica.id)
+    assert (pins.parts, pinned.unconfirmed) == ((replica.id,), frozenset())
+    assert read_pins(pinned) == encode(0, 30)
+    assert [path.name for path in pinned.directory.parent.iterdir()] == [str(replica.id)]
     if holder is HardLinkHolder:
-        assert (stock.directory / file_names.log_file(0)).stat().st_ino == inode
+        assert (pinned.directory / file_names.log_file(0)).stat().st_ino == inode
     pins.unpin(replica.id, [(0, 30)])
 
 
@@ -155,8 +156,8 @@ def test_every_record_is_pinned_and_served(directory, pins, read_followed, chang
     replica = scan_assigned(directory)
     for _ in range(2):
         pins.pin(replica, stable_to=35)
-        stock = pins.segments(replica.id)
-        assert (read_pins(stock), stock.unconfirmed, stock.lost) == (encode(0, 30), frozenset(), ())
+        pinned = pins.segments(replica.id)
+        assert (read_pins(pinned), pinned.unconfirmed, pinned.lost) == (encode(0, 30), frozenset(), ())
     assert read_followed(replica) == encode(0, 35)
 
 

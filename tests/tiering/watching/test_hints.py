@@ -1,4 +1,4 @@
-"""Events shorten the wait; without any a scan is due all the same."""
+"""inotify events end the wait for the next scan early. Without events, the wait times out."""
 
 import asyncio
 import logging
@@ -8,56 +8,56 @@ import pytest
 
 from tierd.tiering.watch.inotify_trigger import InotifyTrigger
 
-FOR_EVER_S = 600
+LONG_WAIT_S = 600
 
 
-def test_a_new_segment_or_topic_ends_the_wait(tmp_path: Path) -> None:
+def test_new_segment_or_partition_ends_the_wait(tmp_path: Path) -> None:
     async def main() -> None:
         (tmp_path / "orders-0").mkdir()
-        hints = InotifyTrigger([tmp_path], gather_s=0)
-        await hints.start()
+        trigger = InotifyTrigger([tmp_path], gather_s=0)
+        await trigger.start()
         try:
             (tmp_path / "orders-0" / "00000000000000000007.log").touch()
-            assert await hints.wait(FOR_EVER_S)
+            assert await trigger.wait(LONG_WAIT_S)
             (tmp_path / "clicks-0").mkdir()
-            assert await hints.wait(FOR_EVER_S)
+            assert await trigger.wait(LONG_WAIT_S)
         finally:
-            await hints.close()
+            await trigger.close()
 
     asyncio.run(main())
 
 
-def test_writes_are_no_hints(tmp_path: Path) -> None:
-    """A busy broker writes all the time: its events must not even be made."""
+def test_writes_and_renames_do_not_end_the_wait(tmp_path: Path) -> None:
+    """A busy broker writes continuously, so these events must not be subscribed to."""
 
     async def main() -> None:
         log = tmp_path / "00000000000000000007.log"
         log.touch()
-        hints = InotifyTrigger([tmp_path], gather_s=0)
-        await hints.start()
+        trigger = InotifyTrigger([tmp_path], gather_s=0)
+        await trigger.start()
         try:
             log.write_bytes(b"x")
             log.rename(f"{log}.deleted")
-            assert not await hints.wait(0.2)
+            assert not await trigger.wait(0.2)
         finally:
-            await hints.close()
+            await trigger.close()
 
     asyncio.run(main())
 
 
-def test_what_cannot_be_watched_is_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_directory_that_cannot_be_watched_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        hints = InotifyTrigger([tmp_path / "away", tmp_path], gather_s=0)
-        await hints.start()
+        trigger = InotifyTrigger([tmp_path / "away", tmp_path], gather_s=0)
+        await trigger.start()
         try:
-            assert not await hints.wait(0.01)
+            assert not await trigger.wait(0.01)
             (tmp_path / "orders-0").mkdir()
-            assert await hints.wait(FOR_EVER_S)
+            assert await trigger.wait(LONG_WAIT_S)
         finally:
-            await hints.close()
+            await trigger.close()
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
-    (told,) = caplog.records
-    assert "found only by periodic scans" in told.message
-    assert vars(told)["log_dir"] == str(tmp_path / "away")
+    (record,) = caplog.records
+    assert "found only by periodic scans" in record.message
+    assert vars(record)["log_dir"] == str(tmp_path / "away")

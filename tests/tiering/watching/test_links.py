@@ -1,4 +1,4 @@
-"""At start a link is tried for each log directory; where it fails, the reason and the way out are told."""
+"""The hard link check at startup, and its explanations of failures."""
 
 import errno
 from pathlib import Path
@@ -13,7 +13,7 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.watch.pin_directory import check_hard_links
 
 
-def test_where_links_work_nothing_is_left(tmp_path: Path) -> None:
+def test_successful_check_leaves_no_file(tmp_path: Path) -> None:
     log_dir, pin_dir = tmp_path / "data", tmp_path / "deep" / "pins"
     log_dir.mkdir()
     (log_dir / "meta.properties").touch()
@@ -23,7 +23,7 @@ def test_where_links_work_nothing_is_left(tmp_path: Path) -> None:
     assert list(pin_dir.iterdir()) == []
 
 
-def test_a_log_directory_that_is_a_mount_point(tmp_path: Path) -> None:
+def test_mount_point_and_cross_mount_errors_are_explained(tmp_path: Path) -> None:
     with small_disk(tmp_path / "data", 1 << 20) as log_dir:
         (log_dir / "meta.properties").touch()
         why = check_hard_links(PosixDisk(), log_dir, tmp_path / "pins")
@@ -35,20 +35,20 @@ def test_a_log_directory_that_is_a_mount_point(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "told"), [(errno.EPERM, "CAP_FOWNER"), (errno.EACCES, "Permission denied"), (errno.EROFS, "Read-only")]
+    ("code", "expected"), [(errno.EPERM, "CAP_FOWNER"), (errno.EACCES, "Permission denied"), (errno.EROFS, "Read-only")]
 )
-def test_what_the_system_refuses_is_explained(tmp_path: Path, code: int, told: str) -> None:
+def test_permission_errors_are_explained(tmp_path: Path, code: int, expected: str) -> None:
     (tmp_path / "meta.properties").touch()
     disk = FailingDisk()
     disk.fail(code, "link_new", below=tmp_path)
-    assert told in (check_hard_links(disk, tmp_path, tmp_path / "pins") or "")
+    assert expected in (check_hard_links(disk, tmp_path, tmp_path / "pins") or "")
 
 
-def test_no_log_directory(tmp_path: Path) -> None:
+def test_missing_log_directory_is_reported(tmp_path: Path) -> None:
     assert "No such file" in (check_hard_links(PosixDisk(), tmp_path / "away", tmp_path / "pins") or "")
 
 
-def test_a_full_disk_keeps_what_was_pinned_before(tmp_path: Path) -> None:
+def test_full_disk_keeps_the_earlier_pins(tmp_path: Path) -> None:
     watched, disk = Watched(tmp_path), FailingDisk()
     watched.write(60)
     pins, replica = watched.pins(disk), watched.look()

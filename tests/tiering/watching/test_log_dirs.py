@@ -1,4 +1,4 @@
-"""Log directories are watched for as long as their disks are there, and again when they are back."""
+"""Log directories are watched while their disks are available, and again when they return."""
 
 import shutil
 from pathlib import Path
@@ -13,17 +13,17 @@ from tierd.tiering.watch.log_dirs import WatchedLogDirs
 
 def disk(root: Path, cluster: str = "c") -> Watched:
     root.mkdir()
-    made = Watched(root)
-    made.write(60)
-    (made.log_dir / "meta.properties").write_text(f"version=1\nnode.id=1\ncluster.id={cluster}\n")
-    return made
+    watched = Watched(root)
+    watched.write(60)
+    (watched.log_dir / "meta.properties").write_text(f"version=1\nnode.id=1\ncluster.id={cluster}\n")
+    return watched
 
 
 def opened(*disks: Watched, node_id: int = 1) -> WatchedLogDirs:
-    return WatchedLogDirs({one.log_dir: one.pin_dir for one in disks}, node_id, PosixDisk(), by_links=True)
+    return WatchedLogDirs({item.log_dir: item.pin_dir for item in disks}, node_id, PosixDisk(), by_links=True)
 
 
-def test_pins_go_and_come_back_with_their_disk(tmp_path: Path) -> None:
+def test_pins_are_unloaded_and_reloaded_with_their_disk(tmp_path: Path) -> None:
     watched = disk(tmp_path / "disk")
     log_dirs = opened(watched)
     log_dirs.pins.pin(watched.look())
@@ -37,7 +37,7 @@ def test_pins_go_and_come_back_with_their_disk(tmp_path: Path) -> None:
     assert (bases_of(log_dirs.pins), log_dirs.unusable) == (before, {})
 
 
-def test_a_pin_directory_that_was_removed_is_filled_again(tmp_path: Path) -> None:
+def test_deleted_pin_directory_is_filled_again(tmp_path: Path) -> None:
     watched = disk(tmp_path / "disk")
     log_dirs, replica = opened(watched), watched.look()
     log_dirs.pins.pin(replica, stable_to=replica.bases[-1])
@@ -47,7 +47,7 @@ def test_a_pin_directory_that_was_removed_is_filled_again(tmp_path: Path) -> Non
     assert len(list(watched.pin_dir.rglob("*.log"))) == len(replica.bases) - 1
 
 
-def test_the_disk_of_another_broker_is_never_taken_up(tmp_path: Path) -> None:
+def test_log_directory_of_another_broker_or_cluster_is_refused(tmp_path: Path) -> None:
     ours, late = disk(tmp_path / "ours"), Watched(tmp_path / "late")
     with pytest.raises(StartRefused, match=r"meta\.properties"):
         opened(late)

@@ -1,4 +1,4 @@
-"""While nobody can be asked, Kafka's own files say how far its partitions may be copied: never too far."""
+"""End offsets derived from Kafka's own files are never too high."""
 
 import json
 import shutil
@@ -20,8 +20,8 @@ HANGING = TopicPartition("hanging", 0)
 
 
 def _replicas(log_dir: Path) -> Sequence[Replica]:
-    look = scan_log_dirs(ScanResult(), [log_dir], wanted=lambda topic: not topic.startswith("__"), now_ms=0)
-    return list(look.replicas.by_id.values())
+    result = scan_log_dirs(ScanResult(), [log_dir], wanted=lambda topic: not topic.startswith("__"), now_ms=0)
+    return list(result.replicas.by_id.values())
 
 
 def _ends(log_dir: Path) -> dict[TopicPartition, EndOffsets]:
@@ -32,7 +32,7 @@ def _ends(log_dir: Path) -> dict[TopicPartition, EndOffsets]:
 
 @pytest.fixture
 def hanging(tmp_path: Path) -> Path:
-    """A log directory with the one partition in which a transaction is open."""
+    """A log directory with one partition, which has an open transaction."""
     final = golden("kafka") / "final"
     shutil.copytree(final / str(HANGING), tmp_path / str(HANGING))
     for name in (file_names.META_PROPERTIES, file_names.REPLICATION_CHECKPOINT, file_names.RECOVERY_POINT_CHECKPOINT):
@@ -40,7 +40,7 @@ def hanging(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_after_a_clean_stop_the_files_say_what_kafka_says() -> None:
+def test_checkpoints_after_a_clean_shutdown_match_list_offsets() -> None:
     found = _ends(golden("kafka") / "final")
     rows = map(json.loads, (golden("kafka") / "final.answers.jsonl").read_text().splitlines())
     latest = {
@@ -49,20 +49,20 @@ def test_after_a_clean_stop_the_files_say_what_kafka_says() -> None:
         if row["api"] == "ListOffsets" and row["timestamp"] == -1
     }
     assert len(found) == 18
-    assert {(one.topic, 0): ends.high_watermark for one, ends in found.items()} | {
-        (one.topic, 1): ends.last_stable for one, ends in found.items()
+    assert {(partition.topic, 0): ends.high_watermark for partition, ends in found.items()} | {
+        (partition.topic, 1): ends.last_stable for partition, ends in found.items()
     } == latest
 
 
 @pytest.mark.parametrize("name", [file_names.REPLICATION_CHECKPOINT, file_names.RECOVERY_POINT_CHECKPOINT])
-def test_the_lower_checkpoint_counts(hanging: Path, name: str) -> None:
+def test_lower_checkpoint_limits_the_high_watermark(hanging: Path, name: str) -> None:
     (hanging / name).write_bytes(encode_checkpoint({HANGING: 299}))
     assert _ends(hanging)[HANGING].high_watermark == 299
 
 
 @pytest.mark.parametrize("name", [file_names.REPLICATION_CHECKPOINT, file_names.RECOVERY_POINT_CHECKPOINT])
 @pytest.mark.parametrize("content", [None, b"", b"nonsense"])
-def test_without_a_checkpoint_nothing_may_be_copied(hanging: Path, name: str, content: bytes | None) -> None:
+def test_missing_or_corrupt_checkpoint_gives_no_end_offsets(hanging: Path, name: str, content: bytes | None) -> None:
     if content is None:
         (hanging / name).unlink()
     else:
@@ -70,15 +70,15 @@ def test_without_a_checkpoint_nothing_may_be_copied(hanging: Path, name: str, co
     assert _ends(hanging) == {}
 
 
-def test_a_rotten_snapshot_stops_its_partition_only(hanging: Path) -> None:
+def test_corrupt_snapshot_affects_only_its_partition(hanging: Path) -> None:
     shutil.copytree(golden("kafka") / "final" / "txn-0", hanging / "txn-0")
     for snapshot in (hanging / str(HANGING)).glob("*.snapshot"):
-        snapshot.write_bytes(b"rotten")
+        snapshot.write_bytes(b"corrupt")
     assert _ends(hanging).keys() == {TopicPartition("txn", 0)}
 
 
-def test_a_new_leaders_ends_are_not_those_of_a_replica_that_has_not_heard_of_it(hanging: Path) -> None:
-    """What it has above its own high watermark may be the old leader's, which nobody acknowledged."""
+def test_new_leaders_offsets_do_not_apply_to_a_replica_in_an_older_epoch(hanging: Path) -> None:
+    """Its records above its own high watermark may be unacknowledged ones from the old leader."""
     replicas, own = _replicas(hanging), _ends(hanging)[HANGING]
     further = replace(own, high_watermark=own.high_watermark + 1)
     assert applicable_ends(replicas, {HANGING: further})

@@ -1,4 +1,4 @@
-"""Closed segments of a broker stay until they are let go, whatever happens to the broker's own files."""
+"""Pinned segments remain until they are unpinned, whatever happens to the broker's own files."""
 
 import os
 import shutil
@@ -20,43 +20,45 @@ from tierd.tiering.watch.pin_store import oldest
 
 @pytest.fixture
 def watched(tmp_path: Path) -> Watched:
-    made = Watched(tmp_path)
-    made.write(60)
-    return made
+    created = Watched(tmp_path)
+    created.write(60)
+    return created
 
 
 @pytest.fixture(params=[HardLinkHolder, DescriptorHolder])
 def holder(request: pytest.FixtureRequest) -> Iterator[PinHolder]:
-    made: PinHolder = request.param(PosixDisk())
-    yield made
-    if isinstance(made, DescriptorHolder):
-        made.close()
+    created: PinHolder = request.param(PosixDisk())
+    yield created
+    if isinstance(created, DescriptorHolder):
+        created.close()
 
 
 def contents(folder: Path, *bases: int) -> list[bytes]:
     return [(folder / log_file(base)).read_bytes() for base in bases]
 
 
-def test_what_kafka_deletes_is_still_there(watched: Watched, holder: PinHolder) -> None:
+def test_pins_preserve_segments_that_kafka_deletes(watched: Watched, holder: PinHolder) -> None:
     pins, replica = watched.pins(holder=holder), watched.look()
     *closed, active = replica.bases
     assert len(closed) > 3
     pins.pin(replica)
-    stock = stock_of(pins)
-    assert [(one.base, one.next_base) for one in stock.closed] == list(zip(closed, [*closed[1:], active], strict=True))
+    pinned = stock_of(pins)
+    assert [(item.base, item.next_base) for item in pinned.closed] == list(
+        zip(closed, [*closed[1:], active], strict=True)
+    )
     before = contents(replica.directory, *closed)
-    assert [one.size_bytes for one in stock.closed] == list(map(len, before))
+    assert [item.size_bytes for item in pinned.closed] == list(map(len, before))
     assert pins.sole_copies() == []
     watched.delete(*closed[:3])
     pins.pin(watched.look())
-    assert contents(stock.directory, *closed) == before
-    assert (stock.directory / snapshot_file(closed[3])).exists()
+    assert contents(pinned.directory, *closed) == before
+    assert (pinned.directory / snapshot_file(closed[3])).exists()
     held = pins.sole_copies()
-    assert [one.view.base for one in held] == closed[:3]
-    assert sum(one.disk_bytes for one in held) >= sum(map(len, before[:3]))
+    assert [item.view.base for item in held] == closed[:3]
+    assert sum(item.disk_bytes for item in held) >= sum(map(len, before[:3]))
 
 
-def test_what_is_let_go_is_gone_and_what_is_not_wanted_never_came(watched: Watched, holder: PinHolder) -> None:
+def test_durable_segments_are_not_pinned_and_unpinning_removes_files(watched: Watched, holder: PinHolder) -> None:
     pins, replica = watched.pins(holder=holder), watched.look()
     closed = replica.bases[:-1]
     pins.pin(replica, [(0, closed[2])])
@@ -70,7 +72,7 @@ def test_what_is_let_go_is_gone_and_what_is_not_wanted_never_came(watched: Watch
     assert len(contents(replica.directory, *closed)) == len(closed)
 
 
-def test_a_restart_knows_what_is_pinned(watched: Watched) -> None:
+def test_pins_are_loaded_after_a_restart(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica)
     before = pins.segments(PART)
@@ -79,7 +81,7 @@ def test_a_restart_knows_what_is_pinned(watched: Watched) -> None:
     assert after == before
 
 
-def test_descriptors_end_with_the_process(watched: Watched) -> None:
+def test_descriptor_pins_do_not_survive_a_restart(watched: Watched) -> None:
     holder = DescriptorHolder(PosixDisk())
     pins, replica = watched.pins(holder=holder), watched.look()
     pins.pin(replica)
@@ -91,8 +93,7 @@ def test_descriptors_end_with_the_process(watched: Watched) -> None:
     assert bases_of(again) == list(replica.bases[:-1])
 
 
-def test_a_segment_that_is_on_its_way_out_is_caught(watched: Watched) -> None:
-    """Retention has renamed it before it was seen."""
+def test_segment_already_renamed_by_retention_is_pinned(watched: Watched) -> None:
     bases = watched.look().bases
     watched.rename(*bases[:2])
     pins, replica = watched.pins(), watched.look()
@@ -101,7 +102,7 @@ def test_a_segment_that_is_on_its_way_out_is_caught(watched: Watched) -> None:
     assert bases_of(pins) == list(bases[:-1])
 
 
-def test_deleted_between_look_and_pin(watched: Watched) -> None:
+def test_segment_deleted_between_scan_and_pin_is_skipped(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     watched.delete(*replica.bases[:2])
     pins.pin(replica)
@@ -110,8 +111,7 @@ def test_deleted_between_look_and_pin(watched: Watched) -> None:
     assert not (folder / snapshot_file(replica.bases[1])).exists()
 
 
-def test_made_again_between_look_and_pin(watched: Watched) -> None:
-    """The segments are another topic's of the same name."""
+def test_topic_recreated_between_scan_and_pin_is_not_pinned(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     (watched.directory / "partition.metadata").write_bytes(encode_partition_metadata(Uuid(b"x" * 16)))
     pins.pin(replica)
@@ -119,8 +119,8 @@ def test_made_again_between_look_and_pin(watched: Watched) -> None:
     assert list(watched.pin_dir.iterdir()) == []
 
 
-def test_a_listing_that_missed_a_file_hides_no_offsets(watched: Watched) -> None:
-    """Retention renames one by one while the directory is listed."""
+def test_segment_missed_by_a_listing_is_not_covered_by_its_predecessor(watched: Watched) -> None:
+    """Retention renames files one by one while the directory is being listed."""
     pins, replica = watched.pins(), watched.look()
     first, missed, *_ = replica.bases
     watched.delete(missed)
@@ -129,9 +129,9 @@ def test_a_listing_that_missed_a_file_hides_no_offsets(watched: Watched) -> None
     assert (view.base, view.next_base) == (first, missed)
 
 
-def cut_off(watched: Watched, base: int) -> None:
-    """As a follower does whose leader has another history: the log ends with half of the segment at *base*."""
-    later = [one for one in watched.look().bases if one > base]
+def truncate_log(watched: Watched, base: int) -> None:
+    """Truncate the log in the middle of the segment at *base*, as a diverged follower does."""
+    later = [item for item in watched.look().bases if item > base]
     watched.delete(*later)
     path = watched.directory / log_file(base)
     with path.open("r+b") as file:
@@ -140,24 +140,24 @@ def cut_off(watched: Watched, base: int) -> None:
     (watched.log_dir / ".kafka_cleanshutdown").unlink(missing_ok=True)
 
 
-def test_a_history_that_was_cut_off_gives_way_to_the_new_one(watched: Watched) -> None:
+def test_pins_of_a_truncated_log_are_replaced_by_the_new_segments(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica)
     cut = replica.bases[2]
-    cut_off(watched, cut)
+    truncate_log(watched, cut)
     watched.write(0)
     pins.pin(watched.look())
     assert bases_of(pins) == list(replica.bases[:2])
     watched.write(60, size=170)
     now = watched.look()
     pins.pin(now)
-    stock = stock_of(pins)
-    assert [one.base for one in stock.closed] == list(now.bases[:-1])
-    assert [one.next_base for one in stock.closed] == list(now.bases[1:])
-    assert contents(stock.directory, *now.bases[:-1]) == contents(now.directory, *now.bases[:-1])
+    pinned = stock_of(pins)
+    assert [item.base for item in pinned.closed] == list(now.bases[:-1])
+    assert [item.next_base for item in pinned.closed] == list(now.bases[1:])
+    assert contents(pinned.directory, *now.bases[:-1]) == contents(now.directory, *now.bases[:-1])
 
 
-def test_compaction_takes_nothing_from_what_is_pinned(watched: Watched) -> None:
+def test_compaction_does_not_change_stable_pins(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica, stable_to=replica.bases[-1])
     before = contents(replica.directory, *replica.bases[:-1])
@@ -165,11 +165,11 @@ def test_compaction_takes_nothing_from_what_is_pinned(watched: Watched) -> None:
     os.replace(watched.root / "clean", replica.directory / log_file(replica.bases[0]))
     watched.delete(replica.bases[1])
     pins.pin(watched.look())
-    stock = stock_of(pins)
-    assert contents(stock.directory, *replica.bases[:-1]) == before
+    pinned = stock_of(pins)
+    assert contents(pinned.directory, *replica.bases[:-1]) == before
 
 
-def test_moved_to_another_log_directory(watched: Watched) -> None:
+def test_pins_follow_a_move_to_another_log_directory(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     other = watched.root / "other"
     pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
@@ -180,34 +180,34 @@ def test_moved_to_another_log_directory(watched: Watched) -> None:
     shutil.move(watched.directory, other)
     moved = replace(replica, directory=other / replica.directory.name, bases=replica.bases[1:])
     pins.pin(moved)
-    stock = stock_of(pins)
-    assert stock.directory.is_relative_to(watched.root / "other.tierd-pins")
-    assert contents(stock.directory, *bases_of(pins)) == before
-    assert [one.base for one in stock.stable.closed] == [replica.bases[0]]
+    pinned = stock_of(pins)
+    assert pinned.directory.is_relative_to(watched.root / "other.tierd-pins")
+    assert contents(pinned.directory, *bases_of(pins)) == before
+    assert [item.base for item in pinned.stable.closed] == [replica.bases[0]]
     assert list(watched.pin_dir.iterdir()) == []
 
 
-def test_the_oldest_go_when_there_is_a_limit(watched: Watched) -> None:
+def test_oldest_sole_copies_are_selected_for_dropping(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica)
     watched.delete(*replica.bases[:4])
     pins.pin(watched.look())
     held = pins.sole_copies()
-    assert [one.view.base for one in held] == list(replica.bases[:4])
+    assert [item.view.base for item in held] == list(replica.bases[:4])
     assert oldest(held, 0) == []
     assert oldest(held, held[0].disk_bytes + 1) == held[:2]
 
 
-def test_what_is_stable_stays_so_when_kafka_has_nothing_of_it_any_more(watched: Watched) -> None:
+def test_pins_stay_stable_after_the_partition_is_removed(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica, stable_to=replica.bases[2] + 1)
     assert pins.unconfirmed_ends == {PART: replica.bases[3]}
     shutil.rmtree(watched.directory)
-    assert [one.base for one in stock_of(watched.pins()).stable.closed] == list(replica.bases[:2])
+    assert [item.base for item in stock_of(watched.pins()).stable.closed] == list(replica.bases[:2])
 
 
-def test_the_end_of_a_log_that_a_replica_has_dropped_never_becomes_stable(watched: Watched) -> None:
-    """It was so far behind that it began anew: nobody can tell whether its last records were acknowledged."""
+def test_last_pin_of_a_discarded_log_never_becomes_stable(watched: Watched) -> None:
+    """The replica lagged so far that it restarted its log, so its last records may be unacknowledged."""
     pins, replica = watched.pins(), watched.look()
     bases = replica.bases
     pins.pin(replace(replica, bases=bases[:3]), stable_to=bases[1])
@@ -219,7 +219,7 @@ def test_the_end_of_a_log_that_a_replica_has_dropped_never_becomes_stable(watche
     assert bases_of(pins) == list(bases[:2])
 
 
-def test_the_empty_segment_with_which_a_new_replica_began_stands_for_no_offsets(watched: Watched) -> None:
+def test_empty_initial_segment_of_a_new_replica_is_not_pinned(watched: Watched) -> None:
     bases = watched.look().bases
     watched.delete(*bases[:2])
     (watched.directory / f"{log_file(0)}.deleted").touch()
@@ -228,7 +228,7 @@ def test_the_empty_segment_with_which_a_new_replica_began_stands_for_no_offsets(
     assert bases_of(pins) == list(bases[2:-1])
 
 
-def test_stable_pins_stay_where_a_move_has_made_one_active_segment_of_them(watched: Watched) -> None:
+def test_stable_pins_survive_a_move_that_merges_them_into_the_active_segment(watched: Watched) -> None:
     pins, replica, other = watched.pins(), watched.look(), watched.root / "other"
     pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
     pins.pin(replica, stable_to=replica.bases[-1])
@@ -238,14 +238,14 @@ def test_stable_pins_stay_where_a_move_has_made_one_active_segment_of_them(watch
     assert stock_of(pins).stable.closed == before
 
 
-def test_a_segment_that_was_once_compacted_reaches_to_the_next_one(watched: Watched) -> None:
+def test_compacted_segment_extends_to_the_next_one(watched: Watched) -> None:
     bases = watched.look().bases
     watched.delete(bases[1])
     watched.pins().pin(watched.look(), stable_to=bases[-1])
     assert stock_of(watched.pins()).stable.spans[0] == (bases[0], bases[2])
 
 
-def test_stable_pins_go_when_an_election_has_dropped_their_records(watched: Watched) -> None:
+def test_stable_pins_are_removed_if_an_election_discarded_their_records(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica, stable_to=replica.bases[-1])
     (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {replica.bases[2]}\n")
@@ -253,16 +253,16 @@ def test_stable_pins_go_when_an_election_has_dropped_their_records(watched: Watc
     assert bases_of(pins) == list(replica.bases[:2])
 
 
-def test_a_pin_inside_which_the_replica_began_anew_keeps_what_the_election_has_left(watched: Watched) -> None:
+def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: Watched) -> None:
     pins, replica = watched.pins(), watched.look()
     pins.pin(replica, stable_to=replica.bases[-1])
-    torn = replica.bases[1]
-    (whole,) = contents(replica.directory, torn)
-    position, first_dead = list(iter_batches(whole))[2]
+    diverged = replica.bases[1]
+    (whole,) = contents(replica.directory, diverged)
+    position, first_discarded = list(iter_batches(whole))[2]
     watched.delete(*replica.bases)
-    (watched.directory / log_file(first_dead.base_offset)).touch()
-    (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {first_dead.base_offset}\n")
+    (watched.directory / log_file(first_discarded.base_offset)).touch()
+    (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {first_discarded.base_offset}\n")
     pins.pin(watched.look())
-    for stock in (stock_of(pins), stock_of(watched.pins())):
-        assert stock.stable.spans == [(0, torn), (torn, first_dead.base_offset)]
-        assert contents(stock.directory, torn) == [whole[:position]]
+    for pinned in (stock_of(pins), stock_of(watched.pins())):
+        assert pinned.stable.spans == [(0, diverged), (diverged, first_discarded.base_offset)]
+        assert contents(pinned.directory, diverged) == [whole[:position]]

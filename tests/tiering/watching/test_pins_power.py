@@ -1,4 +1,4 @@
-"""The power goes at every step of pinning and of letting go."""
+"""Power failures at every step of pinning and unpinning."""
 
 import itertools
 import shutil
@@ -14,21 +14,21 @@ from tierd.storage.format.file_names import Suffix, log_file, segment_file
 from tierd.tiering.watch.pin_store import PinStore
 from tierd.tiering.watch.replicas import Replica
 
-CHANCES = (None, Random(1), Random(2))
+RNGS = (None, Random(1), Random(2))
 
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    made = Watched(tmp_path_factory.mktemp("broker"))
-    made.write(40)
-    return made.root
+    created = Watched(tmp_path_factory.mktemp("broker"))
+    created.write(40)
+    return created.root
 
 
-def cut_everywhere(broker: Path, tmp_path: Path, work: Callable[[PinStore, Replica], None]) -> list[Watched]:
-    """What is there after a power cut at each step of *work*, the last one behind its end."""
+def fail_at_every_step(broker: Path, tmp_path: Path, work: Callable[[PinStore, Replica], None]) -> list[Watched]:
+    """Return the state after a power failure at each step of *work*, and after its end."""
     found: list[Watched] = []
     for dies_at in itertools.count(1):
-        for i, chance in enumerate(CHANCES):
+        for i, rng in enumerate(RNGS):
             root = tmp_path / f"{dies_at}-{i}" / "here"
             shutil.copytree(broker, root)
             watched = Watched(root)
@@ -41,15 +41,15 @@ def cut_everywhere(broker: Path, tmp_path: Path, work: Callable[[PinStore, Repli
                 ended = True
             except PowerCut:
                 ended = False
-            disk.lose_unsynced(chance)
+            disk.lose_unsynced(rng)
             found.append(watched)
         if ended:
             return found
     raise AssertionError
 
 
-def test_pinned_is_pinned(broker: Path, tmp_path: Path) -> None:
-    """Kafka deletes as soon as `pin` has returned; after a cut before that, the next start pins what is missing."""
+def test_pins_survive_a_power_failure_at_any_step(broker: Path, tmp_path: Path) -> None:
+    """Kafka deletes the files as soon as `pin` returns. After an earlier failure, the next run pins the rest."""
 
     def work(pins: PinStore, replica: Replica) -> None:
         pins.pin(replica)
@@ -61,17 +61,19 @@ def test_pinned_is_pinned(broker: Path, tmp_path: Path) -> None:
     before = Watched(broker).look()
     contents = {base: (before.directory / log_file(base)).read_bytes() for base in before.bases[:-1]}
     assert len(contents) > 1
-    for watched in cut_everywhere(broker, tmp_path, work):
+    for watched in fail_at_every_step(broker, tmp_path, work):
         pins = watched.pins()
         pins.pin(watched.look())
-        stock = stock_of(pins)
-        assert {one.base: (stock.directory / log_file(one.base)).read_bytes() for one in stock.closed} == contents
-        assert [one.next_base for one in stock.closed] == list(before.bases[1:])
+        pinned = stock_of(pins)
+        assert {
+            segment.base: (pinned.directory / log_file(segment.base)).read_bytes() for segment in pinned.closed
+        } == contents
+        assert [segment.next_base for segment in pinned.closed] == list(before.bases[1:])
         assert not list(watched.pin_dir.rglob("*.tmp"))
 
 
-def test_let_go_is_let_go(broker: Path, tmp_path: Path) -> None:
-    """What comes back after a cut is whole, and goes the next time."""
+def test_unpinning_completes_after_a_power_failure_at_any_step(broker: Path, tmp_path: Path) -> None:
+    """Pins that reappear after the failure are complete, and the next call removes them."""
 
     def work(pins: PinStore, replica: Replica) -> None:
         pins.unpin(replica.id, [(0, replica.bases[-1])])
@@ -79,11 +81,14 @@ def test_let_go_is_let_go(broker: Path, tmp_path: Path) -> None:
     pinned = tmp_path / "pinned"
     shutil.copytree(broker, pinned)
     Watched(pinned).pins().pin(Watched(pinned).look())
-    for watched in cut_everywhere(pinned, tmp_path, work):
+    for watched in fail_at_every_step(pinned, tmp_path, work):
         pins, replica = watched.pins(), watched.look()
         if pins.parts:
-            stock = stock_of(pins)
-            assert {one.base for one in stock.closed} <= set(replica.bases[:-1])
-            assert all((stock.directory / log_file(one.base)).stat().st_size == one.size_bytes for one in stock.closed)
+            pinned = stock_of(pins)
+            assert {segment.base for segment in pinned.closed} <= set(replica.bases[:-1])
+            assert all(
+                (pinned.directory / log_file(segment.base)).stat().st_size == segment.size_bytes
+                for segment in pinned.closed
+            )
         work(pins, replica)
         assert list(watched.pin_dir.iterdir()) == []

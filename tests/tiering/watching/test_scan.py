@@ -1,4 +1,4 @@
-"""What is seen of a broker's log directories while its files and directories come, change and go."""
+"""Scans of a broker's log directories while files and directories are created, renamed and deleted."""
 
 import os
 from pathlib import Path
@@ -13,7 +13,7 @@ ONE, OTHER = Uuid(b"1" * 16), Uuid(b"2" * 16)
 
 
 class Broker:
-    """A log directory, changed as Kafka changes it; each look is long after the last change."""
+    """Log directories that are modified as Kafka would. By default, each scan is long after the last change."""
 
     def __init__(self, root: Path) -> None:
         self.dirs = [root / "a", root / "b"]
@@ -37,7 +37,7 @@ class Broker:
                 (path / f"{base:020d}{suffix}{mark}").touch()
 
     def delete(self, path: Path, *bases: int) -> None:
-        """As its retention does."""
+        """Rename the files as Kafka's retention does."""
         for base in bases:
             for suffix in (".log", ".index", ".timeindex"):
                 file = path / f"{base:020d}{suffix}"
@@ -56,10 +56,10 @@ def broker(tmp_path: Path) -> Broker:
 
 
 def bases(replicas: Replicas) -> dict[str, tuple[int, ...]]:
-    return {str(one.name): one.bases for one in replicas.by_id.values()}
+    return {str(item.name): item.bases for item in replicas.by_id.values()}
 
 
-def test_only_partitions_that_are_served_are_seen(broker: Broker) -> None:
+def test_only_active_partitions_with_segments_are_found(broker: Broker) -> None:
     broker.partition("orders-0", 0, 100)
     broker.partition("my-topic.x-11", 7, log_dir=1)
     broker.partition("orders-1.0123456789abcdef0123456789abcdef-delete", 0)
@@ -80,21 +80,21 @@ def test_only_partitions_that_are_served_are_seen(broker: Broker) -> None:
     assert not found.failed
 
 
-def test_only_what_has_changed_is_listed_again(broker: Broker) -> None:
+def test_only_changed_directories_are_listed_again(broker: Broker) -> None:
     orders, clicks = broker.partition("orders-0", 0), broker.partition("clicks-0", 0, id=OTHER)
     broker.look()
     first = broker.last.seen[broker.dirs[0]]
     assert broker.look().changed == ()
     broker.segments(orders, 50)
-    assert [one.bases for one in broker.look().changed] == [(0, 50)]
+    assert [item.bases for item in broker.look().changed] == [(0, 50)]
     second = broker.last.seen[broker.dirs[0]]
     assert [path for path in first if second[path] is not first[path]] == [str(orders)]
     (clicks / "leader-epoch-checkpoint").touch()
     assert broker.look().changed == ()
 
 
-def test_a_change_right_after_a_look_is_not_missed(broker: Broker) -> None:
-    """Its mtime may be the one that was seen."""
+def test_change_directly_after_a_scan_is_detected(broker: Broker) -> None:
+    """The directory may have the same mtime as at the scan."""
     path = broker.partition("orders-0", 0)
     broker.later_ms = 1000
     broker.look()
@@ -104,53 +104,53 @@ def test_a_change_right_after_a_look_is_not_missed(broker: Broker) -> None:
     assert bases(broker.look()) == {"orders-0": (0, 50)}
 
 
-def test_what_retention_renames_is_still_there_for_a_minute(broker: Broker) -> None:
+def test_segments_renamed_by_retention_are_reported_as_expired(broker: Broker) -> None:
     path = broker.partition("orders-0", 0, 100, 200, 300)
     broker.delete(path, 0, 100)
-    broker.segments(path, 200, 250, mark=".deleted")  # compaction leaves such ones
+    broker.segments(path, 200, 250, mark=".deleted")  # left by compaction
     (replica,) = broker.look().by_id.values()
     assert (replica.bases, replica.expired) == ((200, 300), (0, 100))
 
 
-def test_a_topic_deleted_and_made_again(broker: Broker) -> None:
+def test_recreated_topic_is_a_removal_and_an_addition(broker: Broker) -> None:
     path = broker.partition("orders-0", 0, 100)
     (old,) = broker.look().by_id.values()
     path.rename(f"{path}.0123456789abcdef0123456789abcdef-delete")
     broker.partition("orders-0", 0, id=OTHER)
     found = broker.look()
     assert found.gone == (old,)
-    assert [one.id.topic_id for one in found.changed] == [OTHER]
+    assert [item.id.topic_id for item in found.changed] == [OTHER]
 
 
-def test_moved_to_another_log_directory(broker: Broker) -> None:
+def test_move_to_another_log_directory_is_a_change(broker: Broker) -> None:
     path = broker.partition("orders-0", 0, 100)
     broker.look()
     path.rename(f"{path}.0123456789abcdef0123456789abcdef-delete")
     broker.partition("orders-0", 0, 100, log_dir=1)
     found = broker.look()
     assert found.gone == ()
-    assert [one.directory.parent for one in found.changed] == [broker.dirs[1]]
+    assert [item.directory.parent for item in found.changed] == [broker.dirs[1]]
 
 
-def test_a_log_directory_that_is_away_has_lost_nothing(broker: Broker) -> None:
+def test_unavailable_log_directory_keeps_its_replicas(broker: Broker) -> None:
     broker.partition("orders-0", 0)
     broker.partition("clicks-0", 0, id=OTHER, log_dir=1)
     before = broker.look()
-    there = broker.dirs[1]
-    away = there.rename(there.with_name("away"))
-    for left in (lambda: None, there.mkdir):  # a mount point stays as an empty directory
+    log_dir = broker.dirs[1]
+    moved = log_dir.rename(log_dir.with_name("away"))
+    for left in (lambda: None, log_dir.mkdir):  # a mount point stays as an empty directory
         left()
         found = broker.look()
-        assert "not mounted" in found.failed[there]
+        assert "not mounted" in found.failed[log_dir]
         assert found.by_id == before.by_id
         assert (found.changed, found.gone) == ((), ())
-    there.rmdir()
-    away.rename(there)
+    log_dir.rmdir()
+    moved.rename(log_dir)
     found = broker.look()
     assert (found.failed, found.changed, found.gone) == ({}, (), ())
 
 
-def test_a_partition_that_cannot_be_read_stays_as_it_was(broker: Broker) -> None:
+def test_unreadable_partition_keeps_its_last_state(broker: Broker) -> None:
     path = broker.partition("orders-0", 0)
     before = broker.look()
     (path / "partition.metadata").write_bytes(b"version: 7")

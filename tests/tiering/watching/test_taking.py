@@ -1,4 +1,4 @@
-"""What a broker that has begun to lead a partition finds in the bucket, and what of it counts."""
+"""Taking over a partition as its new leader: which remote segments remain authoritative."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,24 +22,24 @@ from tierd.tiering.watch.leader_takeover import LeaderTakeover, TakeoverResult
 NAME = TopicPartition("orders", 0)
 
 
-class Led:
-    """A partition whose records lie in a bucket, and the tierd of its new leader."""
+class NewLeader:
+    """A partition with records in a bucket, and the tierd of its new leader."""
 
     def __init__(self, root: Path) -> None:
         self.store = MemoryStore(FakeClock())
         self.bucket = Bucket(self.store, KEYS, "memory:")
-        self.made = MadePartition(NAME.topic)
+        self.source = MadePartition(NAME.topic)
         for at in range(10):
-            self.made.data(1000 + at)
-        self.part = PartitionId(self.made.topic_id, 0)
+            self.source.data(1000 + at)
+        self.part = PartitionId(self.source.topic_id, 0)
         self.catalog = Catalog.open(root / "copies.sqlite")
         self.taking = LeaderTakeover(self.bucket, self.catalog, lambda: 5_000, keep_ms=1_000)
 
     def take(self, epoch: int, *epochs: tuple[int, int]) -> TakeoverResult:
-        return self.taking.load(NAME, self.part, epoch, [EpochStart(*one) for one in epochs])
+        return self.taking.load(NAME, self.part, epoch, [EpochStart(*entry) for entry in epochs])
 
     def again(self, taken: TakeoverResult, *epochs: tuple[int, int]) -> TakeoverResult:
-        return self.taking.reload(NAME, self.part, taken, [EpochStart(*one) for one in epochs])
+        return self.taking.reload(NAME, self.part, taken, [EpochStart(*entry) for entry in epochs])
 
     def write_head(self, epoch: int, node: int, copied_to: int | None = None) -> Head:
         rows = self.catalog.segments(self.part, CopyState.COPY_FINISHED)
@@ -71,67 +71,67 @@ class Led:
 
 
 @pytest.fixture
-def led(tmp_path: Path) -> Iterator[Led]:
-    made = Led(tmp_path)
-    yield made
-    made.catalog.close()
+def leader(tmp_path: Path) -> Iterator[NewLeader]:
+    created = NewLeader(tmp_path)
+    yield created
+    created.catalog.close()
 
 
-def test_a_partition_that_the_bucket_does_not_know_begins_with_nothing(led: Led) -> None:
-    taken = led.take(4, (4, 0))
-    assert (taken.head, taken.diverged, led.copied_to) == (None, None, None)
+def test_partition_that_is_not_in_the_bucket_starts_empty(leader: NewLeader) -> None:
+    taken = leader.take(4, (4, 0))
+    assert (taken.head, taken.diverged, leader.copied_to) == (None, None, None)
 
 
-def test_the_new_leader_goes_on_where_the_copies_end(led: Led) -> None:
-    led.made.copied(led.store, (0, 4), (4, 7))
-    assert led.take(5, (EPOCH, 0), (5, 9)).diverged is None
-    assert (led.ranges, led.copied_to) == ([(0, 4), (4, 7)], 7)
+def test_new_leader_continues_at_the_remote_end(leader: NewLeader) -> None:
+    leader.source.copied(leader.store, (0, 4), (4, 7))
+    assert leader.take(5, (EPOCH, 0), (5, 9)).diverged is None
+    assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
 
 
-def test_what_the_leader_before_commits_at_the_last_moment_counts(led: Led) -> None:
-    led.made.copied(led.store, (0, 4))
-    taken = led.take(5, (EPOCH, 0), (5, 9))
-    led.made.copied(led.store, (4, 7))
-    led.write_head(5, node=2)
-    assert led.again(taken, (EPOCH, 0), (5, 9)).diverged is None
-    assert (led.ranges, led.copied_to) == ([(0, 4), (4, 7)], 7)
+def test_late_commit_of_the_previous_leader_is_loaded(leader: NewLeader) -> None:
+    leader.source.copied(leader.store, (0, 4))
+    taken = leader.take(5, (EPOCH, 0), (5, 9))
+    leader.source.copied(leader.store, (4, 7))
+    leader.write_head(5, node=2)
+    assert leader.again(taken, (EPOCH, 0), (5, 9)).diverged is None
+    assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
 
 
-def test_a_leader_of_yesterday_takes_nothing(led: Led) -> None:
-    led.write_head(7, node=2)
+def test_stale_leader_is_fenced(leader: NewLeader) -> None:
+    leader.write_head(7, node=2)
     with pytest.raises(ClaimLost, match="broker 2 leads the partition in epoch 7"):
-        led.take(6, (6, 0))
+        leader.take(6, (6, 0))
 
 
-def test_records_that_an_unclean_election_dropped_do_not_count(led: Led) -> None:
-    """The new leader had offsets below 7 only: what the bucket has behind is of a history that is no more."""
-    led.made.copied(led.store, (0, 4), (4, 7), (7, 10))
-    taken = led.take(5, (EPOCH, 0), (5, 7))
+def test_segments_discarded_by_an_unclean_election_are_dropped(leader: NewLeader) -> None:
+    """The new leader had only the offsets below 7, so the later remote records are of a discarded history."""
+    leader.source.copied(leader.store, (0, 4), (4, 7), (7, 10))
+    taken = leader.take(5, (EPOCH, 0), (5, 7))
     assert taken.diverged is None
-    assert (led.ranges, led.copied_to) == ([(0, 4), (4, 7)], 7)
-    led.write_head(5, node=2)
-    led.again(taken, (EPOCH, 0), (5, 7))
-    assert (led.ranges, led.copied_to) == ([(0, 4), (4, 7)], 7)
+    assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
+    leader.write_head(5, node=2)
+    leader.again(taken, (EPOCH, 0), (5, 7))
+    assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
 
 
-def test_a_segment_that_is_half_of_a_dropped_history_gives_its_good_half(led: Led) -> None:
-    led.made.copied(led.store, (0, 4), (4, 10))
-    led.take(4, (EPOCH, 0))
-    led.write_head(4, node=1)  # names both
-    taken = led.take(5, (EPOCH, 0), (5, 7))
+def test_partly_diverged_segment_is_reported_with_its_valid_prefix(leader: NewLeader) -> None:
+    leader.source.copied(leader.store, (0, 4), (4, 10))
+    leader.take(4, (EPOCH, 0))
+    leader.write_head(4, node=1)  # the head lists both segments
+    taken = leader.take(5, (EPOCH, 0), (5, 7))
     assert taken.diverged is not None
     assert (taken.diverged.segment.base, taken.diverged.stop) == (4, 7)
-    assert (led.ranges, led.copied_to) == ([(0, 4)], 4)
-    led.write_head(5, node=2)
-    assert led.again(taken, (EPOCH, 0), (5, 7)).diverged == taken.diverged
-    assert (led.ranges, led.copied_to) == ([(0, 4)], 4)
+    assert (leader.ranges, leader.copied_to) == ([(0, 4)], 4)
+    leader.write_head(5, node=2)
+    assert leader.again(taken, (EPOCH, 0), (5, 7)).diverged == taken.diverged
+    assert (leader.ranges, leader.copied_to) == ([(0, 4)], 4)
 
 
-def test_taking_again_after_a_crash_comes_to_the_same(led: Led) -> None:
-    led.made.copied(led.store, (0, 4), (4, 10))
-    led.take(4, (EPOCH, 0))
-    led.write_head(4, node=1)
-    led.take(5, (EPOCH, 0), (5, 7))
-    led.write_head(5, node=2)
-    led.take(5, (EPOCH, 0), (5, 7))
-    assert (led.ranges, led.copied_to) == ([(0, 4)], 4)
+def test_repeated_takeover_after_a_crash_has_the_same_result(leader: NewLeader) -> None:
+    leader.source.copied(leader.store, (0, 4), (4, 10))
+    leader.take(4, (EPOCH, 0))
+    leader.write_head(4, node=1)
+    leader.take(5, (EPOCH, 0), (5, 7))
+    leader.write_head(5, node=2)
+    leader.take(5, (EPOCH, 0), (5, 7))
+    assert (leader.ranges, leader.copied_to) == ([(0, 4)], 4)

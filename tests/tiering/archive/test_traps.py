@@ -40,4 +40,4 @@ def test_expiration_rule_is_logged_once_and_writer_only_warnings_are_not(
     catalog.close()
     plain.close()
     (line,) = [record.getMessage() for record in caplog.records if record.name.startswith("tierd")]
-    assert line.startswith("bucket: lifecycle rule 'old' (prefix 'p/') deletes objects of this archive")
+    assert line.startswith("bucket: lifecycle rule 'old' (prefix 'p/') expires objects of this archive")

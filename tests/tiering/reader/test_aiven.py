@@ -148,7 +148,7 @@ def test_read_without_the_encryption_key_names_the_key(
     assert {segment.key_id for segment in rows.segments} == {"key1"}
     with pytest.raises(KeyMissing, match="key 'key1'"):
         run(lambda: first_bytes(store, rows, tmp_path, NO_KEYS))
-    assert "is encrypted under key 'key1'" in caplog.text
+    assert "is encrypted with key 'key1'" in caplog.text
 
 
 @pytest.mark.parametrize("variant", TRANSFORMED)

@@ -44,13 +44,13 @@ def segment(number: int, base: int, next_base: int, *epochs: tuple[int, int], si
 def listed(entry: HeadEntry, *missing: ObjectKind, named: bool = True) -> SegmentToVerify:
     name = SegmentName("t", PART.topic_id, 0, entry.base, entry.segment_id)
     stem = KEYS.stem(name)
-    there = {
+    objects = {
         kind: ObjectInfo(key=stem + kind, size=10, etag="e", modified_ms=0)
         for kind in ObjectKind
         if kind not in missing and entry.size_bytes
     }
     row = row_from_head(KEYS, name, entry)
-    return SegmentToVerify(name=name, stem=stem, row=row, objects=there, entry=entry if named else None)
+    return SegmentToVerify(name=name, stem=stem, row=row, objects=objects, entry=entry if named else None)
 
 
 def head(*entries: HeadEntry, log_start: int = 0, copied_to: int | None = None, gaps: tuple[Gap, ...] = ()) -> Head:

@@ -14,7 +14,7 @@ LONG_WAIT_S = 600
 def test_new_segment_or_partition_ends_the_wait(tmp_path: Path) -> None:
     async def main() -> None:
         (tmp_path / "orders-0").mkdir()
-        trigger = InotifyTrigger([tmp_path], gather_s=0)
+        trigger = InotifyTrigger([tmp_path], debounce_s=0)
         await trigger.start()
         try:
             (tmp_path / "orders-0" / "00000000000000000007.log").touch()
@@ -33,7 +33,7 @@ def test_writes_and_renames_do_not_end_the_wait(tmp_path: Path) -> None:
     async def main() -> None:
         log = tmp_path / "00000000000000000007.log"
         log.touch()
-        trigger = InotifyTrigger([tmp_path], gather_s=0)
+        trigger = InotifyTrigger([tmp_path], debounce_s=0)
         await trigger.start()
         try:
             log.write_bytes(b"x")
@@ -47,7 +47,7 @@ def test_writes_and_renames_do_not_end_the_wait(tmp_path: Path) -> None:
 
 def test_directory_that_cannot_be_watched_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        trigger = InotifyTrigger([tmp_path / "away", tmp_path], gather_s=0)
+        trigger = InotifyTrigger([tmp_path / "away", tmp_path], debounce_s=0)
         await trigger.start()
         try:
             assert not await trigger.wait(0.01)

@@ -9,7 +9,6 @@ from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.segment.manifest import Manifest, parse_manifest
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
@@ -60,7 +59,7 @@ class ExportedPartition:
         return 2 * len(self.segments) + self.released
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class DeletedPartition:
     part: PartitionId
     topic: str
@@ -86,9 +85,8 @@ class ExportPlan:
 
     @property
     def records(self) -> int:
-        return sum(partition.records for partition in self.partitions) + sum(
-            len(partition.states) for partition in self.deleted
-        )
+        deletions = sum(len(partition.states) for partition in self.deleted)
+        return deletions + sum(partition.records for partition in self.partitions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,9 +109,7 @@ def plan_export(inventory: BucketInventory, wanted: Sequence[str]) -> ExportPlan
     found = {name: topic for name, topic in found.items() if name not in LOCAL_ONLY_TOPICS}
     for name in wanted:
         if name not in found:
-            raise UsageError(
-                f"{inventory.bucket.url} has no topic {name!r}, or it is an internal topic that Kafka does not tier"
-            )
+            raise UsageError(f"{inventory.bucket.url} has no topic {name!r} that Kafka can tier")
     partitions = [
         ExportedPartition(
             part=PartitionId(topic.topic_id, number),
@@ -136,19 +132,11 @@ def _segments(inventory: BucketInventory, part: PartitionId) -> tuple[RemoteSegm
 
 
 def _deleted(inventory: BucketInventory) -> Iterator[DeletedPartition]:
-    for file in sorted(
-        (tombstone for tombstone in inventory.deleted if tombstone.topic not in LOCAL_ONLY_TOPICS), key=_order
-    ):
+    tombstones = [file for file in inventory.deleted if file.topic not in LOCAL_ONLY_TOPICS]
+    for file in sorted(tombstones, key=lambda file: (file.topic, str(file.topic_id))):
         for number in range(file.partitions):
             part = PartitionId(file.topic_id, number)
-            has_objects = part in inventory.deleted_with_objects
-            yield DeletedPartition(
-                part=part, topic=file.topic, deleted_ms=file.deleted_ms or 0, has_objects=has_objects
-            )
-
-
-def _order(file: TopicFile) -> tuple[str, str]:
-    return file.topic, str(file.topic_id)
+            yield DeletedPartition(part, file.topic, file.deleted_ms or 0, part in inventory.deleted_with_objects)
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,10 +177,8 @@ def encode_values(
                 progress(done)
     for deleted in export.deleted:
         out = values[metadata_partition(deleted.part, partitions)]
-        out += (
-            partition_deleted(deleted.topic, deleted.part, state, node_id, deleted.deleted_ms)
-            for state in deleted.states
-        )
+        for state in deleted.states:
+            out.append(partition_deleted(deleted.topic, deleted.part, state, node_id, deleted.deleted_ms))
     return ExportedValues(values, tuple(unreadable))
 
 

@@ -56,7 +56,6 @@ def _plan(partition: SourcePartition, archived: ArchivedLog, disk: Disk, report:
     report.replaced += sum(upload.replaces is not None for upload in uploads)
     for upload in plan.uploads:
         if not upload.is_certain:
-            reason = (
-                f"offsets {upload.start} to {upload.stop - 1} would be compared with the bucket, and may be replaced"
-            )
+            offsets = f"offsets {upload.start} to {upload.stop - 1}"
+            reason = f"{offsets} would be compared with the bucket, and may be replaced"
             report.warnings.append(Notice(partition.name, reason))

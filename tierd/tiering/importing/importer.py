@@ -1,6 +1,6 @@
 """Runs an import: a tierer without a broker claims the bucket, and each partition is brought up to date.
 
-The claim, copier, catalog and metadata objects are those of a daemon. The claim names no topic, because an import
+The claim, uploader, catalog and metadata objects are those of a daemon. The claim names no topic, because an import
 appends nothing. A replacement has the range of the segment that it replaces and all of its records, so the archive is
 consistent wherever an import is interrupted.
 """
@@ -74,12 +74,8 @@ class _ImportOwnership(BucketClaimOwnership):
         if row is not None and row.log_start is not None:
             new = replace(new, log_start=row.log_start)
         if plan is not None:
-            lost = (
-                span
-                for start, stop in merge_spans((*new.lost, *plan.lost))
-                for span in uncovered(plan.intact, start, stop)
-            )
-            new = replace(new, lost=tuple(lost))
+            spans = merge_spans((*new.lost, *plan.lost))
+            new = replace(new, lost=tuple(lost for span in spans for lost in uncovered(plan.intact, *span)))
         return new
 
 
@@ -115,11 +111,11 @@ class _Importer:
         self._tierer = tierer
         assert isinstance(tierer.context.ownership, _ImportOwnership)
         self._ownership = tierer.context.ownership
-        self._state = tierer.context
+        self._context = tierer.context
         self._catalog = tierer.context.catalog
         self._disk = disk
-        self._staging = self._state.options.state_dir / _STAGING
-        self._threads = ThreadPoolExecutor(self._state.options.remote.copy_threads, "import")
+        self._staging = self._context.options.state_dir / _STAGING
+        self._threads = ThreadPoolExecutor(self._context.options.remote.copy_threads, "import")
         self._pending: dict[PartitionId, list[Upload]] = {}
         self._fatal_error: str | None = None
         """Set when the bucket is unreachable or lost, so that the remaining partitions do not wait for it too."""
@@ -140,7 +136,7 @@ class _Importer:
         shutil.rmtree(self._staging, ignore_errors=True)
         self._staging.mkdir()
         await self._claim(topics, identity)
-        if (refused := result_if_unclaimed(self._state.claim)) is not None:
+        if (refused := result_if_unclaimed(self._context.claim)) is not None:
             detail = self._fatal_error or refused.detail
             self.report.fail(refused.outcome, detail)
             self.report.errors += (Notice(p.name, f"not imported: {detail}") for t in topics for p in t.partitions)
@@ -156,16 +152,16 @@ class _Importer:
             for partition, part in queue:
                 await self._guarded([partition], partial(self._import_partition, partition, part))
 
-        await asyncio.gather(*(work() for _ in range(self._state.options.remote.copy_threads)))
+        await asyncio.gather(*(work() for _ in range(self._context.options.remote.copy_threads)))
         if await self._publish():
             await self._delete_superseded()
 
     async def _claim(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
         """The tierer gets views without segments: it compares leader epochs with the archive, but copies nothing."""
-        views = []
+        views: list[PartitionView] = []
         for topic in topics:
             try:
-                resolve = partial(topic.resolve_id, self._state.bucket, self._state.clock.now_ms(), dry_run=True)
+                resolve = partial(topic.resolve_id, self._context.bucket, self._context.clock.now_ms(), dry_run=True)
                 topic_id = (await self._retried(resolve)).topic_id
             except (CorruptFile, OSError):
                 continue  # reported when the topic is registered
@@ -173,9 +169,7 @@ class _Importer:
                 self._fatal_error = str(error)
                 self.report.fail(outcome_of(error), str(error))
                 return
-            views += [
-                _view(partition, PartitionId(topic_id, partition.name.partition)) for partition in topic.partitions
-            ]
+            views += (_view(source, PartitionId(topic_id, source.name.partition)) for source in topic.partitions)
         await self._tierer.open(
             OpenRequest(
                 views=tuple(views),
@@ -198,8 +192,8 @@ class _Importer:
 
     async def _register(self, topic: SourceTopic) -> Uuid:
         """Record the topic's id and topic file. Settings that the bucket already has are kept."""
-        now_ms = self._state.clock.now_ms()
-        resolution = await self._retried(partial(topic.resolve_id, self._state.bucket, now_ms, dry_run=False))
+        now_ms = self._context.clock.now_ms()
+        resolution = await self._retried(partial(topic.resolve_id, self._context.bucket, now_ms, dry_run=False))
         self.report.warnings += topic.new_history_warning(resolution)
         topic_id = resolution.topic_id
         new = TopicState(topic=topic.name, topic_id=topic_id, partitions=0, config={}, created_ms=now_ms, adopted=True)
@@ -215,9 +209,9 @@ class _Importer:
         return topic_id
 
     async def _import_partition(self, partition: SourcePartition, part: PartitionId) -> None:
-        """Start again if a running broker replaces a file, or if the copier finds damage within a segment."""
+        """Start again if a running broker replaces a file, or if the uploader finds damage within a segment."""
         view = _view(partition, part)
-        self._state.views.put(view)
+        self._context.views.put(view)
         self._catalog.ensure_partition(part, partition.name.topic, partition.settings.tierd_delete_delay_ms)
         deep = False
         for attempt in range(1, _ATTEMPTS + 1):
@@ -251,17 +245,17 @@ class _Importer:
         self.report.add_plan(partition.name, log, plan)
 
     def _check_archived(self, part: PartitionId) -> ArchivedLog:
-        archived, bucket = read_archived_log(self._catalog, part), self._state.bucket
+        archived, bucket = read_archived_log(self._catalog, part), self._context.bucket
         return replace(archived, damaged=fetch_faults(bucket.store, bucket.keys, archived.segments))
 
     async def _upload(self, view: PartitionView, upload: Upload, workspace: Workspace) -> None:
-        staged = await self._retried(partial(workspace.stage, upload, self._state.bucket))
+        staged = await self._retried(partial(workspace.stage, upload, self._context.bucket))
         if staged is None:
             return
         directory, segment = staged
         replaced = set() if upload.replaces is None else {upload.replaces.remote.segment_id}
         copy = partial(self._tierer.scheduler.runner.run, replace(view, directory=directory), segment, replaced)
-        self._state.losses.clear(view.id, await self._retried(copy))
+        self._context.losses.clear(view.id, await self._retried(copy))
         self.report.segments += 1
         self.report.size_bytes += segment.size_bytes
         self.report.replaced += len(replaced)
@@ -294,21 +288,19 @@ class _Importer:
             if is_permanent(error) or self._fatal_error or attempt == _ATTEMPTS:
                 break
             await self._back_off(attempt)
-        refused = result_if_unclaimed(self._state.claim)
+        refused = result_if_unclaimed(self._context.claim)
         outcome = outcome_of(error) if refused is None else refused.outcome
         self.report.fail(outcome, f"cannot write a partition head or topic file: {error}")
         return False
 
     async def _delete_superseded(self) -> None:
         """No head refers to these objects, so a failure costs only space. The next import tries again."""
-        state, now_ms = self._state, self._state.now_ms()
+        bucket, refusals, now_ms = self._context.bucket, self._context.refusals, self._context.now_ms()
         rows = remote_deleter.due_deletes(self._catalog, now_ms)
-        delete = partial(
-            remote_deleter.delete_segments, state.bucket, self._catalog, state.refusals, rows, now_ms=now_ms
-        )
+        delete = partial(remote_deleter.delete_segments, bucket, self._catalog, refusals, rows, now_ms=now_ms)
         try:
             failed = len(rows) - await self._blocking(delete)
-            reasons = [failure.error for failure in state.refusals.failures()] if failed else []
+            reasons = [failure.error for failure in refusals.failures()] if failed else []
         except TierdError as error:
             reasons = [str(error)]
         if reasons:
@@ -325,7 +317,7 @@ class _Importer:
             except (TierdError, OSError) as error:
                 reason = str(error)
                 self.report.fail(Outcome.LOST if isinstance(error, ClaimLost) else outcome_of(error), reason)
-                if not await self._state.ownership.verify():
+                if not await self._context.ownership.verify():
                     self._fatal_error = reason
         self.report.errors += (Notice(partition.name, f"not completely imported: {reason}") for partition in partitions)
         return None
@@ -341,7 +333,7 @@ class _Importer:
         return await self._blocking(work)
 
     async def _back_off(self, attempt: int) -> None:
-        options = self._state.options
+        options = self._context.options
         await asyncio.sleep(min(options.retry_ms * attempt, options.remote.retry_max_ms) / 1000)
 
     async def _blocking(self, work: Callable[[], Result]) -> Result:

@@ -69,13 +69,9 @@ def plan_partition(
     if archived.segments and segments:
         _extend_backwards(log.start, segments, archived, plan)
     segments = [segment for segment in segments if segment.next_base > plan.log_start]
-    plan.uploads = sorted(
-        (
-            *_additions(segments, archived, plan.log_start),
-            *_replacements(partition, segments, archived, plan.log_start),
-        ),
-        key=lambda upload: upload.start,
-    )
+    plan.uploads = _additions(segments, archived, plan.log_start)
+    plan.uploads += _replacements(partition, segments, archived, plan.log_start)
+    plan.uploads.sort(key=lambda upload: upload.start)
     plan.intact = [*archived.spans(dense=True), *((segment.base, segment.extent.next_offset) for segment in segments)]
     _report_holes(partition, log, archived, plan)
     return plan
@@ -97,9 +93,7 @@ def _importable(
         return next((segment for segment in dropped if not covers(spans, segment.base, segment.next_base)), None)
 
     if partition.safe_end is not None and (excluded := stop_before(partition.safe_end)):
-        plan.deferred.append(
-            f"offsets from {excluded.base} on are not yet flushed and replicated, according to Kafka's checkpoints"
-        )
+        plan.deferred.append(f"offsets from {excluded.base} on are not yet flushed and replicated")
     if not segments:
         return segments
     # If a transaction is open where records are lost, its outcome is unknown, so none of its records may be archived.

@@ -1,7 +1,4 @@
-"""The partitions that an import reads, and the part of each that may be archived. Blocking; nothing is written.
-
-The topic ids under which an import archives its partitions. Blocking.
-"""
+"""The topics and partitions that an import reads, and the part of each that may be archived. Blocking."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -70,7 +67,7 @@ def find_sources(
 ) -> Sources:
     """List the partitions of the topics that match one of *patterns*, or of all topics.
 
-    Raises StartRefused if active segments are requested without a clean shutdown, Usage if a partition is in two
+    Raises StartRefused if active segments are requested without a clean shutdown, UsageError if a partition is in two
     directories or nothing matches, CorruptFile if a checkpoint that limits the import is damaged, OSError.
     """
 
@@ -83,15 +80,13 @@ def find_sources(
         listing = list_log_directory(log_dir)
         if include_active and not (log_dir / file_names.CLEAN_SHUTDOWN).exists():
             raise StartRefused(
-                f"{log_dir}: cannot import active segments: Kafka was not shut down cleanly ({file_names.CLEAN_SHUTDOWN} is"
-                " missing), so they may still change"
+                f"{log_dir}: cannot import active segments: Kafka was not shut down cleanly "
+                f"({file_names.CLEAN_SHUTDOWN} is missing), so they may still change"
             )
         directories = {name: path for name, path in listing.partitions.items() if wanted(name.topic)}
         for partition in _describe(log_dir, directories, defaults, include_active):
             if (other := found.setdefault(partition.name, partition)) is not partition:
-                raise UsageError(
-                    f"{other.name} is in both {other.directory.parent} and {log_dir}; import one directory at a time"
-                )
+                raise UsageError(f"{other.name} is in {other.directory.parent} and in {log_dir}: import one at a time")
         ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
     if not found:
         raise UsageError(f"{', '.join(map(str, log_dirs))}: there is no partition to import")

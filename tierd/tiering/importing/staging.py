@@ -1,6 +1,6 @@
-"""Prepares the files that the copier reads for one upload of an import. Blocking.
+"""Prepares the files that the uploader reads for one upload of an import. Blocking.
 
-The copier needs a complete segment under its plain name. A source segment that is used as it is gets symbolic links;
+The uploader needs a complete segment under its plain name. A source segment that is used as it is gets symbolic links;
 anything else is written to a temporary file. Nothing here has to survive a crash.
 """
 
@@ -123,7 +123,7 @@ class Workspace:
         )
 
     def _write_sidecars(self, upload: Upload, aborted: Iterable[AbortedEntry]) -> None:
-        """The copier builds the offset and time indexes, and adds aborted transactions that the index lacks."""
+        """The uploader builds the offset and time indexes, and adds aborted transactions that the index lacks."""
         start, stop, staged = upload.start, upload.stop, self._staged
         by_marker = {entry.marker_offset: entry for entry in aborted if start <= entry.marker_offset < stop}
         if by_marker:
@@ -133,9 +133,8 @@ class Workspace:
             self._disk.write_new(staged / file_names.snapshot_file(start), self._snapshot(start))
         archived = self._fetched / file_names.snapshot_file(stop)
         keep = upload.merge and upload.sources[-1].next_base < stop and archived.exists()
-        self._disk.write_new(
-            staged / file_names.snapshot_file(stop), archived.read_bytes() if keep else self._snapshot(stop)
-        )
+        snapshot = archived.read_bytes() if keep else self._snapshot(stop)
+        self._disk.write_new(staged / file_names.snapshot_file(stop), snapshot)
         self._link_epochs(staged)
 
     def _snapshot(self, offset: int) -> bytes:
@@ -211,16 +210,16 @@ def _merge(archived: Path, upload: Upload) -> list[ByteRange] | None:
     merged: list[ByteRange] = []
     gained = False
     while chosen := old or new:
-        if old is None or new is None:
-            overlap = False
-        elif (
-            overlap := old.header.base_offset < new.header.next_offset
-            and new.header.base_offset < old.header.next_offset
-        ):
-            _require_same_batch(old.header, new)
-            chosen = new if new.header.count > old.header.count else old
-        elif new.header.base_offset < old.header.base_offset:
-            chosen = new
+        overlap = False
+        if old is not None and new is not None:
+            overlap = (
+                old.header.base_offset < new.header.next_offset and new.header.base_offset < old.header.next_offset
+            )
+            if overlap:
+                _require_same_batch(old.header, new)
+                chosen = new if new.header.count > old.header.count else old
+            elif new.header.base_offset < old.header.base_offset:
+                chosen = new
         gained |= chosen is new
         if merged and (merged[-1].path, merged[-1].stop) == chosen.location[:2]:
             merged[-1] = merged[-1]._replace(stop=chosen.location.stop)

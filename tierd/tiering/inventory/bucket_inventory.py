@@ -1,9 +1,4 @@
-"""Assigns unique names to the topics in a bucket, where several topic ids may share one name. No I/O.
-
-Scans a whole bucket without writing to it: archive id, claims, topic files, heads and segments. Blocking.
-
-Objects that have not changed since the previous scan are not read again.
-"""
+"""Scans a bucket read-only for its topics, claims, heads and segments. Blocking. Unchanged objects are read once."""
 
 import logging
 from collections import defaultdict
@@ -96,12 +91,10 @@ class BucketInventory:
     _changes: InventoryChanges = field(default_factory=InventoryChanges)
 
     def __post_init__(self) -> None:
-        store = self.bucket.store
+        store, keys = self.bucket.store, self.bucket.keys
         self._claims = DocumentCache(lambda key: CLAIM.get(store, key)[0])
         self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
-        self._heads = DocumentCache(
-            lambda key: load_head(store, self.bucket.keys, key, before=self._heads.last(key))[0]
-        )
+        self._heads = DocumentCache(lambda key: load_head(store, keys, key, before=self._heads.last(key))[0])
 
     def take_changes(self) -> InventoryChanges:
         """Return and reset the accumulated changes. Do not call this during a scan."""
@@ -125,18 +118,15 @@ class BucketInventory:
             if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
         }
         unchanged = self._unchanged(by_head) if by_heads else {}
-        by_part = self._segments(
-            [head for part, head in by_head.items() if part not in unchanged] if unchanged else None
-        )
+        changed = [head for part, head in by_head.items() if part not in unchanged]
+        by_part = self._segments(changed if unchanged else None)
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         self.deleted = tuple(file for file in own if file.deleted_ms is not None)
         deleted_ids = {file.topic_id for file in self.deleted}
         self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
         topics = _topics(own, by_head.values(), by_part)
         if not topics and self.catalog.partitions():
-            raise RemoteUnavailable(
-                f"{self.bucket.url} no longer contains any topic; check that the storage is mounted"
-            )
+            raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         parts = [(part, by_part.get(part, []), by_head.get(part)) for part in {*by_part, *by_head} - unchanged.keys()]
         alive = [item for item in parts if item[0].topic_id in topics]
         scanned = dict(self._map_in_threads(lambda item: (item[0], self._scan_partition(*item, claims)), alive))
@@ -169,9 +159,7 @@ class BucketInventory:
     def error(self) -> str | None:
         """A description of what the last scan could not read, or None."""
         if missing := sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids):
-            return (
-                f"cannot read segments encrypted with {', '.join(missing)}: add the keys to remote.encryption.key.files"
-            )
+            return f"cannot read segments encrypted with {', '.join(missing)}; check remote.encryption.key.files"
         if keys := self.unreadable:
             return f"cannot parse {len(keys)} metadata objects (first: {keys[0]}); deleted records may be served"
         return None
@@ -215,7 +203,8 @@ class BucketInventory:
         firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
         runs = [RunStart(epoch, first) for epoch, first in firsts if first is not None]
         objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
-        inputs_hash = hash((tuple(objects), tuple(runs), self._etag_of(head) or head))
+        head_etag = head and self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
+        inputs_hash = hash((tuple(objects), tuple(runs), head_etag or head))
         before = self._partitions.get(part)
         if before is not None and before[0] == inputs_hash and not before[1].is_provisional:
             return before[1]
@@ -236,11 +225,6 @@ class BucketInventory:
             self.catalog.set_log_start(part, view.log_start)
         if view.log_end > (row.copied_to or 0 if row else 0):
             self.catalog.set_copied_to(part, view.log_end)
-
-    def _etag_of(self, head: Head | None) -> str | None:
-        if head is None:
-            return None
-        return self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
 
     def _drop(self, parts: Iterable[PartitionId]) -> None:
         """Remove partitions that are no longer in the bucket from the catalog."""
@@ -297,9 +281,7 @@ def _build_topics(
             topic_id=topic_id,
             created_ms=created.get(topic_id, newest[topic_id]),
             config={} if item.file is None else dict(item.file.config),
-            partitions=tuple(
-                _partition_view(PartitionId(topic_id, number), inventories) for number in range(item.partitions)
-            ),
+            partitions=tuple(_partition_view(PartitionId(topic_id, n), inventories) for n in range(item.partitions)),
         )
         for topic_id, item in topics.items()
     }

@@ -98,10 +98,9 @@ class PartitionScanner:
     ) -> Iterator[PendingGap]:
         accepted = [(gap.start, gap.stop) for gap in head.gaps]
         for start, stop in (span for hole in lost for span in uncovered(accepted, *hole)):
+            earlier = [row.remote for row in authoritative if row.remote.base < start]
             try:
-                open_from = _open_from(
-                    load_seed(self.bucket, [row.remote for row in authoritative if row.remote.base < start])
-                )
+                open_from = _open_from(load_seed(self.bucket, earlier))
             except (KeyMissing, ObjectArchived):
                 open_from = None  # clients cannot read that segment either
             yield PendingGap(start, stop, start if open_from is None else open_from)
@@ -123,9 +122,7 @@ class PartitionScanner:
             if row is not None:
                 rows[segment_id] = row
         if head is not None:
-            rows |= {
-                entry.segment_id: self._row_from_head(head, entry) for entry in named.values() if not entry.size_bytes
-            }
+            rows |= {key: self._row_from_head(head, entry) for key, entry in named.items() if not entry.size_bytes}
         return rows
 
     def _is_rewritten(self, row: CatalogSegment, found: ListedSegment) -> bool:
@@ -152,8 +149,8 @@ class PartitionScanner:
         entries = head.entries if head else ()
         # A segment in the head keeps its range even if its objects are missing: no other segment replaces it.
         missing = [self._row_from_head(head, entry) for entry in entries if head and entry.segment_id not in rows]
-        lineage = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
-        chosen = resolve_overlaps([*rows.values(), *missing], lineage).authoritative
+        criteria = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
+        chosen = resolve_overlaps([*rows.values(), *missing], criteria).authoritative
         authoritative = [row for row in chosen if row.remote.segment_id in rows]
         last = newest_segment(row for row in authoritative if row.remote.size_bytes)
         return authoritative, LogHistory() if last is None else self._history(part, authoritative, last)
@@ -168,9 +165,7 @@ class PartitionScanner:
         try:
             seed = load_seed(self.bucket, [*others, last.remote])
         except (KeyMissing, ObjectArchived) as error:
-            log.warning(
-                "cannot read the partition's leader epoch checkpoint; using the epochs in its manifests: %s", error
-            )
+            log.warning("cannot read a leader epoch checkpoint; using the epochs in the manifests: %s", error)
             return LogHistory(epochs_from_manifests(rows), is_provisional=True)
         found = [(entry.epoch, entry.start_offset) for entry in parse_epochs(seed.leader_epochs)]
         open_from = _open_from(seed)

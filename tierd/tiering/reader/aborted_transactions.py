@@ -82,10 +82,9 @@ class TxnIndexLocator:
                 scanned.bases.append(segment.base)
             if scanned.last is not None and segment.base > scanned.end:
                 scanned.before_gaps.append(scanned.last)
-            scanned.end, scanned.last = (
-                max(scanned.end, segment.next_base),
-                segment if segment.size_bytes else scanned.last,
-            )
+            scanned.end = max(scanned.end, segment.next_base)
+            if segment.size_bytes:
+                scanned.last = segment
             scanned.stop = segment.base + 1  # in archive mode, segments may overlap
             lookups += 1
             if lookups % LOOKUPS_PER_YIELD == 0:

@@ -80,9 +80,7 @@ class DiskCache:
         except OSError as error:
             os.unlink(tmp)
             if error.errno in _DISK_FULL_ERRNOS:
-                raise DiskFull(
-                    f"cannot write to the read cache {self.directory}: the disk is full; reduce remote.cache.bytes"
-                ) from error
+                raise DiskFull(f"no space for the read cache in {self.directory}; reduce remote.cache.bytes") from error
             raise
         except BaseException:
             os.unlink(tmp)
@@ -98,9 +96,9 @@ class DiskCache:
             self.directory.mkdir(parents=True, exist_ok=True)
             return os.open(tmp, flags, 0o600)
 
-    def add(self, name: str, size_bytes: int, on_gone: Callable[[], None] = lambda: None) -> CacheFile:
+    def add(self, name: str, size_bytes: int, on_dropped: Callable[[], None] = lambda: None) -> CacheFile:
         """Register a written file, evicting the least recently used idle files to make space for it."""
-        file = CacheFile(name, size_bytes, on_gone)
+        file = CacheFile(name, size_bytes, on_dropped)
         self._files[name] = file
         self._idle[file] = None
         self.used_bytes += size_bytes

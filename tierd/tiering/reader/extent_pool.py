@@ -21,6 +21,7 @@ from tierd.tiering.reader.download_permits import DownloadPermits, Ticket
 from tierd.tiering.reader.extent_slots import ExtentName, SegmentSlots, Slot
 from tierd.tiering.reader.extents import BatchBoundaries, Extent, next_extent
 from tierd.tiering.reader.index_cache import RemoteIndexCache
+from tierd.tiering.reader.options import ReaderOptions
 from tierd.tiering.reader.range_fetcher import RangeFetcher, memory_bytes
 
 log = logging.getLogger(__name__)
@@ -32,20 +33,16 @@ class ExtentPool:
         cache: DiskCache,
         fetcher: RangeFetcher,
         indexes: RemoteIndexCache,
-        permits: DownloadPermits,
         threads: Executor,
-        *,
-        table_bytes: int,
-        stretch_bytes: int,
+        options: ReaderOptions,
     ) -> None:
-        """*table_bytes* limits the memory of batch tables; the least recently used ones are discarded."""
         self._cache = cache
         self._fetcher = fetcher
         self._indexes = indexes
-        self._permits = permits
+        self._permits = DownloadPermits(options.memory_bytes, options.threads)
         self._threads = threads
-        self._table_bytes = table_bytes
-        self._stretch_bytes = stretch_bytes
+        self._table_bytes = options.table_bytes
+        self._stretch_bytes = options.stretch_bytes
         self._tables: OrderedDict[Slot, int] = OrderedDict()
         self._tables_bytes = 0
         self._segments: dict[Uuid, SegmentSlots] = {}
@@ -146,10 +143,8 @@ class ExtentPool:
                 return
             try:
                 async with self._permits.hold(ticket):
-                    work = asyncio.get_running_loop().run_in_executor(
-                        self._threads, self._fetcher.extent, segment, extent
-                    )
-                    fetched = await work
+                    loop = asyncio.get_running_loop()
+                    fetched = await loop.run_in_executor(self._threads, self._fetcher.extent, segment, extent)
             finally:
                 self._cache.unreserve(size_bytes)
             self._complete(slots, slot, fetched.name, fetched.table)

@@ -25,6 +25,7 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
 from tierd.tiering.reader.extents import BatchBoundaries
+from tierd.tiering.reader.options import ReaderOptions
 from tierd.tiering.reader.range_fetcher import RangeFetcher, SegmentGone
 
 log = logging.getLogger(__name__)
@@ -50,31 +51,21 @@ class _Loaded:
 class RemoteIndexCache:
     """Loads and caches the indexes of remote segments. Event loop only."""
 
-    def __init__(
-        self,
-        fetcher: RangeFetcher,
-        cache: DiskCache,
-        threads: Executor,
-        *,
-        memory_bytes: int,
-        whole_bytes: int,
-        needless_bytes: int,
-    ) -> None:
-        """An `.indexes` object of up to *whole_bytes* is fetched whole. A `.log` of up to *needless_bytes* is read
-        without its offset index."""
+    def __init__(self, fetcher: RangeFetcher, cache: DiskCache, threads: Executor, options: ReaderOptions) -> None:
         self._fetcher = fetcher
         self._cache = cache
         self._threads = threads
-        self._memory_bytes = memory_bytes
-        self._whole_bytes = whole_bytes
-        self._needless_bytes = needless_bytes
+        self._memory_bytes = options.index_bytes
+        self._whole_bytes = options.whole_indexes_bytes
+        self._unindexed_read_bytes = options.stretch_bytes // 2
+        """A `.log` object up to this size is read without its offset index."""
         self._loaded: OrderedDict[tuple[Uuid, IndexKind], _Loaded] = OrderedDict()
         self._loaded_bytes = 0
         self._loading: dict[tuple[Uuid, IndexKind], asyncio.Task[_Loaded]] = {}
 
     def cached_boundaries(self, segment: RemoteSegment) -> BatchBoundaries | None:
         """Return the batch boundaries if no I/O is needed to get them."""
-        if segment.size_bytes <= self._needless_bytes or not segment.layout.offset.length:
+        if segment.size_bytes <= self._unindexed_read_bytes or not segment.layout.offset.length:
             return BatchBoundaries(segment.base, (), (), segment.size_bytes)
         loaded = self._loaded.get((segment.segment_id, IndexKind.OFFSET))
         return None if loaded is None else loaded.value
@@ -199,7 +190,13 @@ class RemoteIndexCache:
     def _fetch_whole(
         self, segment: RemoteSegment, where: ByteRange, parse: Callable[[bytes], _Loaded]
     ) -> tuple[list[tuple[str, int]], _Loaded]:
-        parts = [(part, at) for part, at in _parts(segment) if at is not None and at.length]
+        layout = segment.layout
+        ranges = {
+            IndexKind.OFFSET: layout.offset,
+            IndexKind.TIMESTAMP: layout.timestamp,
+            IndexKind.TRANSACTION: layout.transaction,
+        }
+        parts = [(part, at) for part, at in ranges.items() if at is not None and at.length]
         number = [at for _, at in parts].index(where)
         raws, loaded = self._fetcher.indexes(
             segment, [at for _, at in parts], lambda raws: parse(raws[number]), checked=True
@@ -210,15 +207,6 @@ class RemoteIndexCache:
         name = _name(segment.segment_id, part)
         self._cache.write(name, iter([crc32c(raw).to_bytes(_CRC_BYTES, "big"), raw]))
         return name, _CRC_BYTES + len(raw)
-
-
-def _parts(segment: RemoteSegment) -> list[tuple[IndexKind, ByteRange | None]]:
-    layout = segment.layout
-    return [
-        (IndexKind.OFFSET, layout.offset),
-        (IndexKind.TIMESTAMP, layout.timestamp),
-        (IndexKind.TRANSACTION, layout.transaction),
-    ]
 
 
 def is_index_name(name: str) -> bool:
@@ -241,18 +229,18 @@ def _parser(segment: RemoteSegment, part: IndexKind) -> Callable[[bytes], _Loade
     where = segment.indexes_key
 
     def parse(raw: bytes) -> _Loaded:
-        if part in (IndexKind.TRANSACTION, IndexKind.PRODUCERS):
-            aborted = (
-                abort_open_transactions(raw, segment.next_base, where)
-                if part is IndexKind.PRODUCERS
-                else parse_txn_index(raw, where)
-            )
-            return _Loaded(aborted, _OBJECT_OVERHEAD_BYTES + 150 * len(aborted))
+        if part is IndexKind.PRODUCERS:
+            return _aborted(abort_open_transactions(raw, segment.next_base, where))
+        if part is IndexKind.TRANSACTION:
+            return _aborted(parse_txn_index(raw, where))
         try:
             return _sparse(raw)
         except CorruptFile as error:
             log.warning("ignoring a corrupt remote index", extra={"object": where, "reason": error.reason})
             return _sparse(b"")
+
+    def _aborted(entries: list[AbortedEntry]) -> _Loaded:
+        return _Loaded(entries, _OBJECT_OVERHEAD_BYTES + 150 * len(entries))
 
     def _sparse(raw: bytes) -> _Loaded:
         if part is IndexKind.TIMESTAMP:

@@ -1,7 +1,4 @@
-"""An LRU cache of the chunk indexes and transforms of compressed or encrypted segments, read from their manifests.
-
-Downloads byte ranges from the bucket, validates them and writes them to cache files. Runs in worker threads.
-"""
+"""Downloads byte ranges from the bucket, validates them and writes them to cache files. Runs in worker threads."""
 
 import logging
 import threading
@@ -42,11 +39,11 @@ _MAX_ENTRIES = 256
 
 
 class ChunkIndexCache:
-    """Thread-safe. Concurrent misses fetch the same manifest twice, which is cheap."""
+    """A thread-safe LRU cache of the decoders of compressed or encrypted segments, built from their manifests.
+    Concurrent misses fetch the same manifest twice, which is cheap."""
 
-    def __init__(self, get: Callable[[RemoteSegment], bytes], ring: KeyRing) -> None:
-        """*get* downloads a segment's manifest."""
-        self._get = get
+    def __init__(self, get_manifest: Callable[[RemoteSegment], bytes], ring: KeyRing) -> None:
+        self._get = get_manifest
         self._ring = ring
         self._entries: OrderedDict[Uuid, ChunkDecoder] = OrderedDict()
         self._lock = threading.Lock()
@@ -54,25 +51,23 @@ class ChunkIndexCache:
     def get(self, segment: RemoteSegment) -> ChunkDecoder:
         """Raises CorruptFile, KeyMissing and download errors."""
         with self._lock:
-            body = self._entries.get(segment.segment_id)
-            if body is not None:
+            decoder = self._entries.get(segment.segment_id)
+            if decoder is not None:
                 self._entries.move_to_end(segment.segment_id)
-                return body
-        body = self._load(segment)
+                return decoder
+        decoder = self._load(segment)
         with self._lock:
-            self._entries[segment.segment_id] = body
+            self._entries[segment.segment_id] = decoder
             if len(self._entries) > _MAX_ENTRIES:
                 self._entries.popitem(last=False)
-        return body
+        return decoder
 
     def _load(self, segment: RemoteSegment) -> ChunkDecoder:
         key = segment.manifest_key
         manifest = parse_manifest(self._get(segment), key)
         found = (manifest.segment_id, manifest.size_bytes, manifest.chunks.stored_bytes)
         if found != (segment.segment_id, segment.size_bytes, segment.stored_bytes):
-            raise CorruptFile(
-                key, 0, f"the manifest does not match the committed segment (segment id, size, stored size): {found}"
-            )
+            raise CorruptFile(key, 0, f"the manifest's segment id or sizes differ from the committed ones: {found}")
         return create_chunk_decoder(manifest, self._ring, key)
 
 
@@ -206,15 +201,15 @@ class RangeFetcher:
         """Validate and write each piece while it is still in the CPU cache, without retaining it."""
 
         def use(pieces: Iterator[bytes]) -> FetchedExtent:
-            walker = BatchTableBuilder(segment.log_key, part.start, floor=segment.base, ceiling=segment.next_base)
+            builder = BatchTableBuilder(segment.log_key, part.start, floor=segment.base, ceiling=segment.next_base)
 
             def fetched() -> FetchedExtent:
-                table = walker.table()
+                table = builder.table()
                 if table is None or table.length != part.length:
                     raise _boundary_error(segment, part.start, part.stop, table)
                 return FetchedExtent(_name(segment, part.start, table), table)
 
-            self._cache.write(lambda: str(fetched().name), map(walker.pass_through, pieces))
+            self._cache.write(lambda: str(fetched().name), map(builder.pass_through, pieces))
             return fetched()
 
         def request(etag: str | None) -> FetchedExtent:
@@ -227,9 +222,7 @@ class RangeFetcher:
         """Download the rest of a batch that is larger than the requested range, which returned *head*."""
         header = parse_header(head, 0, segment.log_key)
         if start + header.size_bytes > segment.size_bytes or header.last_offset_delta < 0:
-            raise CorruptFile(
-                segment.log_key, start, f"a batch of {header.size_bytes} bytes extends past the end of the segment"
-            )
+            raise CorruptFile(segment.log_key, start, f"a batch of {header.size_bytes} bytes exceeds the segment")
         check = IncrementalBatchCheck(header)
 
         def pieces() -> Iterator[memoryview]:
@@ -258,9 +251,9 @@ class RangeFetcher:
         """Return the byte range *part* of the log. Of a transformed segment, only the enclosing chunks are read."""
         if segment.stored_bytes is None:
             return self._get(segment, ObjectKind.LOG, part)
-        body = self._chunk_indexes.get(segment)
-        raw = self._get(segment, ObjectKind.LOG, body.stored_range(part))
-        return body.restore(raw, part, segment.log_key)
+        decoder = self._chunk_indexes.get(segment)
+        raw = self._get(segment, ObjectKind.LOG, decoder.stored_range(part))
+        return decoder.restore(raw, part, segment.log_key)
 
     def _manifest(self, segment: RemoteSegment) -> bytes:
         with self._committed_object(segment.manifest_key, 0):
@@ -273,9 +266,7 @@ class RangeFetcher:
                 segment, kind, lambda etag: self._store.get(key, part.start, part.stop, if_match=etag)
             )
         if len(data) != part.length:
-            raise CorruptFile(
-                key, part.start + len(data), f"the object is truncated: expected at least {part.stop} bytes"
-            )
+            raise CorruptFile(key, part.start + len(data), f"the object is shorter than {part.stop} bytes")
         return data
 
     @contextmanager
@@ -287,9 +278,8 @@ class RangeFetcher:
         except NotFound as error:
             raise SegmentGone(key, position, "the object is no longer in the bucket") from error
         except PreconditionFailed as error:
-            raise SegmentGone(
-                key, position, f"the object has been replaced: {str(error).removeprefix(f'{key}: ')}"
-            ) from error
+            detail = str(error).removeprefix(f"{key}: ")
+            raise SegmentGone(key, position, f"the object has been replaced: {detail}") from error
 
 
 def _boundary_error(segment: RemoteSegment, start: int, stop: int, table: BatchTable | None) -> CorruptFile:

@@ -1,13 +1,11 @@
-"""Sizes the read-ahead window and its ranges from a reader's history. No I/O.
+"""Sizes and plans read-ahead. No I/O.
+
+A reader is identified by partition and offset, and is sequential once it continues where its last response ended. From
+then on, a window of data ahead of it is kept cached or in flight, across segment boundaries.
 
 A reader that has read little gets a small window, because it may stop. A slow reader gets what it consumes in a few
 seconds. A fast reader gets a large window in a few large requests. Speed is measured only between a response and the
 next request, so that a slow bucket is not mistaken for a slow reader.
-
-Read-ahead planning. No I/O.
-
-A reader is sequential once it continues at the offset where its last response ended. From then on, a window of data
-ahead of it is kept cached or in flight, across segment boundaries. Readers are identified only by partition and offset.
 """
 
 from collections import OrderedDict
@@ -39,12 +37,12 @@ class ReadHistory:
     think_time_ms: int = 0
     """The time between responses and the following requests. It decays together with `recent_bytes`."""
 
-    def after_request(self, thought_ms: int) -> "ReadHistory":
+    def after_request(self, think_time_ms: int) -> "ReadHistory":
         """Return the history after a request that arrived *think_time_ms* after the last response."""
-        taken_bytes, total_ms = self.recent_bytes, self.think_time_ms + thought_ms
-        if taken_bytes > DECAY_BYTES or total_ms > DECAY_MS:
-            return ReadHistory(self.run_bytes, taken_bytes // 2, total_ms // 2)
-        return ReadHistory(self.run_bytes, taken_bytes, total_ms)
+        recent_bytes, total_ms = self.recent_bytes, self.think_time_ms + think_time_ms
+        if recent_bytes > DECAY_BYTES or total_ms > DECAY_MS:
+            return ReadHistory(self.run_bytes, recent_bytes // 2, total_ms // 2)
+        return ReadHistory(self.run_bytes, recent_bytes, total_ms)
 
     def after_response(self, size_bytes: int) -> "ReadHistory":
         return ReadHistory(self.run_bytes + size_bytes, self.recent_bytes + size_bytes, self.think_time_ms)
@@ -63,9 +61,9 @@ class ReadAheadSize:
         return min(self.window_bytes, self.range_bytes) // MIN_RANGE_DIVISOR
 
 
-def size_read_ahead(habit: ReadHistory, share_bytes: int, largest_bytes: int) -> ReadAheadSize:
+def size_read_ahead(history: ReadHistory, share_bytes: int, largest_bytes: int) -> ReadAheadSize:
     """Choose a window of at most *share_bytes* and a range size of at most *largest_bytes*."""
-    useful_bytes = min(GROWTH * habit.run_bytes, habit.recent_bytes * AHEAD_MS // max(1, habit.think_time_ms))
+    useful_bytes = min(GROWTH * history.run_bytes, history.recent_bytes * AHEAD_MS // max(1, history.think_time_ms))
     fitting_bytes = min(useful_bytes, share_bytes) // RANGES_AHEAD
     range_bytes = min(max(fitting_bytes, smallest_range(largest_bytes)), largest_bytes)
     # The last range of a window extends past its end.

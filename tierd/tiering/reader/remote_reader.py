@@ -20,7 +20,6 @@ from tierd.tiering.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.tiering.reader.aborted_transactions import TxnIndexLocator, collect_aborted
 from tierd.tiering.reader.batch_table import BatchTable
 from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
-from tierd.tiering.reader.download_permits import DownloadPermits
 from tierd.tiering.reader.extent_pool import ExtentPool
 from tierd.tiering.reader.extent_slots import ExtentName, Slot
 from tierd.tiering.reader.index_cache import RemoteIndexCache, is_index_name
@@ -29,7 +28,6 @@ from tierd.tiering.reader.range_fetcher import RangeFetcher, SegmentGone
 from tierd.tiering.reader.read_ahead import (
     MAX_PLANNED_SEGMENTS,
     FetchExtent,
-    ReadAheadSize,
     ReadStream,
     ReadStreams,
     SegmentState,
@@ -82,30 +80,13 @@ class RemoteReader:
         self._options = options = options or ReaderOptions()
         self._source = source
         self._clock = clock
-        self._threads = ThreadPoolExecutor(
-            options.threads + 2, "tierd-read", set_thread_priority, (RequestPriority.CLIENT,)
-        )
+        priority = (RequestPriority.CLIENT,)
+        self._threads = ThreadPoolExecutor(options.threads + 2, "tierd-read", set_thread_priority, priority)
         self._cache = DiskCache(directory, options.cache_bytes, options.open_files, self._threads)
         etags = source if isinstance(source, EtagRecorder) else None
         fetcher = RangeFetcher(store, self._cache, options.range_bytes, ring, clock, etags)
-        self._indexes = RemoteIndexCache(
-            fetcher,
-            self._cache,
-            self._threads,
-            memory_bytes=options.index_bytes,
-            whole_bytes=options.whole_indexes_bytes,
-            needless_bytes=options.stretch_bytes // 2,
-        )
-        permits = DownloadPermits(options.memory_bytes, options.threads)
-        self._pool = ExtentPool(
-            self._cache,
-            fetcher,
-            self._indexes,
-            permits,
-            self._threads,
-            table_bytes=options.table_bytes,
-            stretch_bytes=options.stretch_bytes,
-        )
+        self._indexes = RemoteIndexCache(fetcher, self._cache, self._threads, options)
+        self._pool = ExtentPool(self._cache, fetcher, self._indexes, self._threads, options)
         self._times = TimestampLookup(
             source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes
         )
@@ -143,13 +124,8 @@ class RemoteReader:
         except BaseException:
             self._release(response.files)
             raise
-        return LogSlice(
-            tuple(response.spans),
-            response.length,
-            aborted,
-            response.next_offset,
-            lambda: self._release(response.files),
-        )
+        spans, files = tuple(response.spans), response.files
+        return LogSlice(spans, response.length, aborted, response.next_offset, lambda: self._release(files))
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
@@ -208,11 +184,8 @@ class RemoteReader:
         if segment is None and (segment := self._source.next_after(part, offset)) is not None:
             if self._options.pass_gaps or self._is_skippable_gap(part, offset, segment.base):
                 return segment
-            raise CorruptFile(
-                segment.log_key,
-                0,
-                f"offsets [{offset}, {segment.base}) before this segment are missing from the bucket",
-            )
+            reason = f"offsets [{offset}, {segment.base}) before this segment are missing from the bucket"
+            raise CorruptFile(segment.log_key, 0, reason)
         return segment
 
     def _gather(self, found: _ReadStart, max_bytes: int, stop: int) -> _Response:
@@ -224,17 +197,17 @@ class RemoteReader:
         while slot is not None and table is not None and slot.file is not None:
             first = not response.spans
             limit = min(stop, response.segment.next_base)
-            cut = table.select(number, max_bytes - response.length, limit, whole_first=first)
-            if cut is None:
+            batches = table.select(number, max_bytes - response.length, limit, whole_first=first)
+            if batches is None:
                 break
             file = slot.file
             if (fd := self._cache.acquire_if_exists(file)) is None:
                 break
-            response.spans.append(FileSpan(fd, cut.position, cut.length))
+            response.spans.append(FileSpan(fd, batches.position, batches.length))
             response.files.append(file)
-            response.length += cut.length
-            response.position = slot.start + cut.position + cut.length
-            response.next_offset = cut.next_offset
+            response.length += batches.length
+            response.position = slot.start + batches.position + batches.length
+            response.next_offset = batches.next_offset
             if response.position < slot.stop or len(response.spans) == self._options.spans:
                 break
             slot, number = self._slot_after(response), 0
@@ -281,16 +254,10 @@ class RemoteReader:
         if stream.sequential and stream.is_plan_due():
             self._read_ahead(stream, stop)
 
-    def _read_ahead_size(self, stream: ReadStream) -> ReadAheadSize:
-        options = self._options
-        full_bytes = options.read_ahead * options.range_bytes
-        active = self._streams.count_active(self._clock.monotonic_ms())
-        return size_read_ahead(
-            stream.history, window_bytes(full_bytes, options.cache_bytes, active), options.range_bytes
-        )
-
     def _read_ahead(self, stream: ReadStream, stop: int) -> None:
-        size = self._read_ahead_size(stream)
+        options, active = self._options, self._streams.count_active(self._clock.monotonic_ms())
+        share_bytes = window_bytes(options.read_ahead * options.range_bytes, options.cache_bytes, active)
+        size = size_read_ahead(stream.history, share_bytes, options.range_bytes)
         stream.planned = stream.segment.base, stream.position, size.step_bytes
         chain = islice(self._chain(stream.segment, stop), MAX_PLANNED_SEGMENTS)
         for step in plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes):
@@ -304,10 +271,7 @@ class RemoteReader:
         try:
             await self._indexes.boundaries(segment)
         except TierdError as error:
-            log.debug(
-                "read-ahead skipped: cannot load the offset index",
-                extra={"object": segment.indexes_key, "error": str(error)},
-            )
+            log.debug("read-ahead skipped", extra={"object": segment.indexes_key, "error": str(error)})
             return
         finally:
             del self._index_loads[segment.segment_id]
@@ -327,11 +291,7 @@ class RemoteReader:
         """Register the cache files of an earlier run, and delete the unusable ones."""
         for name, size_bytes in self._cache.existing_files():
             extent = ExtentName.parse(name)
-            if extent is not None:
-                is_usable = self._pool.restore(extent, size_bytes)
-            else:
-                is_usable = is_index_name(name)
-                if is_usable:
-                    self._cache.add(name, size_bytes)
-            if not is_usable:
+            if extent is None and is_index_name(name):
+                self._cache.add(name, size_bytes)
+            elif extent is None or not self._pool.restore(extent, size_bytes):
                 self._cache.path(name).unlink()

@@ -1,6 +1,6 @@
 """`tierd thaw`: requests S3 restores of objects in an archive storage class (Glacier), so that they become readable."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -54,10 +54,9 @@ def thaw(bucket: Bucket, topics: Sequence[str], *, days: int, tier: str, dry: bo
         raise UsageError(f"{bucket.url} is not an S3 bucket, so it has no archived objects to thaw")
     summaries: dict[str, ThawSummary] = {}
     with ThreadPoolExecutor(_THREADS, "thaw") as threads:
-        work: Callable[[ColdObject], tuple[ColdObject, GlacierState]] = partial(
-            _request_restore, store, days, tier, dry
-        )
-        for cold, state in threads.map(work, _wanted(bucket, store, topics)):
+        for cold, state in threads.map(
+            partial(_request_restore, store, days, tier, dry), _wanted(bucket, store, topics)
+        ):
             takes = _DURATIONS.get((cold.storage_class, tier), "an unknown time, depending on the server")
             summary = summaries.get(cold.storage_class, ThawSummary(storage_class=cold.storage_class, takes=takes))
             summaries[cold.storage_class] = _count(summary, cold, state)

@@ -72,9 +72,7 @@ class RestoreJournal:
     def with_ids(self, sources: Iterable[Uuid]) -> "RestoreJournal":
         """Return a journal with an id for each of *sources*, keeping the ids already assigned."""
         known = {mapping.source for mapping in self.topics}
-        new = (
-            TopicIdMapping(source=source, topic_id=self._id_for(source)) for source in sources if source not in known
-        )
+        new = (TopicIdMapping(source=old, topic_id=self._id_for(old)) for old in sources if old not in known)
         return replace(self, topics=(*self.topics, *new), groups_id=self.groups_id or _random_id())
 
     def _id_for(self, source: Uuid) -> Uuid:

@@ -40,16 +40,10 @@ def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics
     Each partition gets one replica, in *directory_id* on *node_id*."""
     batches = [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw, where)]
     if len(batches) < 2 or not (batches[0][0].control and batches[-1][0].control):
-        raise CorruptFile(
-            where, 0, "not a bootstrap file from `kafka-storage.sh format`: the header or footer batch is missing"
-        )
+        raise CorruptFile(where, 0, "not a Kafka bootstrap file: the header or footer batch is missing")
     (_, head), *middle, (_, foot) = batches
-    kept = [
-        existing
-        for header, batch in middle
-        for existing in iter_records(batch, header, where)
-        if not _is_topic_record(existing)
-    ]
+    records = (record for header, batch in middle for record in iter_records(batch, header, where))
+    kept = [record for record in records if not _is_topic_record(record)]
     added = [record for topic in topics for record in _records(topic, node_id, directory_id)]
     values = [*(existing.value for existing in kept), *added]
     timestamp_ms = kept[0].timestamp_ms if kept else parse_header(head).max_timestamp_ms

@@ -1,6 +1,4 @@
-"""Finds the offsets without a record in restored segments, by the same rules as `tierd verify`. Blocking.
-
-Assembles a restored partition directory and reports its missing offsets.
+"""Assembles a restored partition directory, and finds its missing offsets by the rules of `tierd verify`. Blocking.
 
 The directory has a `-delete` suffix until it is complete. Kafka and tierd remove such directories at startup, so no
 broker serves a partial restore.
@@ -132,9 +130,9 @@ class PartitionDirectory:
         for base, stop, following in zip(bases, ends, bases[1:], strict=False):
             if stop < following:
                 self._abort_open_transactions(disk, base, stop, following)
-        lineage = LeaderEpochCache(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
-        lineage.cut_start(max(self.plan.log_start, bases[0]))
-        lineage.save()
+        epochs = LeaderEpochCache(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
+        epochs.cut_start(max(self.plan.log_start, bases[0]))
+        epochs.save()
         disk.write_new(self.path / PARTITION_METADATA, encode_partition_metadata(self.topic_id))
         disk.fsync_file(self.path / PARTITION_METADATA)
         disk.fsync_dir(self.path)
@@ -143,20 +141,14 @@ class PartitionDirectory:
 
     def _abort_open_transactions(self, disk: Disk, base: int, stop: int, following: int) -> None:
         """Mark the transactions that are open at the gap [stop, following) as aborted, in segment *base*."""
-        snapshot, index = (
-            self.path / segment_file(stop, Suffix.SNAPSHOT),
-            self.path / segment_file(base, Suffix.TXN_INDEX),
-        )
-        aborted = (
-            abort_open_transactions(snapshot.read_bytes(), stop, str(snapshot))[: following - stop]
-            if snapshot.exists()
-            else []
-        )
-        if aborted:
+        snapshot = self.path / segment_file(stop, Suffix.SNAPSHOT)
+        if not snapshot.exists():
+            return
+        if aborted := abort_open_transactions(snapshot.read_bytes(), stop, str(snapshot))[: following - stop]:
+            index = self.path / segment_file(base, Suffix.TXN_INDEX)
             existing = parse_txn_index(index.read_bytes(), str(index)) if index.exists() else []
-            write_atomically(
-                disk, index, encode_txn_index([*(entry for entry in existing if entry.marker_offset < stop), *aborted])
-            )
+            earlier = [entry for entry in existing if entry.marker_offset < stop]
+            write_atomically(disk, index, encode_txn_index([*earlier, *aborted]))
 
     def _remove_stale_files(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
         """Delete temporary files, and segments from an earlier run that are no longer in the plan."""
@@ -200,10 +192,7 @@ class PartitionDirectory:
                 is_accepted = not find_holes(spans, at, base)
                 found.append(LostRange(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
             at = max(at, next_base)
-        return [
-            *found,
-            *(LostRange(*span, LOST_IN_SOURCE, not find_holes(spans, *span)) for span in self.plan.lost_end),
-        ]
+        return found + [LostRange(*span, LOST_IN_SOURCE, not find_holes(spans, *span)) for span in self.plan.lost_end]
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:

@@ -74,17 +74,17 @@ class PartitionPlan:
     def cut_at(self, offset: int, position: int | None, *, torn: bool) -> "PartitionPlan":
         """Return the plan truncated before *offset*, which is at byte *position* of its segment."""
         end = max(offset, self.log_start)
-        pieces = [item for item in self.prefixes if item.base < end] if offset > self.log_start else []
+        prefixes = [item for item in self.prefixes if item.base < end] if offset > self.log_start else []
         emptied = None
-        if pieces and pieces[-1].stop > end:
-            last = pieces.pop()
+        if prefixes and prefixes[-1].stop > end:
+            last = prefixes.pop()
             assert position is not None or not last.size_bytes
             if position:
-                pieces.append(SegmentPrefix(last.segment, end, position))
+                prefixes.append(SegmentPrefix(last.segment, end, position))
             else:
                 emptied = SegmentPrefix(last.segment, end, 0)
         epochs = tuple(item for item in self.epochs if item.start < end)
-        return replace(self, log_end=end, prefixes=tuple(pieces), epochs=epochs, torn=torn, emptied=emptied)
+        return replace(self, log_end=end, prefixes=tuple(prefixes), epochs=epochs, torn=torn, emptied=emptied)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

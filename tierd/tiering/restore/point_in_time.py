@@ -1,6 +1,4 @@
-"""Scans one segment for the position of a cut and for the transactions in it.
-
-Finds the end offset ("cut") of each partition in a point-in-time restore. Blocking.
+"""Finds the end offset ("cut") of each partition in a point-in-time restore. Blocking.
 
 A cut starts at the requested time or offset and moves back until it splits no transaction. The segment that contains
 the cut is always read. Other segments are read only if they may hold part of a split transaction: later ones may have
@@ -146,13 +144,13 @@ class _PartitionState:
     """The transactions that are open at the remote end offset, if the cut is after the last segment."""
 
     @property
-    def pieces(self) -> Sequence[SegmentPrefix]:
+    def prefixes(self) -> Sequence[SegmentPrefix]:
         return self.plan.prefixes
 
     @property
     def cut_index(self) -> int:
         """The index of the first segment with offsets at or after the cut."""
-        return next((i for i, prefix in enumerate(self.pieces) if prefix.stop > self.cut), len(self.pieces))
+        return next((i for i, prefix in enumerate(self.prefixes) if prefix.stop > self.cut), len(self.prefixes))
 
     @property
     def pending(self) -> list[int]:
@@ -160,7 +158,7 @@ class _PartitionState:
         return [i + 1 for i, scan in self.scans.items() if scan.open and self._next_is_unknown(i)]
 
     def _next_is_unknown(self, at: int) -> bool:
-        return at + 1 < len(self.pieces) and at + 1 not in self.scans
+        return at + 1 < len(self.prefixes) and at + 1 not in self.scans
 
     def transactions(self) -> list[Transaction]:
         """Return all known transactions. Those whose end is in a `pending` segment appear as open."""
@@ -171,7 +169,7 @@ class _PartitionState:
                 after = self.scans[at + 1].transactions
                 for key, txn in scan.transactions.items():
                     if txn.stop is None and key not in after:  # its marker is in the gap between the segments
-                        found[key] = replace(txn, stop=self.pieces[at + 1].base, ended_ms=txn.open_ms)
+                        found[key] = replace(txn, stop=self.prefixes[at + 1].base, ended_ms=txn.open_ms)
         return list(found.values())
 
 
@@ -201,10 +199,10 @@ class CutPointFinder:
             for plan in plans
         }
         with ThreadPoolExecutor(self.threads, "cut") as pool:
-            self._run_all(pool, self._find_initial_cut, [(state,) for state in self._partitions.values()])
+            list(pool.map(self._find_initial_cut, self._partitions.values()))
             while not settled:
                 while needed := self._needed(pool):
-                    self._run_all(pool, self._scan, needed)
+                    list(pool.map(lambda arguments: self._scan(*arguments), needed))
                 settled = self._lower()
         return [_truncated_plan(state) for state in self._partitions.values()]
 
@@ -216,28 +214,23 @@ class CutPointFinder:
             self._partitions[part].cut = cut
         return cuts == before
 
-    @staticmethod
-    def _run_all(pool: ThreadPoolExecutor, work: Callable[..., None], calls: Sequence[tuple[object, ...]]) -> None:
-        for done in [pool.submit(work, *call) for call in calls]:
-            done.result()
-
     def _find_initial_cut(self, state: _PartitionState) -> None:
         found = self._find_cut(state, _suspects(state))
         if state.bound.until_ms is not None and any(scan.has_hidden_timestamps for scan in state.scans.values()):
             # the manifests' timestamps are unreliable
-            found = self._find_cut(state, {prefix.base for prefix in state.pieces})
+            found = self._find_cut(state, {prefix.base for prefix in state.prefixes})
         if found is not None:
             state.cut = state.requested = found
             return
         if state.bound.offset is not None:
             state.cut = state.requested = min(state.bound.offset, state.plan.log_end)
-        if state.cut_index == len(state.pieces) and state.pieces:
-            scan = CutScan(_NO_TARGET).run(self._snapshot(state, len(state.pieces) - 1), ())
+        if state.cut_index == len(state.prefixes) and state.prefixes:
+            scan = CutScan(_NO_TARGET).run(self._snapshot(state, len(state.prefixes) - 1), ())
             state.hanging = dict(scan.transactions)
 
     def _find_cut(self, state: _PartitionState, suspects: Container[int]) -> int | None:
         """Scan the segments that may reach the target, and those whose base offset is in *suspects*, until one does."""
-        for at, prefix in enumerate(state.pieces):
+        for at, prefix in enumerate(state.prefixes):
             may_reach = _may_reach(prefix, state.bound)
             if not may_reach and prefix.base not in suspects:
                 continue
@@ -252,35 +245,27 @@ class CutPointFinder:
     def _scan(self, state: _PartitionState, at: int, required: bool) -> None:
         """Scan one segment. An unreadable one is an error if it is *required*, that is, if it may contain the cut.
         Other unreadable segments will not be restored, so they do not affect the cut."""
-        prefix, producers = state.pieces[at], list[ProducerEntry]()
+        prefix, name, producers = state.prefixes[at], state.plan.name, list[ProducerEntry]()
         try:
-            producers = producers_before(self.bucket, state.pieces, at).entries()
-            state.scans[at] = CutScan(state.bound).run(
-                producers, remote_batches(self.bucket, prefix.segment, prefix.size_bytes)
-            )
+            producers = producers_before(self.bucket, state.prefixes, at).entries()
+            batches = remote_batches(self.bucket, prefix.segment, prefix.size_bytes)
+            state.scans[at] = CutScan(state.bound).run(producers, batches)
         except (NotFound, CorruptFile) as error:
             if required:
-                message = (
-                    f"cannot find the restore point of {state.plan.name}: the segment is missing or corrupt: {error}"
-                )
-                raise CutPointUnreadable(
-                    f"{message}; restore the whole partition, or choose another restore point"
-                ) from error
+                message = f"cannot find the restore point of {name}: the segment is missing or corrupt: {error}"
+                raise CutPointUnreadable(f"{message}; restore the whole partition, or choose another point") from error
             state.scans[at] = CutScan(_NO_TARGET).run(producers, ())
         with self._lock:
             self._read += 1
             self._bytes += prefix.size_bytes
-            self.report(
-                RestoreProgress(
-                    self._read, self._read, self._bytes, self._bytes, f"finding the restore point of {state.plan.name}"
-                )
-            )
+            detail = f"finding the restore point of {name}"
+            self.report(RestoreProgress(self._read, self._read, self._bytes, self._bytes, detail))
 
     def _snapshot(self, state: _PartitionState, at: int) -> list[ProducerEntry]:
         """Return the producer state at the end of a segment, or an empty list if it is unreadable."""
         if at not in state.snapshots:
             try:
-                state.snapshots[at] = snapshot_at_end(self.bucket, state.pieces[at].segment)
+                state.snapshots[at] = snapshot_at_end(self.bucket, state.prefixes[at].segment)
             except (NotFound, CorruptFile) as error:
                 log.warning("cannot read a segment's producer snapshot: %s", error)
                 state.snapshots[at] = []
@@ -295,11 +280,11 @@ class CutPointFinder:
             found = {state.cut_index, *state.pending} if state.cut < state.plan.log_end else set(state.pending)
             if not alone:
                 found |= {*self._needed_after_cut(state), *self._needed_before_cut(state, split)}
-            return {at for at in found if at < len(state.pieces) and at not in state.scans}
+            return {at for at in found if at < len(state.prefixes) and at not in state.scans}
 
         logs = list(self._partitions.values())
         return [
-            (state, at, state.pieces[at].base < state.cut < state.pieces[at].stop)
+            (state, at, state.prefixes[at].base < state.cut < state.prefixes[at].stop)
             for state, found in zip(logs, pool.map(needed_indexes, logs), strict=True)
             for at in sorted(found)
         ]
@@ -308,7 +293,7 @@ class CutPointFinder:
         """Return the next segment after the cut that may end a transaction which another partition keeps."""
         if state.cut >= state.plan.log_end:
             return []
-        for at in range(state.cut_index, len(state.pieces)):
+        for at in range(state.cut_index, len(state.prefixes)):
             scan = state.scans.get(at)
             if scan is None and self._has_transactions(state, at):
                 return [at]
@@ -319,7 +304,7 @@ class CutPointFinder:
         return []
 
     def _has_transactions(self, state: _PartitionState, at: int) -> bool:
-        if state.pieces[at].segment.layout.transaction is not None:
+        if state.prefixes[at].segment.layout.transaction is not None:
             return True
         known = [*self._snapshot(state, at), *(self._snapshot(state, at - 1) if at else ())]
         return any(entry.coordinator_epoch is not None or entry.txn_first_offset is not None for entry in known)
@@ -336,7 +321,7 @@ class CutPointFinder:
 
     def _needed_before_cut(self, state: _PartitionState, split: Mapping[int, int]) -> Iterable[int]:
         """Yield the segments before the cut that may hold part of a transaction that is cut off elsewhere."""
-        for at, prefix in enumerate(state.pieces[: state.cut_index + 1]):
+        for at, prefix in enumerate(state.prefixes[: state.cut_index + 1]):
             latest_ms = prefix.segment.largest_timestamp_ms
             if at in state.scans or latest_ms is None:
                 continue
@@ -351,7 +336,7 @@ def _suspects(state: _PartitionState) -> set[int]:
     if until_ms is None:
         return set()
     # A restore has no deadline, so it does not rule out segments by their append time.
-    return set(remote_checks((replace(prefix.segment, append_ms=until_ms) for prefix in state.pieces), until_ms))
+    return set(remote_checks((replace(prefix.segment, append_ms=until_ms) for prefix in state.prefixes), until_ms))
 
 
 def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
@@ -364,5 +349,5 @@ def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
 def _truncated_plan(state: _PartitionState) -> PartitionPlan:
     if state.cut >= state.plan.log_end:
         return state.plan
-    places = {offset: position for scan in state.scans.values() for offset, position in scan.positions.items()}
-    return state.plan.cut_at(state.cut, places.get(state.cut), torn=state.cut < state.requested)
+    positions = {offset: position for scan in state.scans.values() for offset, position in scan.positions.items()}
+    return state.plan.cut_at(state.cut, positions.get(state.cut), torn=state.cut < state.requested)

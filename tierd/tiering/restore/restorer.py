@@ -87,14 +87,9 @@ class Restorer:
             folder = PartitionDirectory(self.root, plan, self.journal.new_id(plan.source.topic_id))
             is_finished = folder.final.exists()
             if is_finished and read_topic_id(folder.final) != folder.topic_id:
-                raise StartRefused(
-                    f"{folder.final} belongs to another topic with the same name; restore to another directory"
-                )
-            missing = [
-                at
-                for at, prefix in enumerate(plan.prefixes)
-                if not is_finished and not is_restored(folder.path, prefix)
-            ]
+                raise StartRefused(f"{folder.final} belongs to another topic with this name; restore elsewhere")
+            prefixes = () if is_finished else plan.prefixes
+            missing = [at for at, prefix in enumerate(prefixes) if not is_restored(folder.path, prefix)]
             self._todo.append((folder, missing))
             self._segments += len(missing)
             self._bytes += sum(plan.segments[at].size_bytes for at in missing)
@@ -173,10 +168,9 @@ class Restorer:
         return folder.result(self._accepted_gaps(folder.plan), missing) if found.lost else found
 
     def _accepted_gaps(self, plan: PartitionPlan) -> tuple[Gap, ...]:
+        store, keys = self.bucket.store, self.bucket.keys
         try:
-            stored = read_head(
-                self.bucket.store, self.bucket.keys, plan.source_topic, plan.source.topic_id, plan.name.partition
-            )
+            stored = read_head(store, keys, plan.source_topic, plan.source.topic_id, plan.name.partition)
         except CorruptFile:  # already reported by the bucket scan
             return ()
         return () if stored is None else stored.head.gaps
@@ -184,9 +178,7 @@ class Restorer:
     def _write_checkpoints(self, restored: list[RestoredPartition]) -> None:
         """Write the checkpoints of a clean shutdown, so that a broker starts without log recovery."""
         ends = {result.plan.name: result.log_end for result in restored} | dict(self.generated_ends)
-        starts: dict[TopicPartition, int] = dict.fromkeys(self.generated_ends, 0) | {
-            result.plan.name: result.log_start for result in restored
-        }
+        starts = dict.fromkeys(self.generated_ends, 0) | {result.plan.name: result.log_start for result in restored}
         for name, offsets in (
             (file_names.LOG_START_CHECKPOINT, starts),
             (file_names.REPLICATION_CHECKPOINT, ends),

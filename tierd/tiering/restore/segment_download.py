@@ -1,10 +1,8 @@
-"""Truncates a downloaded segment and its indexes.
-
-Downloads and validates a segment, and recreates its local files. The `.log` file is renamed last. Blocking.
-"""
+"""Downloads, validates and optionally truncates a segment, and recreates its local files. Blocking."""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from tierd.base.disk import Disk
@@ -44,12 +42,9 @@ def truncate_segment(
             position = scan.good_bytes
             if header.max_timestamp_ms > latest_ms:
                 latest_ms, latest_offset = header.max_timestamp_ms, header.last_offset
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         file.truncate(position)
         file.fsync()
-    finally:
-        file.close()
     contents = {
         Suffix.INDEX: _truncated_offset_index(files, prefix, position).to_bytes(),
         Suffix.TIME_INDEX: _truncated_time_index(files, prefix, latest_ms, latest_offset).to_bytes(),
@@ -98,34 +93,29 @@ def fetch_segment(
         return
     manifest, extras = read_manifest(bucket, segment.stem)
     _check_manifest(segment, manifest)
-    body = create_chunk_decoder(manifest, bucket.ring, segment.manifest_key)
+    decoder = create_chunk_decoder(manifest, bucket.ring, segment.manifest_key)
     raw = bucket.store.get(segment.indexes_key)
     _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
-    files = index_files(raw, manifest, body, segment.indexes_key)
-    stream = LogStream(bucket, segment.stem, body)
+    files = index_files(raw, manifest, decoder, segment.indexes_key)
+    stream = LogStream(bucket, segment.stem, decoder)
     path = folder / (log_file(segment.base) + TMP)
-    findings = check_content(
-        expected_segment(segment.stem, manifest), _write_through(disk, path, stream.pieces(), report), files
-    )
-    for finding in findings:
+    pieces = _write_through(disk, path, stream.pieces(), report)
+    for finding in check_content(expected_segment(segment.stem, manifest), pieces, files):
         if finding.verdict is Verdict.FAILURE:
             raise CorruptFile(segment.stem, 0, finding.reason)
     _check_crc(stream.key, stream.crc, segment.log_crc, extras.log_crc)
     if prefix.is_whole:
-        _install_files(disk, folder, prefix, _contents(files))
+        contents = _contents(files)
     else:
-        _install_files(
-            disk, folder, prefix, truncate_segment(disk, path, prefix, files, producers_before(bucket, prefixes, at))
-        )
+        contents = truncate_segment(disk, path, prefix, files, producers_before(bucket, prefixes, at))
+    _install_files(disk, folder, prefix, contents)
 
 
 def _check_manifest(segment: RemoteSegment, manifest: Manifest) -> None:
     found = (manifest.segment_id, manifest.base, manifest.next_base, manifest.size_bytes)
     expected = (segment.segment_id, segment.base, segment.next_base, segment.size_bytes)
     if found != expected:
-        raise CorruptFile(
-            segment.manifest_key, 0, f"the manifest describes another segment: found {found}, expected {expected}"
-        )
+        raise CorruptFile(segment.manifest_key, 0, f"the manifest describes segment {found}, expected {expected}")
 
 
 def _check_crc(key: str, actual: int, *recorded: int | None) -> None:
@@ -140,8 +130,7 @@ def _write_through(
 ) -> Iterator[bytes | bytearray]:
     """Write each piece to *path* and yield it. The file is synced after the last piece."""
     disk.write_new(path, b"")
-    file = disk.open(path)
-    try:
+    with closing(disk.open(path)) as file:
         at = 0
         for piece in pieces:
             file.pwrite(piece, at)
@@ -149,8 +138,6 @@ def _write_through(
             report(len(piece))
             yield piece
         file.fsync()
-    finally:
-        file.close()
 
 
 def _contents(files: IndexFiles) -> dict[Suffix, bytes]:

@@ -39,9 +39,7 @@ def prefix_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> SegmentPr
     for position, header, _ in remote_batches(bucket, segment):
         if header.next_offset > stop:
             if header.base_offset < stop:
-                raise CorruptFile(
-                    segment.stem, position, f"offset {stop}, where the next segment starts, is not at a batch boundary"
-                )
+                raise CorruptFile(segment.stem, position, f"a batch spans offset {stop}, where the next segment starts")
             return SegmentPrefix(segment, stop, position)
     return SegmentPrefix(segment, stop, segment.size_bytes)
 

@@ -78,9 +78,5 @@ def starting_checkpoint(saved: VerifyCheckpoint | None, fresh: VerifyCheckpoint,
         return fresh
     if saved.cursor is not None and not anew:
         return saved
-    return VerifyCheckpoint(
-        url=fresh.url,
-        deep=fresh.deep,
-        percent=fresh.percent,
-        turn=saved.turn if saved.cursor is not None else saved.turn + 1,
-    )
+    turn = saved.turn if saved.cursor is not None else saved.turn + 1
+    return VerifyCheckpoint(url=fresh.url, deep=fresh.deep, percent=fresh.percent, turn=turn)

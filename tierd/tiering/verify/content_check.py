@@ -119,11 +119,8 @@ def check_content(
         coverage.indexed += indexed_offsets(indexes.offsets, indexes.times)
     if result.wrong_epoch is not None:
         offset, epoch, manifest_epoch = result.wrong_epoch
-        reason = (
-            f"{expected.log_key}: the batch at offset {offset} has leader epoch {epoch}, but the manifest records "
-            f"{manifest_epoch}"
-        )
-        findings.append(expected.finding(Verdict.FAILURE, reason, offset))
+        reason = f"the batch at offset {offset} has leader epoch {epoch}, but the manifest records {manifest_epoch}"
+        findings.append(expected.finding(Verdict.FAILURE, f"{expected.log_key}: {reason}", offset))
     largest_ms = result.largest_ms[-1] if result.largest_ms else -1
     manifest_ms = -1 if expected.largest_timestamp_ms is None else expected.largest_timestamp_ms
     if result.is_complete and largest_ms != manifest_ms:
@@ -154,9 +151,7 @@ def _scan_batches(
         if scan.problem is None:
             break
         result.is_complete = False
-        position = (
-            expected.size_bytes if pieces.broken else _next_indexed(offsets, scan.good_bytes, expected.size_bytes)
-        )
+        position = _next_indexed(None if pieces.broken else offsets, scan.good_bytes, expected.size_bytes)
         reason = f"{expected.log_key}: byte {scan.good_bytes}: {scan.problem.reason}"
         findings.append(expected.finding(Verdict.FAILURE, reason, next_offset, _offset_at(pieces, position, expected)))
     if next_offset > expected.next_base:
@@ -237,8 +232,7 @@ class _Indexes:
             try:
                 parse(raw, where)
             except CorruptFile as error:
-                # old segments have none; it can be rebuilt from the batches
-                verdict = Verdict.FAILURE if raw else Verdict.WARNING
+                verdict = Verdict.FAILURE if raw else Verdict.WARNING  # old segments have none, and it can be rebuilt
                 self._report(f"{name}: {error}", verdict=verdict)
 
     def compare(self, result: _ScanResult) -> None:
@@ -253,12 +247,9 @@ class _Indexes:
         base_by_position = dict(zip(result.positions, result.bases, strict=True))
         offsets = self.offsets
         for relative, position in zip(offsets.relatives, offsets.positions, strict=True) if offsets else ():
-            base = base_by_position.get(position)
-            if base is None or base > self._expected.base + relative:
-                self._report(
-                    f"offset index: the entry for offset {self._expected.base + relative} has the wrong position "
-                    f"{position}"
-                )
+            base, offset = base_by_position.get(position), self._expected.base + relative
+            if base is None or base > offset:
+                self._report(f"offset index: the entry for offset {offset} has the wrong position {position}")
                 return
 
     def _compare_times(self, result: _ScanResult) -> None:
@@ -267,9 +258,7 @@ class _Indexes:
         for timestamp_ms, offset in zip(times.timestamps, times.offsets, strict=True) if times else ():
             at = bisect_right(result.bases, offset) - 1  # the batch with that offset
             if at > 0 and result.largest_ms[at - 1] > timestamp_ms:
-                self._report(
-                    f"time index: records before offset {offset} are newer than the entry's timestamp {timestamp_ms}"
-                )
+                self._report(f"time index: records before offset {offset} are newer than its timestamp {timestamp_ms}")
                 return
 
     def _compare_aborted(self, result: _ScanResult) -> None:
@@ -282,9 +271,7 @@ class _Indexes:
         for marker, producer_id in indexed.items():
             inside = self._expected.base <= marker < self._expected.next_base
             if not inside or result.controls.get(marker, producer_id) != producer_id:
-                self._report(
-                    f"transaction index: offset {marker} is not a transaction marker of producer {producer_id}"
-                )
+                self._report(f"transaction index: offset {marker} is not a marker of producer {producer_id}")
 
     def _report(self, reason: str, *, verdict: Verdict = Verdict.FAILURE) -> None:
         where = "" if reason.find(self._expected.indexes_key) >= 0 else f"{self._expected.indexes_key}: "

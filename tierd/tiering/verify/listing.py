@@ -11,7 +11,7 @@ from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_c
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import list_heads, read_head
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
-from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
+from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.manifest import Manifest, parse_manifest
 from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
 from tierd.remote.store import ObjectInfo
@@ -104,41 +104,32 @@ def _list_partitions(bucket: Bucket) -> Iterator[PartitionKey]:
                 yield PartitionKey(*topic, int(number))
 
 
-def list_partition(bucket: Bucket, partition_key: PartitionKey, claims: Sequence[OwnerClaim]) -> PartitionListing:
+def list_partition(bucket: Bucket, key: PartitionKey, claims: Sequence[OwnerClaim]) -> PartitionListing:
     """Read a partition's head, its listing, and the manifests that the head lacks. Raises RemoteUnavailable."""
     store, keys = bucket.store, bucket.keys
     head, problem = None, None
     try:
-        stored = read_head(store, keys, partition_key.topic, partition_key.topic_id, partition_key.partition)
+        stored = read_head(store, keys, key.topic, key.topic_id, key.partition)
         head = None if stored is None else stored.head
     except CorruptFile as error:
         problem = str(error)
-    folder = keys.partition_folder(partition_key.topic, partition_key.topic_id, partition_key.partition)
     entries = {entry.segment_id: entry for entry in head.entries} if head is not None else {}
-    segments, corrupt = [], []
-    for listed in list_segments(store, keys, folder):
-        found = _describe_segment(bucket, listed.name, listed.objects, entries.pop(listed.name.segment_id, None))
-        segments += [found] if isinstance(found, SegmentToVerify) else []
-        corrupt += [found] if isinstance(found, CorruptManifest) else []
-    segments += [_segment_without_objects(keys, partition_key, entry) for entry in entries.values()]
-    runs = [(claim.epoch, claim.first_append(partition_key.part)) for claim in claims]
+    found = [
+        _describe_segment(bucket, listed.name, listed.objects, entries.pop(listed.name.segment_id, None))
+        for listed in list_segments(store, keys, keys.partition_folder(key.topic, key.topic_id, key.partition))
+    ]
+    for entry in entries.values():  # in the head, but without any object
+        name = SegmentName(key.topic, key.topic_id, key.partition, entry.base, entry.segment_id)
+        found.append(_describe_segment(bucket, name, {}, entry))
+    runs = [(claim.epoch, claim.first_append(key.part)) for claim in claims]
     return PartitionListing(
-        part=partition_key.part,
-        topic=partition_key.topic,
+        part=key.part,
+        topic=key.topic,
         head=head,
         head_problem=problem,
-        segments=tuple(segments),
-        corrupt_manifests=tuple(corrupt),
+        segments=tuple(segment for segment in found if isinstance(segment, SegmentToVerify)),
+        corrupt_manifests=tuple(manifest for manifest in found if isinstance(manifest, CorruptManifest)),
         runs=tuple(RunStart(epoch, first) for epoch, first in runs if first is not None),
-    )
-
-
-def _segment_without_objects(keys: Keys, partition_key: PartitionKey, entry: HeadEntry) -> SegmentToVerify:
-    name = SegmentName(
-        partition_key.topic, partition_key.topic_id, partition_key.partition, entry.base, entry.segment_id
-    )
-    return SegmentToVerify(
-        name=name, stem=keys.stem(name), row=row_from_head(keys, name, entry), objects={}, entry=entry
     )
 
 

@@ -1,4 +1,4 @@
-"""Finds the offsets of a committed segment that have no record, and decides whether they are lost. Pure.
+"""Finds the offsets of a committed segment that have no record, and decides whether they are lost. No I/O.
 
 A segment covers all offsets up to the next segment's base, whatever records it holds. Compaction removes records
 legitimately, so a missing offset is a FAILURE only with proof of a loss, and a WARNING otherwise.
@@ -92,16 +92,12 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     holes = [part for hole in holes for part in uncovered(evidence.lost, *hole)] if recorded else holes
     in_index = [hole for hole in holes if bisect_right(indexed, hole[1] - 1) > bisect_right(indexed, hole[0] - 1)]
     holes = sorted(set(holes) - set(in_index))
-    findings = [
-        *_findings(Verdict.FAILURE, recorded, _RECORDED_LOSS, segment_id),
-        *_findings(Verdict.FAILURE, in_index, _INDEXED, segment_id),
-    ]
+    findings = list(_findings(Verdict.FAILURE, recorded, _RECORDED_LOSS, segment_id))
+    findings += _findings(Verdict.FAILURE, in_index, _INDEXED, segment_id)
     compacted_below = ALL_OFFSETS if coverage.thinned else evidence.compacted_below
     if compacted_below is None:
-        return [
-            *findings,
-            *_findings(Verdict.WARNING, holes, f"no record has these offsets; {UNEXPLAINED}", segment_id),
-        ]
+        findings += _findings(Verdict.WARNING, holes, f"no record has these offsets; {UNEXPLAINED}", segment_id)
+        return findings
     findings += _findings(Verdict.FAILURE, _clip(holes, compacted_below, ALL_OFFSETS), _NOT_COMPACTED, segment_id)
     if coverage.thinned or _clip(holes, 0, compacted_below):
         findings.append(_compacted(start, min(coverage.next_base, compacted_below), segment_id))

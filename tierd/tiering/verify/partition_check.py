@@ -47,7 +47,7 @@ class SegmentToVerify:
 
     @property
     def records(self) -> int | None:
-        """The number of records that the copier counted; None if it is not recorded."""
+        """The number of records that the uploader counted; None if it is not recorded."""
         return 0 if self.empty else self.row.records
 
     def missing_object_reason(self) -> str | None:
@@ -93,10 +93,9 @@ def check_partition(listing: PartitionListing, committed: Span | None = None) ->
     offset range that the owner's catalog listed before the bucket was read."""
     head = listing.head
     by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
-    lineage = OverlapCriteria.of(
-        head, listing.runs, (segment_id for segment_id, segment in by_id.items() if segment.missing_object_reason())
-    )
-    rows = resolve_overlaps([segment.row for segment in listing.segments], lineage).authoritative
+    damaged = (segment_id for segment_id, segment in by_id.items() if segment.missing_object_reason())
+    criteria = OverlapCriteria.of(head, listing.runs, damaged)
+    rows = resolve_overlaps([segment.row for segment in listing.segments], criteria).authoritative
     start = head.log_start if head else rows[0].remote.base if rows else None
     if head is None and committed is not None:
         start = committed[0] if start is None else min(start, committed[0])
@@ -153,17 +152,13 @@ def _check_epochs(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:
         epochs = segment.row.remote.epochs
         wrong = any(b.epoch <= a.epoch or b.start < a.start for a, b in pairwise(epochs))
         if wrong or any(not segment.base <= epoch.start < segment.next_base for epoch in epochs):
-            yield Finding(
-                Verdict.FAILURE, segment.base, segment.next_base, f"{segment.stem}: its leader epochs are out of order"
-            )
+            reason = f"{segment.stem}: its leader epochs are out of order"
+            yield Finding(Verdict.FAILURE, segment.base, segment.next_base, reason)
     known = [segment for segment in segments if segment.row.remote.epochs]
     for before, after in pairwise(known):
         first, last = after.row.remote.epochs[0].epoch, before.row.remote.epochs[-1].epoch
         if first < last:
-            reason = (
-                f"{after.stem}: the segment starts with leader epoch {first}, but the previous one ends with "
-                f"epoch {last}"
-            )
+            reason = f"{after.stem}: starts with leader epoch {first}, but the previous segment ends with {last}"
             yield Finding(Verdict.FAILURE, after.base, after.next_base, reason)
 
 
@@ -186,11 +181,5 @@ def _check_unparsable(
 
 def confirmed_findings(first: PartitionCheck, second: PartitionCheck) -> tuple[Finding, ...]:
     """Return the findings that both checks made. Others come from writes between the GET of the head and the LIST."""
-    before = {(finding.reason, finding.start) for finding in first.findings} | {
-        (finding.reason, finding.stop) for finding in first.findings
-    }
-    return tuple(
-        finding
-        for finding in second.findings
-        if (finding.reason, finding.start) in before or (finding.reason, finding.stop) in before
-    )
+    before = {(old.reason, offset) for old in first.findings for offset in (old.start, old.stop)}
+    return tuple(new for new in second.findings if before & {(new.reason, new.start), (new.reason, new.stop)})

@@ -45,15 +45,15 @@ def check_segment(
     try:
         manifest, extras = segment.manifest or read_manifest(bucket, segment.stem)
     except ObjectArchived as error:
-        return [_not_checked(segment, error), *check_count(segment, evidence)]
+        return [_warning(segment, f"not checked: {error}"), *check_count(segment, evidence)]
     except (NotFound, CorruptFile) as error:
-        return [_finding(segment, Verdict.FAILURE, str(error))]
+        return [_failure(segment, str(error))]
     findings = compare_with_manifest(segment, manifest)
     if findings:
         return findings  # it is unknown which description the objects should match
     crcs = recorded_crcs(segment, extras)
     if crc_expected and None in (crcs.log, crcs.indexes):
-        findings.append(_finding(segment, Verdict.WARNING, "the CRC-32C of the uploaded objects is not recorded"))
+        findings.append(_warning(segment, "the CRC-32C of the uploaded objects is not recorded"))
     if not deep:
         findings += _check_object_checksums(bucket, segment, crcs)
         proven = evidence is not None and _lacks_records(segment) and _index_proves_loss(bucket, segment, manifest)
@@ -72,10 +72,8 @@ def check_count(
     """Report missing offsets from the recorded number of records. This needs no request."""
     if evidence is None:
         return []
-    span = (segment.base, segment.next_base)
-    return check_record_count(
-        span, segment.records, evidence, segment.name.segment_id, index_proves_loss=index_proves_loss
-    )
+    span, segment_id = (segment.base, segment.next_base), segment.name.segment_id
+    return check_record_count(span, segment.records, evidence, segment_id, index_proves_loss=index_proves_loss)
 
 
 def _lacks_records(segment: SegmentToVerify) -> bool:
@@ -84,7 +82,7 @@ def _lacks_records(segment: SegmentToVerify) -> bool:
 
 def _index_proves_loss(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest) -> bool:
     """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source. The
-    index is the source's file, whereas the copier took the manifest's timestamp from the batches."""
+    index is the source's file, whereas the uploader took the manifest's timestamp from the batches."""
     key, part = segment.stem + ObjectKind.INDEXES, manifest.layout.timestamp
     if not part.length or manifest.largest_timestamp_ms is None:
         return False
@@ -101,35 +99,21 @@ def _has_failure(findings: list[Finding]) -> bool:
     return any(finding.verdict is Verdict.FAILURE for finding in findings)
 
 
-def _not_checked(segment: SegmentToVerify, error: Exception) -> Finding:
-    return _finding(segment, Verdict.WARNING, f"not checked: {error}")
-
-
 def compare_with_manifest(segment: SegmentToVerify, manifest: Manifest) -> list[Finding]:
     """Compare the object keys, listed sizes and head entry with the manifest."""
     name, remote = segment.name, segment.row.remote
     identity = (manifest.topic_id, manifest.partition, manifest.base, manifest.segment_id)
     if identity != (name.topic_id, name.partition, name.base, name.segment_id):
-        return [_finding(segment, Verdict.FAILURE, f"{segment.stem}: the manifest describes another segment")]
+        return [_failure(segment, f"{segment.stem}: the manifest describes another segment")]
     if (manifest.next_base, manifest.size_bytes) != (remote.next_base, remote.size_bytes):
         in_manifest = f"last offset {manifest.next_base - 1} and {manifest.size_bytes} bytes"
         in_head = f"last offset {remote.next_base - 1} and {remote.size_bytes} bytes"
-        return [
-            _finding(
-                segment,
-                Verdict.FAILURE,
-                f"{segment.stem}: the manifest records {in_manifest}, but the head records {in_head}",
-            )
-        ]
+        return [_failure(segment, f"{segment.stem}: the manifest records {in_manifest}, the head records {in_head}")]
     sizes = {ObjectKind.LOG: manifest.chunks.stored_bytes, ObjectKind.INDEXES: manifest.layout.size_bytes}
     return [
-        _finding(
-            segment,
-            Verdict.FAILURE,
-            f"{segment.stem}{kind} has {segment.objects[kind].size} bytes, but the manifest records {size}",
-        )
+        _failure(segment, f"{segment.stem}{kind} has {actual} bytes, but the manifest records {size}")
         for kind, size in sizes.items()
-        if segment.objects[kind].size != size
+        if (actual := segment.objects[kind].size) != size
     ]
 
 
@@ -137,9 +121,6 @@ def compare_with_manifest(segment: SegmentToVerify, manifest: Manifest) -> list[
 class _Crcs:
     log: int | None
     indexes: int | None
-
-    def of(self, kind: ObjectKind) -> int | None:
-        return self.log if kind is ObjectKind.LOG else self.indexes
 
 
 def recorded_crcs(segment: SegmentToVerify, extras: SegmentExtras) -> _Crcs:
@@ -154,18 +135,15 @@ def recorded_crcs(segment: SegmentToVerify, extras: SegmentExtras) -> _Crcs:
 def _check_object_checksums(bucket: Bucket, segment: SegmentToVerify, crcs: _Crcs) -> list[Finding]:
     """Compare the checksums from HEAD requests with the recorded ones."""
     found = []
-    for kind in (ObjectKind.LOG, ObjectKind.INDEXES):
+    for kind, expected in ((ObjectKind.LOG, crcs.log), (ObjectKind.INDEXES, crcs.indexes)):
         key = segment.stem + kind
         try:
             info = bucket.store.head(key)
         except NotFound as error:
-            found.append(_finding(segment, Verdict.FAILURE, str(error)))
+            found.append(_failure(segment, str(error)))
             continue
-        expected = crcs.of(kind)
         if None not in (info.crc32c, expected) and info.crc32c != expected:
-            found.append(
-                _finding(segment, Verdict.FAILURE, describe_crc_mismatch(key, info.crc32c or 0, expected or 0))
-            )
+            found.append(_failure(segment, describe_crc_mismatch(key, info.crc32c or 0, expected or 0)))
     return found
 
 
@@ -176,16 +154,16 @@ def _check_bytes(
     findings: list[Finding] = []
     coverage = Coverage(manifest.base, manifest.next_base)
     try:
-        body = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
-        stream = LogStream(bucket, segment.stem, body)
-        files = _read_indexes(bucket, segment, manifest, body, crcs, findings)
+        decoder = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
+        stream = LogStream(bucket, segment.stem, decoder)
+        files = _read_indexes(bucket, segment, manifest, decoder, crcs, findings)
         findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
-        return [_not_checked(segment, error)], None
+        return [_warning(segment, f"not checked: {error}")], None
     except (NotFound, RequestRefused, CorruptFile) as error:
-        return [*findings, _finding(segment, Verdict.FAILURE, str(error))], None
+        return [*findings, _failure(segment, str(error))], None
     if crcs.log is not None and stream.ended and stream.crc != crcs.log:
-        findings.append(_finding(segment, Verdict.FAILURE, describe_crc_mismatch(stream.key, stream.crc, crcs.log)))
+        findings.append(_failure(segment, describe_crc_mismatch(stream.key, stream.crc, crcs.log)))
     return findings, coverage
 
 
@@ -193,7 +171,7 @@ def _read_indexes(
     bucket: Bucket,
     segment: SegmentToVerify,
     manifest: Manifest,
-    body: ChunkDecoder,
+    decoder: ChunkDecoder,
     crcs: _Crcs,
     findings: list[Finding],
 ) -> IndexFiles | None:
@@ -201,19 +179,20 @@ def _read_indexes(
     raw = bucket.store.get(key)
     found = crc32c(raw)
     if crcs.indexes is not None and found != crcs.indexes:
-        findings.append(_finding(segment, Verdict.FAILURE, describe_crc_mismatch(key, found, crcs.indexes)))
+        findings.append(_failure(segment, describe_crc_mismatch(key, found, crcs.indexes)))
     try:
-        return index_files(raw, manifest, body, key)
+        return index_files(raw, manifest, decoder, key)
     except CorruptFile as error:
-        findings.append(_finding(segment, Verdict.FAILURE, str(error)))
+        findings.append(_failure(segment, str(error)))
         return None
 
 
-def index_files(raw: bytes, manifest: Manifest, body: ChunkDecoder, key: str) -> IndexFiles:
+def index_files(raw: bytes, manifest: Manifest, decoder: ChunkDecoder, key: str) -> IndexFiles:
     """Split and decode an `.indexes` object into its files. Raises CorruptFile."""
     split_indexes(raw, manifest.layout, key)  # checks the size
     offset, timestamp, snapshot, epochs, *transaction = (
-        body.transform.restore_index(raw[part.start : part.stop], key, part.start) for part in manifest.layout.parts()
+        decoder.transform.restore_index(raw[part.start : part.stop], key, part.start)
+        for part in manifest.layout.parts()
     )
     return IndexFiles(
         offset=offset,
@@ -227,30 +206,26 @@ def index_files(raw: bytes, manifest: Manifest, body: ChunkDecoder, key: str) ->
 class LogStream:
     """Streams the decoded contents of a `.log` object, and computes the CRC-32C of its stored bytes."""
 
-    def __init__(self, bucket: Bucket, stem: str, body: ChunkDecoder) -> None:
+    def __init__(self, bucket: Bucket, stem: str, decoder: ChunkDecoder) -> None:
         self.key = stem + ObjectKind.LOG
         self.crc = 0
         self.ended = False
         """Whether the stream is complete. Until then, `crc` covers only a part."""
         self._store = bucket.store
-        self._body = body
+        self._decoder = decoder
 
     def pieces(self) -> Iterator[bytes | bytearray]:
         """Raises NotFound, and CorruptFile at a chunk that does not decrypt or decompress."""
-        chunks = self._body.chunks
+        chunks = self._decoder.chunks
         step_bytes = max(1, RANGE_BYTES // chunks.original_chunk_bytes) * chunks.original_chunk_bytes
         for start in range(0, chunks.original_file_bytes, step_bytes):
             part = ByteRange(start, min(start + step_bytes, chunks.original_file_bytes))
-            stored = self._body.stored_range(part)
+            stored = self._decoder.stored_range(part)
             data = self._store.get(self.key, stored.start, stored.stop)
             self.crc = crc32c(data, self.crc)
             if len(data) != stored.length:
-                raise CorruptFile(
-                    self.key,
-                    stored.start + len(data),
-                    f"the object is truncated: expected at least {stored.stop} bytes",
-                )
-            yield self._body.restore(data, part, self.key)
+                raise CorruptFile(self.key, stored.start + len(data), f"the object is shorter than {stored.stop} bytes")
+            yield self._decoder.restore(data, part, self.key)
         self.ended = True
 
 
@@ -271,5 +246,9 @@ def describe_crc_mismatch(key: str, found: int, expected: int) -> str:
     return f"{key} has CRC-32C {found:08x}, but {expected:08x} was recorded at upload"
 
 
-def _finding(segment: SegmentToVerify, verdict: Verdict, reason: str) -> Finding:
-    return Finding(verdict, segment.base, segment.next_base, reason, segment.name.segment_id)
+def _failure(segment: SegmentToVerify, reason: str) -> Finding:
+    return Finding(Verdict.FAILURE, segment.base, segment.next_base, reason, segment.name.segment_id)
+
+
+def _warning(segment: SegmentToVerify, reason: str) -> Finding:
+    return Finding(Verdict.WARNING, segment.base, segment.next_base, reason, segment.name.segment_id)

@@ -1,4 +1,4 @@
-"""Finds topic files that are missing from the bucket or out of date. Pure.
+"""Finds topic files that are missing from the bucket or out of date. No I/O.
 
 Records stay readable without a topic file, but a restore then lacks settings and empty partitions, and brings back a
 topic that was deleted.

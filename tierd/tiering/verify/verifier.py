@@ -67,7 +67,7 @@ class Verifier:
         self,
         bucket: Bucket,
         clock: Clock,
-        standing: VerifyCheckpoint,
+        checkpoint: VerifyCheckpoint,
         *,
         budget: Budget,
         threads: int,
@@ -81,8 +81,8 @@ class Verifier:
         self._store = CountedStore(bucket.store)
         self._bucket = replace(bucket, store=self._store)
         self._clock = clock
-        self._checkpoint = standing
-        self._spent = Cost(standing.requests, standing.bytes)
+        self._checkpoint = checkpoint
+        self._spent = Cost(checkpoint.requests, checkpoint.bytes)
         self._budget = budget
         self._threads = threads
         self._save = keep
@@ -95,8 +95,7 @@ class Verifier:
     def run(self) -> VerifyReport:
         """Raises EmptyBucket, RemoteUnavailable. The results so far are saved in the checkpoint even then."""
         self._save(self._checkpoint)  # fail early if the checkpoint cannot be written
-        listing = list_bucket(self._bucket)
-        listing = self._local.with_committed_partitions(listing)
+        listing = self._local.with_committed_partitions(list_bucket(self._bucket))
         if listing.archive is None and not listing.partitions and not listing.problems:
             raise EmptyBucket(f"{self._bucket.url} contains no tierd archive and no segments; check the URL")
         try:
@@ -105,23 +104,22 @@ class Verifier:
         finally:
             self._save_checkpoint()
         archive_id = None if listing.archive is None else str(listing.archive.archive_id)
-        return VerifyReport(
-            self._checkpoint,
-            listing.problems,
-            archive_id,
-            (*check_topic_files(self._bucket.keys, listing, self._local.unwritten), *self._missing_heads.values()),
+        warnings = (
+            *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
+            *self._missing_heads.values(),
         )
+        return VerifyReport(self._checkpoint, listing.problems, archive_id, warnings)
 
     def _verify_partitions(self, listing: BucketListing, pool: ThreadPoolExecutor) -> None:
         cursor = self._checkpoint.cursor
         at = None if cursor is None else PartitionKey(cursor.topic, cursor.topic_id, cursor.partition)
-        for partition_key in listing.partitions:
-            if at is not None and partition_key < at:
+        for key in listing.partitions:
+            if at is not None and key < at:
                 continue
             if self._admitted and not self._budget.allows(self._store.cost.plus(Cost(1))):
-                self._set_cursor(partition_key, 0)
+                self._set_cursor(key, 0)
                 return
-            if not self._verify_partition(listing, partition_key, pool, cursor if partition_key == at else None):
+            if not self._verify_partition(listing, key, pool, cursor if key == at else None):
                 return
         self._ensure_sample(listing, pool)
         self._checkpoint = replace(self._checkpoint, cursor=None)
@@ -131,50 +129,42 @@ class Verifier:
         reports = self._checkpoint.reports
         if self._checkpoint.percent >= 100 or any(report.looked_into for report in reports):
             return
-        places = sorted({_key_of(report) for report in reports if report.segments} & set(listing.partitions))
-        for number in range(len(places)):
-            turn, first = divmod(self._checkpoint.turn, len(places))
-            self._verify_partition(listing, places[(first + number) % len(places)], pool, None, forced_turn=turn)
+        keys = sorted({_key_of(report) for report in reports if report.segments} & set(listing.partitions))
+        for number in range(len(keys)):
+            turn, first = divmod(self._checkpoint.turn, len(keys))
+            self._verify_partition(listing, keys[(first + number) % len(keys)], pool, None, forced_turn=turn)
             if self._admitted:
                 return
 
     def _set_cursor(
-        self, partition_key: PartitionKey, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0
+        self, key: PartitionKey, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0
     ) -> None:
-        self._checkpoint = replace(
-            self._checkpoint,
-            cursor=Cursor(
-                topic=partition_key.topic,
-                topic_id=partition_key.topic_id,
-                partition=partition_key.partition,
-                offset=offset,
-                looked_into=looked_into,
-                findings=tuple(findings),
-            ),
+        cursor = Cursor(
+            topic=key.topic,
+            topic_id=key.topic_id,
+            partition=key.partition,
+            offset=offset,
+            looked_into=looked_into,
+            findings=tuple(findings),
         )
+        self._checkpoint = replace(self._checkpoint, cursor=cursor)
 
     def _verify_partition(
         self,
         listing: BucketListing,
-        partition_key: PartitionKey,
+        key: PartitionKey,
         pool: ThreadPoolExecutor,
         cursor: Cursor | None,
         forced_turn: int | None = None,
     ) -> bool:
         """Verify a partition; return False if the budget ran out. *forced_turn* selects one segment, not a sample."""
-        partition = list_partition(self._bucket, partition_key, listing.claims)
-        check = check_partition(partition, self._local.committed.get(partition_key))
-        if (
-            listing.archive is not None
-            and check.authoritative
-            and partition.head is None
-            and partition.head_problem is None
-        ):
-            key = self._bucket.keys.head(partition_key.topic, partition_key.topic_id, partition_key.partition)
-            self._missing_heads[partition_key] = (
-                f"{partition_key}: {key} is missing; a loss at either end of the log may go unnoticed"
-            )
-        file = listing.files.get(partition_key.topic_id)
+        partition = list_partition(self._bucket, key, listing.claims)
+        check = check_partition(partition, self._local.committed.get(key))
+        has_head = partition.head is not None or partition.head_problem is not None
+        if listing.archive is not None and check.authoritative and not has_head:
+            head_key = self._bucket.keys.head(key.topic, key.topic_id, key.partition)
+            self._missing_heads[key] = f"{key}: {head_key} is missing; a loss at either end of the log may go unnoticed"
+        file = listing.files.get(key.topic_id)
         evidence = LossEvidence.of(partition.head, {} if file is None else file.config)
         self._planned = self._store.cost
         offset = cursor.offset if cursor else 0
@@ -182,33 +172,29 @@ class Verifier:
         looked_into = cursor.looked_into if cursor else 0
         todo = [item for item in check.authoritative if item.base >= offset]
         self._total += len(todo)
-        self._set_cursor(partition_key, offset, findings, looked_into)
-        is_complete = True
-        for segment, result in self._check_segments(
-            pool, todo, self._sample(todo, forced_turn), evidence, crc_expected=listing.archive is not None
-        ):
+        self._set_cursor(key, offset, findings, looked_into)
+        is_complete, sample = True, self._sample(todo, forced_turn)
+        for segment, result in self._check_segments(pool, todo, sample, evidence, listing.archive is not None):
             if result is None:
                 is_complete = False
                 break
-            findings += result.findings
-            looked_into += result.checked
+            findings += result
+            looked_into += segment.name.segment_id in sample
             offset = segment.next_base
-            self._set_cursor(partition_key, offset, findings, looked_into)
-            self._record_progress(partition_key)
-        report = self._build_report(
-            listing, partition_key, check, findings, looked_into, offset if not is_complete else None
-        )
-        others = tuple(item for item in self._checkpoint.reports if _key_of(item) != partition_key)
+            self._set_cursor(key, offset, findings, looked_into)
+            self._record_progress(key)
+        report = self._build_report(listing, key, check, findings, looked_into, None if is_complete else offset)
+        others = tuple(item for item in self._checkpoint.reports if _key_of(item) != key)
         reports = (*others, report)
-        self._checkpoint = replace(
-            self._checkpoint, reports=reports if forced_turn is None else tuple(sorted(reports, key=_key_of))
-        )
+        if forced_turn is not None:
+            reports = tuple(sorted(reports, key=_key_of))
+        self._checkpoint = replace(self._checkpoint, reports=reports)
         return is_complete
 
     def _build_report(
         self,
         listing: BucketListing,
-        partition_key: PartitionKey,
+        key: PartitionKey,
         check: PartitionCheck,
         findings: Sequence[Finding],
         looked_into: int,
@@ -217,22 +203,18 @@ class Verifier:
         """Build the partition's report. A second listing confirms failures, because a writer may have been active."""
         structure = check.findings
         if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
-            recheck = check_partition(
-                list_partition(self._bucket, partition_key, listing.claims), self._local.committed.get(partition_key)
-            )
+            recheck = check_partition(list_partition(self._bucket, key, listing.claims), self._local.committed.get(key))
             structure = confirmed_findings(check, recheck)
             remaining_ids = {item.name.segment_id for item in recheck.authoritative}
             findings = [item for item in findings if item.segment_id in remaining_ids]
             check = recheck
-        checked_ranges = [
-            (item.base, item.next_base) for item in check.authoritative if below is None or item.next_base <= below
-        ]
         start = check.log_start or 0
-        checked_ranges = [(max(first, start), stop) for first, stop in checked_ranges]
+        checked = [segment for segment in check.authoritative if below is None or segment.next_base <= below]
+        checked_ranges = [(max(segment.base, start), segment.next_base) for segment in checked]
         return PartitionReport(
-            topic=partition_key.topic,
-            topic_id=partition_key.topic_id,
-            partition=partition_key.partition,
+            topic=key.topic,
+            topic_id=key.topic_id,
+            partition=key.partition,
             log_start=check.log_start,
             copied_to=check.copied_to,
             segments=len(check.authoritative),
@@ -246,18 +228,15 @@ class Verifier:
         todo: Sequence[SegmentToVerify],
         sample: Set[Uuid],
         evidence: LossEvidence,
-        *,
         crc_expected: bool,
-    ) -> Iterator[tuple[SegmentToVerify, "_SegmentResult | None"]]:
+    ) -> Iterator[tuple[SegmentToVerify, list[Finding] | None]]:
         """Yield results in order, checking a few segments ahead. The first segment over the budget yields None."""
         deep = self._checkpoint.deep
         ahead: deque[tuple[SegmentToVerify, Future[list[Finding]] | None]] = deque()
 
-        def take() -> tuple[SegmentToVerify, _SegmentResult]:
+        def take() -> tuple[SegmentToVerify, list[Finding]]:
             segment, work = ahead.popleft()
-            return segment, _SegmentResult(check_count(segment, evidence), 0) if work is None else _SegmentResult(
-                work.result(), 1
-            )
+            return segment, check_count(segment, evidence) if work is None else work.result()
 
         try:
             for segment in todo:
@@ -284,18 +263,12 @@ class Verifier:
 
     def _sample(self, segments: Sequence[SegmentToVerify], forced_turn: int | None) -> Set[Uuid]:
         """The ids of the segments whose objects are to be checked."""
-        ids = [
-            segment.name.segment_id
-            for segment in segments
-            if not segment.empty and segment.missing_object_reason() is None
-        ]
+        complete = (segment for segment in segments if not segment.empty and segment.missing_object_reason() is None)
+        ids = [segment.name.segment_id for segment in complete]
         if forced_turn is not None:
             return {ids[forced_turn % len(ids)]} if ids else set()
-        return {
-            segment_id
-            for segment_id in ids
-            if is_in_sample(segment_id, self._checkpoint.percent, self._checkpoint.turn)
-        }
+        percent, turn = self._checkpoint.percent, self._checkpoint.turn
+        return {segment_id for segment_id in ids if is_in_sample(segment_id, percent, turn)}
 
     def _admit(self, cost: Cost) -> bool:
         """Reserve *cost* if the budget allows. The first segment is always admitted, so every run makes progress."""
@@ -306,9 +279,9 @@ class Verifier:
         self._admitted += 1
         return True
 
-    def _record_progress(self, partition_key: PartitionKey) -> None:
+    def _record_progress(self, key: PartitionKey) -> None:
         self._done += 1
-        self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, str(partition_key)))
+        self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, str(key)))
         if self._clock.monotonic_ms() - self._saved_ms >= _SAVE_INTERVAL_MS:
             self._save_checkpoint()
 
@@ -317,12 +290,6 @@ class Verifier:
         self._checkpoint = replace(self._checkpoint, requests=cost.requests, bytes=cost.bytes)
         self._save(self._checkpoint)
         self._saved_ms = self._clock.monotonic_ms()
-
-
-@dataclass(frozen=True, slots=True)
-class _SegmentResult:
-    findings: list[Finding]
-    checked: int
 
 
 def _key_of(report: PartitionReport) -> PartitionKey:

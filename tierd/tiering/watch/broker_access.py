@@ -18,6 +18,5 @@ class BrokerAccess:
 def open_broker_access(options: WatchOptions, node_id: int, disk: Disk, clock: Clock) -> BrokerAccess:
     """Blocking. Raises what the constructors of `WatchedLogDirs` and `ClusterClient` raise."""
     pin_dirs = dict(zip(options.log_dirs, options.pin_dirs, strict=True))
-    return BrokerAccess(
-        WatchedLogDirs(pin_dirs, node_id, disk, by_links=options.pin_by_links), ClusterClient(options.client, clock)
-    )
+    log_dirs = WatchedLogDirs(pin_dirs, node_id, disk, by_links=options.pin_by_links)
+    return BrokerAccess(log_dirs, ClusterClient(options.client, clock))

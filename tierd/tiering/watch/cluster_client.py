@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
 from confluent_kafka import TopicPartition as KafkaPartition
-from confluent_kafka import Uuid as KafkaUuid
 from confluent_kafka.admin import AdminClient, ConfigResource, ListOffsetsResultInfo, OffsetSpec, TopicMetadata
 
 from tierd.base.clock import Clock
@@ -62,16 +61,13 @@ class ClusterClient:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:
             self._last_error = error.str()
 
-    def topics(self, on_disk: Mapping[str, Uuid | None], doubted: Collection[str] = ()) -> dict[str, ClusterTopic]:
-        """Return the topics of *on_disk* that exist in the cluster. Raises ClusterUnavailable.
-
-        Ids and settings are refreshed after TOPIC_DETAILS_TTL_MS, or immediately if a topic is in *doubted* or its id
-        on disk differs.
-        """
+    def topics(self, on_disk: Mapping[str, Uuid | None], stale: Collection[str] = ()) -> dict[str, ClusterTopic]:
+        """Return the topics of *on_disk* that exist in the cluster. Raises ClusterUnavailable. Ids and settings are
+        refreshed after TOPIC_DETAILS_TTL_MS, or at once if a topic is in *stale* or its id on disk differs."""
         try:
             metadata = self._client.list_topics(timeout=self._timeout_s).topics
             existing = {name: metadata[name] for name in on_disk if name in metadata and metadata[name].error is None}
-            due = [name for name in existing if name in doubted or self._needs_refresh(name, on_disk[name])]
+            due = [name for name in existing if name in stale or self._needs_refresh(name, on_disk[name])]
             self.denied = frozenset(self._fetch_details(due))
         except KafkaException as error:
             raise self._explain(error) from error
@@ -91,9 +87,8 @@ class ClusterClient:
 
     def _explain(self, error: KafkaException) -> ClusterUnavailable:
         self._client.poll(0)  # delivers connection errors to `_on_error`
-        return ClusterUnavailable(
-            f"no response from the Kafka cluster at {self._bootstrap_servers}: {self._last_error or _text(error)}"
-        )
+        cause = self._last_error or _text(error)
+        return ClusterUnavailable(f"no response from the Kafka cluster at {self._bootstrap_servers}: {cause}")
 
     def _needs_refresh(self, name: str, on_disk: Uuid | None) -> bool:
         cached = self._details.get(name)
@@ -112,7 +107,7 @@ class ClusterClient:
         for name, resource in zip(names, resources, strict=True):
             self._details.pop(name, None)
             try:
-                topic_id = _uuid(described[name].result().topic_id)
+                topic_id = Uuid.parse(str(described[name].result().topic_id))
                 found = settings[resource].result()
             except KafkaException as error:
                 if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
@@ -140,7 +135,7 @@ class ClusterClient:
         if len(stable) < len(partitions) and self._refresh_leaders():
             missing = [name for name in partitions if name not in stable]
             stable |= self._list_offsets(missing, IsolationLevel.READ_COMMITTED)
-        # queried second, so that it is not below the last stable offset
+        # Queried second, so that the high watermark is not below the last stable offset.
         readable = self._list_offsets(stable, IsolationLevel.READ_UNCOMMITTED)
         return {
             name: EndOffsets(high_watermark=end.offset, last_stable=stable[name].offset, leader_epoch=end.leader_epoch)
@@ -187,10 +182,6 @@ def _placements(topic: TopicMetadata) -> dict[int, Placement]:
         number: Placement(partition.leader if partition.leader >= 0 else None, frozenset(partition.isrs))
         for number, partition in topic.partitions.items()
     }
-
-
-def _uuid(found: KafkaUuid) -> Uuid:
-    return Uuid.parse(str(found))
 
 
 def _text(error: KafkaException) -> str:

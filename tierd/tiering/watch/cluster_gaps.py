@@ -26,14 +26,14 @@ class ClusterGaps(GapManager):
 
     def __init__(
         self,
-        state: TiererContext,
-        copying: UploadScheduler,
+        context: TiererContext,
+        scheduler: UploadScheduler,
         publisher: MetadataPublisher,
-        survey: BucketInventory,
+        inventory: BucketInventory,
         filler: Callable[[TopicPartition, PartitionId], GapFiller],
     ) -> None:
-        super().__init__(state, copying, publisher)
-        self._inventory = survey
+        super().__init__(context, scheduler, publisher)
+        self._inventory = inventory
         self._filler = filler
 
     async def list_gaps(self) -> tuple[GapRow, ...]:

@@ -1,7 +1,4 @@
-"""Tracks which partitions need a query of their end offsets.
-
-Polls the Kafka cluster for the leaders and end offsets of the local replicas. Event loop only.
-"""
+"""Polls the Kafka cluster for the leaders and end offsets of the local replicas. Event loop only."""
 
 import asyncio
 import logging
@@ -25,15 +22,15 @@ ActiveSegmentStat = tuple[int, int, int]
 
 def stat_active_segments(replicas: Iterable[Replica]) -> dict[PartitionId, ActiveSegmentStat]:
     """Blocking. A replica whose active segment has just disappeared is omitted."""
-    marks: dict[PartitionId, ActiveSegmentStat] = {}
+    stats: dict[PartitionId, ActiveSegmentStat] = {}
     for replica in replicas:
         base = replica.bases[-1]
         try:
             stat = os.stat(f"{replica.directory}/{file_names.log_file(base)}")
         except OSError:
             continue  # the next scan will show what happened to it
-        marks[replica.id] = (base, stat.st_size, stat.st_mtime_ns)
-    return marks
+        stats[replica.id] = (base, stat.st_size, stat.st_mtime_ns)
+    return stats
 
 
 @dataclass(slots=True)
@@ -44,25 +41,24 @@ class EndOffsetCache:
     _queried: dict[PartitionId, tuple[ActiveSegmentStat, bool]] = field(default_factory=dict)
     """The flag is true if the segment was unchanged between the last two queries."""
 
-    def due(self, marks: Mapping[PartitionId, ActiveSegmentStat]) -> set[PartitionId]:
+    def due(self, stats: Mapping[PartitionId, ActiveSegmentStat]) -> set[PartitionId]:
         """Return the partitions to query. The high watermark lags, so one more query follows the last write."""
-        return {part for part, mark in marks.items() if self._queried.get(part) != (mark, True)}
+        return {part for part, mark in stats.items() if self._queried.get(part) != (mark, True)}
 
     def record_response(
-        self, marks: Mapping[PartitionId, ActiveSegmentStat], ends: Mapping[PartitionId, EndOffsets]
+        self, stats: Mapping[PartitionId, ActiveSegmentStat], ends: Mapping[PartitionId, EndOffsets]
     ) -> None:
-        """*marks* must have been taken before the query. A partition without a response stays due."""
-        for part in ends.keys() & marks.keys():
+        """*stats* must have been taken before the query. A partition without a response stays due."""
+        for part in ends.keys() & stats.keys():
             before = self._queried.get(part)
-            self._queried[part] = (marks[part], before is not None and before[0] == marks[part])
+            self._queried[part] = (stats[part], before is not None and before[0] == stats[part])
         self.update(ends)
 
     def update(self, ends: Mapping[PartitionId, EndOffsets]) -> dict[PartitionId, EndOffsets]:
         """Store and return the end offsets that are newer than the known ones. Responses can arrive out of order."""
+        known = self.by_partition
         newer = {
-            part: new
-            for part, new in ends.items()
-            if part not in self.by_partition or _sort_key(new) > _sort_key(self.by_partition[part])
+            part: new for part, new in ends.items() if part not in known or _sort_key(new) > _sort_key(known[part])
         }
         self.by_partition.update(newer)
         return newer
@@ -99,18 +95,15 @@ class ClusterPoller:
 
     async def poll(self, also: Callable[[], set[PartitionId]]) -> None:
         """Refresh the metadata, then the end offsets of the replicas being written and of those that *also* returns."""
-        on_disk = {replica.name.topic: replica.kafka_topic_id for replica in self.broker.replicas.values()}
-        # Retention is deleting segments of a topic that is cached as compacted. If the policy has changed, this is the
-        # last chance to pin them.
-        doubted = {
-            local.name.topic
-            for local in self.broker.replicas.values()
-            if local.expired and not self.broker.is_wanted(local)
-        }
-        # Without a topic id, a new directory is the only sign that a topic was created again with other settings.
-        doubted |= {local.name.topic for local in self.broker.replicas.values() if local.is_provisional}
+        on_disk, stale = {}, set[str]()
+        for replica in self.broker.replicas.values():
+            on_disk[replica.name.topic] = replica.kafka_topic_id
+            # If retention deletes segments of a topic that is cached as compacted, its policy may have changed.
+            # Without a topic id, a new directory is the only sign that a topic was created again with other settings.
+            if (replica.expired and not self.broker.is_wanted(replica)) or replica.is_provisional:
+                stale.add(replica.name.topic)
         try:
-            self.broker.topics = await self.run_in_thread(lambda: self.cluster.topics(on_disk, doubted))
+            self.broker.topics = await self.run_in_thread(lambda: self.cluster.topics(on_disk, stale))
         except ClusterUnavailable as error:
             self.error = f"cannot refresh partition leaders; using the last known ones: {error}"
             if (times := self._failing.failed("cluster")) is not None:
@@ -119,34 +112,26 @@ class ClusterPoller:
         self.error = None
         self._failing.well("cluster")
         replicas = self.broker.replicas
-        marks = await self.run_in_thread(lambda: stat_active_segments(replicas.values()))
-        ends = await self._ends(self.end_offsets.due(marks) | also())
+        stats = await self.run_in_thread(lambda: stat_active_segments(replicas.values()))
+        ends = await self._ends(self.end_offsets.due(stats) | also())
         self.end_offsets.retain(replicas)
-        self.end_offsets.record_response(marks, ends)
+        self.end_offsets.record_response(stats, ends)
 
     async def poll_changed_ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         """Query the end offsets of *parts*, and return those that have advanced."""
         return self.end_offsets.update(await self._ends(parts))
 
     async def _ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
-        broker = self.broker
-        replicas = [
-            replica for replica in map(broker.replicas.get, parts) if replica is not None and broker.is_current(replica)
-        ]
+        replicas = list(filter(self.broker.is_current, self._replicas(parts)))
+        names = [replica.name for replica in replicas]
+        return await self.run_in_thread(lambda: applicable_ends(replicas, self.cluster.ends(names)))
 
-        def query() -> dict[PartitionId, EndOffsets]:
-            return applicable_ends(replicas, self.cluster.ends([replica.name for replica in replicas]))
-
-        return await self.run_in_thread(query)
+    def _replicas(self, parts: Iterable[PartitionId]) -> Iterable[Replica]:
+        return filter(None, map(self.broker.replicas.get, parts))
 
     async def read_local_ends(self, parts: Iterable[PartitionId]) -> None:
         """Read the end offsets from the broker's own files for the partitions that have no reachable leader."""
-        broker = self.broker
-        replicas = [
-            replica
-            for replica in map(broker.replicas.get, parts)
-            if replica and (self.error or broker.is_leaderless(replica.id))
-        ]
+        replicas = [replica for replica in self._replicas(parts) if self.error or self.broker.is_leaderless(replica.id)]
         if replicas:
             self.end_offsets.update(await self.run_in_thread(lambda: ends_from_checkpoints(replicas)))
 

@@ -1,12 +1,7 @@
-"""Uploads pinned records that the partition's leader will not upload (remote/LAYOUT.md, "Filling in").
+"""Uploads pinned records that the partition's leader will not upload (remote/LAYOUT.md, "Filling gaps").
 
 This happens if the leader's tierd was down for longer than Kafka's retention, if a partition was reassigned or deleted
 during a bucket outage, or if the cluster is gone.
-
-Finds pinned records that no leader is going to copy, and has them copied from here. Loop thread only.
-
-That is when the leader's tierd was down for longer than Kafka's retention, or when a partition has moved to other
-brokers, or was deleted, while the bucket was away; or when the cluster is gone.
 """
 
 import asyncio
@@ -62,7 +57,7 @@ _MAX_BATCH_SEGMENTS, _MAX_BATCH_BYTES = 64, 256 * MIB
 class GapFiller:
     """Fills the gaps of one partition. Blocking. After a TierdError or OSError, a repeated call resumes."""
 
-    state: TiererContext
+    context: TiererContext
     parts: UploadResources
     disk: Disk
     folder: Path
@@ -74,7 +69,7 @@ class GapFiller:
 
     def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
         """Upload the `missing_ranges` of *pinned*, all of whose segments must be stable."""
-        bucket, part = self.state.bucket, self.part
+        bucket, part = self.context.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
         while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
@@ -98,7 +93,7 @@ class GapFiller:
         log.info("uploaded pinned records that the leader does not have", extra=fields)
         # A new leader has made its own decision about these segments, and may have started to delete them.
         return self._update_head(
-            head, lambda current: with_entries(current, entries if current.epoch == head.epoch else ())
+            head, lambda latest: with_entries(latest, entries if latest.epoch == head.epoch else ())
         )
 
     def _trimmed_segments(self, pinned: PinnedSegments, span: Span) -> Iterator[PinnedSegments]:
@@ -111,26 +106,25 @@ class GapFiller:
             if (start, stop) == (segment.base, segment.next_base):
                 yield PinnedSegments(pinned.directory, (segment,))
             else:
-                yield PinnedSegments(
-                    self.folder, (extract_range(self.disk, pinned.directory, self.folder, segment, start, stop),)
-                )
+                trimmed = extract_range(self.disk, pinned.directory, self.folder, segment, start, stop)
+                yield PinnedSegments(self.folder, (trimmed,))
             start = stop
 
     def _copy(self, piece: PinnedSegments, head: Head) -> HeadEntry:
         """Upload without a catalog row. The leader loads committed segments and sweeps incomplete ones."""
-        state, (segment,) = self.state, piece.closed
+        context, (segment,) = self.context, piece.closed
         self._require_not_divergent(piece.directory, segment, head)
         ends = EndOffsets(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
-        settings = state.options.topics.resolve(self.name.topic, adopted=True)
+        settings = context.options.topics.resolve(self.name.topic, adopted=True)
         with closing(Catalog.open(Path(":memory:"))) as scratch:
-            copier = SegmentUploader(
+            uploader = SegmentUploader(
                 replace(self.parts, catalog=scratch),
                 WriterIdentity(epoch=head.epoch, incarnation=None),
                 build_view(self.name, self.part, piece, ends, settings, head.log_start),
                 segment,
-                stopping=lambda: state.stopping or not state.held or state.paused is not None,
+                stopping=lambda: context.stopping or not context.held or context.paused is not None,
             )
-            return to_head_entry(copier.run())
+            return to_head_entry(uploader.run())
 
     def _require_not_divergent(self, directory: Path, segment: SegmentView, head: Head) -> None:
         last = read_last_record(directory, segment)
@@ -144,7 +138,7 @@ class GapFiller:
             topic_id=self.part.topic_id,
             partition=self.part.partition,
             epoch=-1,
-            node=self.state.node,
+            node=self.context.node,
             incarnation=Uuid(bytes(16)),
             updated_ms=0,
             log_start=start,
@@ -158,11 +152,10 @@ class GapFiller:
         def changed(current: Head | None) -> Head:
             if current is not None and current.node is None:
                 raise ClaimLost(f"{self.name}: the partition's head was not written in watch mode")
-            return replace(
-                change(current or head), incarnation=Uuid(os.urandom(16)), updated_ms=self.state.clock.now_ms()
-            )
+            now_ms = self.context.clock.now_ms()
+            return replace(change(current or head), incarnation=Uuid(os.urandom(16)), updated_ms=now_ms)
 
-        store, keys = self.state.bucket.store, self.state.bucket.keys
+        store, keys = self.context.bucket.store, self.context.bucket.keys
         return update_head(
             store, keys, changed, topic=head.topic, topic_id=head.topic_id, partition=head.partition
         ).head
@@ -187,7 +180,7 @@ _GapKey = tuple[PartitionId, int, _Delay]
 class GapFillScheduler:
     """Finds the gaps that this instance can fill or explain, and retries after failures. Event loop only."""
 
-    state: TiererContext
+    context: TiererContext
     broker: BrokerState
     pins: PinStore
     dropped: DroppedPins
@@ -198,13 +191,13 @@ class GapFillScheduler:
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def run_once(self) -> None:
-        remote, found = self.state.options.remote, self._to_fill() | self._to_record()
-        now_ms, exchange_ms = self.state.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
+        remote, found = self.context.options.remote, self._to_fill() | self._to_record()
+        now_ms, exchange_ms = self.context.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
         self._due_ms = {
             gap_key: self._due_ms.get(gap_key, now_ms + exchange_ms * self.random_between(*gap_key[2].value))
             for gap_key in found
         }
-        self.state.failures.retain(Operation.UPLOAD, found)
+        self.context.failures.retain(Operation.UPLOAD, found)
         for gap_key, work in found.items():
             if self._due_ms[gap_key] <= now_ms and self._may_copy:
                 del self._due_ms[gap_key]
@@ -215,19 +208,19 @@ class GapFillScheduler:
                     log.warning("cannot fill a gap in the bucket; will retry: %s", error, extra=fields)
                     self._record_failure(gap_key, error)
                 else:
-                    self.state.failures.succeeded(Operation.UPLOAD, gap_key)
+                    self.context.failures.succeeded(Operation.UPLOAD, gap_key)
 
     def _record_failure(self, gap_key: _GapKey, error: Exception) -> None:
         part = gap_key[0]
         name, head = self.pins.names.get(part), self.inventory.heads.get(part)
         topic = name.topic if name is not None else head.topic if head is not None else None
-        self.state.failures.failed(Operation.UPLOAD, error, gap_key, topic=topic, partition=part.partition)
+        self.context.failures.failed(Operation.UPLOAD, error, gap_key, topic=topic, partition=part.partition)
 
     async def fill_now(self) -> None:
         """Fill all gaps without the delay, for `tierd copy --wait`. Raises TierdError, OSError."""
-        for work in self._to_fill().values() if self.state.held else ():
+        for work in self._to_fill().values() if self.context.held else ():
             if not self._may_copy:
-                raise TierdError(f"cannot upload pinned records: {self.state.paused}")
+                raise TierdError(f"cannot upload pinned records: {self.context.paused}")
             await self._run_exclusive(work)
 
     def notes(self) -> list[str]:
@@ -236,11 +229,11 @@ class GapFillScheduler:
 
     @property
     def _may_copy(self) -> bool:
-        return self.state.held and self.state.paused is None
+        return self.context.held and self.context.paused is None
 
     async def _run_exclusive(self, work: Callable[[], None]) -> None:
         async with self._lock:
-            await self.state.blocking(work)
+            await self.context.blocking(work)
 
     def _to_fill(self) -> dict[_GapKey, Callable[[], None]]:
         found: dict[_GapKey, Callable[[], None]] = {}
@@ -254,9 +247,8 @@ class GapFillScheduler:
             else:
                 missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless)
             if missing:
-                found[part, missing[0][0], _Delay.TO_FILL] = partial(
-                    self.filler(name, part).fill, pinned, beyond_end=is_leaderless
-                )
+                fill = self.filler(name, part).fill
+                found[part, missing[0][0], _Delay.TO_FILL] = partial(fill, pinned, beyond_end=is_leaderless)
         return found
 
     def _to_record(self) -> dict[_GapKey, Callable[[], None]]:
@@ -266,6 +258,6 @@ class GapFillScheduler:
             if missing := unrecorded_gaps(head, gaps):
                 filler = self.filler(TopicPartition(head.topic, head.partition), part)
                 found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, head, gaps)
-            elif gaps and max(dropped.stop for dropped in gaps) <= (head.copied_to or 0):
+            elif gaps and max(gap.stop for gap in gaps) <= (head.copied_to or 0):
                 self.dropped.forget(part)
         return found

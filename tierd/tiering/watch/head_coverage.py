@@ -1,7 +1,4 @@
-"""Compares local offset ranges with a partition's head, and builds the head after a gap is filled. No I/O.
-
-See remote/LAYOUT.md, "Filling in".
-"""
+"""Compares local offset ranges with a partition's head, and builds the head after a gap is filled. No I/O."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

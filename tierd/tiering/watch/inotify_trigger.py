@@ -27,8 +27,8 @@ _LIMIT_HINTS = {
 class InotifyTrigger(FileSystemEventHandler):
     """Call `start` once, and `wait` between scans."""
 
-    def __init__(self, log_dirs: Iterable[Path], *, gather_s: float = DEBOUNCE_S) -> None:
-        self._gather_s = gather_s
+    def __init__(self, log_dirs: Iterable[Path], *, debounce_s: float = DEBOUNCE_S) -> None:
+        self._debounce_s = debounce_s
         self._loop = asyncio.get_running_loop()
         self._created = asyncio.Event()
         self._log_dirs = tuple(log_dirs)
@@ -47,10 +47,7 @@ class InotifyTrigger(FileSystemEventHandler):
                 )
             except OSError as error:
                 fields = {"log_dir": str(log_dir), "why": str(error), "hint": _LIMIT_HINTS.get(error.errno or 0, "")}
-                log.warning(
-                    "cannot watch a log directory with inotify; new segments are found only by periodic scans",
-                    extra=fields,
-                )
+                log.warning("inotify failed; new segments are found only by periodic scans", extra=fields)
 
     def on_any_event(self, event: FileSystemEvent) -> None:
         """Runs in the observer's thread."""
@@ -63,7 +60,7 @@ class InotifyTrigger(FileSystemEventHandler):
                 await self._created.wait()
         except TimeoutError:
             return False
-        await asyncio.sleep(min(self._gather_s, longest_s))
+        await asyncio.sleep(min(self._debounce_s, longest_s))
         self._created.clear()
         return True
 

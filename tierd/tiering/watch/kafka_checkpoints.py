@@ -36,11 +36,7 @@ def applicable_ends(
             return True
         return ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0)
 
-    return {
-        local.id: reported[local.name]
-        for local in replicas
-        if local.name in reported and fits(local, reported[local.name])
-    }
+    return {replica.id: ends for replica in replicas if (ends := reported.get(replica.name)) and fits(replica, ends)}
 
 
 def read_epochs(directory: Path) -> list[EpochStart]:
@@ -54,13 +50,10 @@ def read_epochs(directory: Path) -> list[EpochStart]:
 
 def ends_from_checkpoints(replicas: Iterable[Replica]) -> dict[PartitionId, EndOffsets]:
     """Return the end offsets according to local files. Replicas without readable checkpoints are omitted."""
-    checkpoints: dict[Path, Mapping[TopicPartition, int]] = {}
+    checkpointed = cache(_checkpointed)
     found: dict[PartitionId, EndOffsets] = {}
     for replica in replicas:
-        log_dir = replica.directory.parent
-        if log_dir not in checkpoints:
-            checkpoints[log_dir] = _checkpointed(log_dir)
-        end = checkpoints[log_dir].get(replica.name)
+        end = checkpointed(replica.directory.parent).get(replica.name)
         try:
             ends = None if end is None else _ends(replica, end)
         except (OSError, CorruptFile) as error:

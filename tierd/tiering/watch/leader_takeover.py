@@ -1,6 +1,6 @@
 """Loads a partition from the bucket when this broker becomes its leader, and compares it with the local epochs.
 
-Blocking (remote/LAYOUT.md, "Beside a Kafka cluster"). After an unclean election, the bucket can have records that no
+Blocking (remote/LAYOUT.md, "Watch mode"). After an unclean election, the bucket can have records that no
 replica has. Their segments stop being authoritative, and the new leader's segments replace them.
 """
 
@@ -18,7 +18,6 @@ from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.partition_loader import PartitionLoader
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_loader import list_segments
 from tierd.tiering.startup.log_divergence import first_divergent_offset
 from tierd.tiering.watch.bucket_owner_check import require_unclaimed
@@ -60,10 +59,7 @@ class LeaderTakeover:
         """
         head, is_head_corrupt = self._read_head(name, part)
         if head is not None and head.node is not None and head.epoch > epoch:
-            raise ClaimLost(
-                f"{name}: broker {head.node} leads the partition in epoch {head.epoch}, later than this broker's "
-                f"{epoch}"
-            )
+            raise ClaimLost(f"{name}: broker {head.node} leads the partition in epoch {head.epoch}, later than {epoch}")
         if head is None or head.node is None:  # `serve --recover` may have claimed the bucket since startup
             require_unclaimed(self.bucket)
         self.catalog.reset_partition(part)
@@ -73,7 +69,7 @@ class LeaderTakeover:
         self, name: TopicPartition, part: PartitionId, previous: TakeoverResult, epochs: Sequence[EpochStart]
     ) -> TakeoverResult:
         """List again, because the previous leader may have committed a segment while the head was being written."""
-        # the remote end offset may have been rewound
+        # The remote end offset may have been rewound, so the head's value is ignored.
         head = None if previous.head is None else replace(previous.head, copied_to=None)
         diverged = self._load_segments(name, part, head, epochs, is_head_corrupt=False)
         return TakeoverResult(previous.head, previous.diverged if diverged is None else diverged)
@@ -105,22 +101,16 @@ class LeaderTakeover:
         found = PartitionLoader(bucket, catalog, self.now_ms).load(part, listed, head, rotten=is_head_corrupt)
         catalog.ensure_partition(part, name.topic)
         diverges_at = first_divergent_offset(epochs, (row.remote for row in found.authoritative), _END)
-        divergent = [
-            row for row in found.authoritative if diverges_at is not None and row.remote.next_base > diverges_at
-        ]
+        rows = found.authoritative
+        divergent = [] if diverges_at is None else [row for row in rows if row.remote.next_base > diverges_at]
         if found.superseded or divergent:
             catalog.mark_delete_started(*found.superseded, *divergent, due_ms=self.now_ms() + self.keep_ms)
         if diverges_at is None:
             return None
-        return self._rewind(name, part, diverges_at, divergent)
-
-    def _rewind(
-        self, name: TopicPartition, part: PartitionId, diverges_at: int, divergent: Sequence[CatalogSegment]
-    ) -> DivergedSegment | None:
         first = divergent[0].remote
         log.warning(
             "an unclean leader election discarded records that are already in the bucket",
             extra={"partition": str(name), "from": diverges_at, "segments": len(divergent)},
         )
-        self.catalog.rewind(part, min(first.base, diverges_at))
+        catalog.rewind(part, min(first.base, diverges_at))
         return DivergedSegment(first, diverges_at) if first.base < diverges_at else None

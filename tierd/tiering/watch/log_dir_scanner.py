@@ -105,11 +105,8 @@ def _apply_assigned_id(replica: Replica, assigned_ids: Mapping[Uuid, Uuid]) -> R
 
 def _compare(before: Replicas, replicas: Sequence[Replica], failed: Mapping[Path, str]) -> Replicas:
     found = {replica.id: replica for replica in replicas if not replica.removed}
-    removed = sorted(
-        (replica for replica in replicas if replica.removed and replica.id not in found),
-        key=lambda replica: replica.bases[-1],
-    )
-    furthest = {replica.id: replica for replica in removed}
+    removed = (replica for replica in replicas if replica.removed and replica.id not in found)
+    furthest = {replica.id: replica for replica in sorted(removed, key=lambda replica: replica.bases[-1])}
     changed = tuple(replica for id, replica in found.items() if before.by_id.get(id) != replica)
     gone = tuple(replica for id, replica in before.by_id.items() if id not in found)
     return Replicas(found, changed, gone, tuple(furthest.values()), failed)
@@ -123,9 +120,7 @@ def _scan_log_dir(
     failed: dict[Path, str],
 ) -> Mapping[str, _DirectoryListing]:
     """Raises OSError if the log directory is offline."""
-    os.stat(
-        log_dir / file_names.META_PROPERTIES
-    )  # without it this is an empty mount point, not a broker without topics
+    os.stat(log_dir / file_names.META_PROPERTIES)  # an empty mount point must not pass for a broker without topics
     found: dict[str, _DirectoryListing] = {}
     with os.scandir(log_dir) as entries:
         for entry in entries:
@@ -156,12 +151,9 @@ def partition_of(name: str) -> TopicPartition | None:
     marked = file_names.parse_marked_directory(name)
     if marked is None:
         return file_names.parse_partition_directory(name)
-    maybe_cut_short = len(name) == _LONGEST_NAME
-    return (
-        None
-        if marked.mark is DirectoryMark.FUTURE or maybe_cut_short
-        else TopicPartition(marked.topic, marked.partition)
-    )
+    if marked.mark is DirectoryMark.FUTURE or len(name) == _LONGEST_NAME:  # Kafka may have truncated the topic name
+        return None
+    return TopicPartition(marked.topic, marked.partition)
 
 
 def _scan_partition_dir(entry: os.DirEntry[str], before: _DirectoryListing | None, now_ms: int) -> _DirectoryListing:

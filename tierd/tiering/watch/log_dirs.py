@@ -19,13 +19,13 @@ log = logging.getLogger(__name__)
 class WatchedLogDirs:
     """`pins.pin_dirs` lists the usable directories. Call `refresh` before each scan."""
 
-    def __init__(self, places: Mapping[Path, Path], node_id: int, disk: Disk, *, by_links: bool) -> None:
-        """*places* maps each log directory to its pin directory.
+    def __init__(self, pin_dirs: Mapping[Path, Path], node_id: int, disk: Disk, *, by_links: bool) -> None:
+        """*pin_dirs* maps each log directory to its pin directory.
 
         Raises StartRefused if no directory is readable, or if one belongs to another broker, does not allow hard links
         or is watched by another tierd. Also raises DiskFull.
         """
-        self._pin_dirs, self._node_id, self._by_links = places, node_id, by_links
+        self._pin_dirs, self._node_id, self._by_links = pin_dirs, node_id, by_links
         self._locks: dict[Path, DirectoryLock] = {}
         self.pins = PinStore(disk, HardLinkHolder(disk) if by_links else DescriptorHolder(disk))
         self.cluster_id = ""
@@ -82,8 +82,5 @@ class WatchedLogDirs:
         if meta.cluster_id is None:
             return
         if self.cluster_id not in ("", meta.cluster_id):
-            raise StartRefused(
-                f"{path} belongs to cluster {meta.cluster_id}, but the other log directories belong to "
-                f"{self.cluster_id}"
-            )
+            raise StartRefused(f"{path} belongs to cluster {meta.cluster_id}, other directories to {self.cluster_id}")
         self.cluster_id = meta.cluster_id

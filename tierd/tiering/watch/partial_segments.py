@@ -26,7 +26,7 @@ from tierd.tiering.watch.pin_directory import copy_bytes
 
 
 def extract_range(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> SegmentView:
-    """Write offsets [start, stop) of *segment*, whose files are in *source*, as a new segment in *folder*. The copier
+    """Write offsets [start, stop) of *segment*, whose files are in *source*, as a new segment in *folder*. The uploader
     builds the offset and time indexes. Raises CorruptFile if a batch spans *start* or *stop*, OSError."""
     _recreate(folder)
     path = source / file_names.log_file(segment.base)

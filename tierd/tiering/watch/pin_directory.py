@@ -1,8 +1,6 @@
-"""The two ways to preserve a file that Kafka is about to delete: a hard link or an open descriptor.
+"""File operations on the pin directory, which has a folder `<topic>/<topic id>-<partition>/` per partition. Blocking.
 
-File operations on the pin directory, which has a folder `<topic>/<topic id>-<partition>/` for each partition.
-
-Describes a pinned segment: where it ends, its size and its times. Blocking.
+A PinHolder preserves a file that Kafka is about to delete, with a hard link or an open descriptor.
 """
 
 import errno
@@ -80,9 +78,7 @@ class DescriptorHolder:
         fd = os.open(source, os.O_RDONLY | os.O_CLOEXEC)
         temporary = _temporary_path(self._disk, target)
         try:
-            os.symlink(
-                f"/proc/{os.getpid()}/fd/{fd}", temporary
-            )  # valid only in this process, so it need not be durable
+            os.symlink(f"/proc/{os.getpid()}/fd/{fd}", temporary)  # valid only in this run, so it need not be durable
             self._disk.replace(temporary, target)
         except BaseException:
             os.close(fd)
@@ -162,17 +158,17 @@ def list_topic_folders(pin_dir: Path) -> list[Path]:
 def list_partition_folders(topic: Path) -> Iterator[tuple[PartitionId, Path]]:
     """Yield the partition folders and ignore other entries. Raises OSError."""
     for folder in sorted(topic.iterdir()):
-        part = _parse(folder.name)
-        if part is not None:
+        topic_id, dash, number = (
+            folder.name[:ID_CHARS],
+            folder.name[ID_CHARS : ID_CHARS + 1],
+            folder.name[ID_CHARS + 1 :],
+        )
+        try:
+            part = PartitionId(Uuid.parse(topic_id), int(number))
+        except ValueError:
+            continue
+        if dash == "-":
             yield part, folder
-
-
-def _parse(name: str) -> PartitionId | None:
-    dash, number = name[ID_CHARS : ID_CHARS + 1], name[ID_CHARS + 1 :]
-    try:
-        return PartitionId(Uuid.parse(name[:ID_CHARS]), int(number)) if dash == "-" else None
-    except ValueError:
-        return None
 
 
 def log_bases(folder: Path) -> list[int]:
@@ -259,7 +255,7 @@ def describe_segment(extent: SegmentExtent, next_base: int | None) -> SegmentVie
     """Build the view of a pinned segment. *next_base* is the apparent start of the next segment, or None if unknown.
 
     A listing may miss a file that retention is renaming, so the batches decide where a segment ends. A damaged segment
-    keeps its whole size and range: the copier then reports the damage instead of archiving a part of it.
+    keeps its whole size and range: the uploader then reports the damage instead of archiving a part of it.
     """
     is_damaged = extent.damage is not None
     has_known_end = extent.last_batch is not None and not is_damaged

@@ -1,9 +1,4 @@
-"""Records the offsets whose pins were dropped for lack of disk space.
-
-Pins the segments that Kafka closes, and unpins them once the bucket has them.
-
-It never waits for the cluster or the bucket.
-"""
+"""Pins the segments that Kafka closes, and unpins them once the bucket has them. Never waits for cluster or bucket."""
 
 import logging
 import threading
@@ -73,7 +68,7 @@ _DROP_REASON = "dropped for lack of disk space: Kafka deleted the records before
 class PinManager:
     """`run_once` blocks and may run in any thread. The next run retries whatever failed."""
 
-    state: TiererContext
+    context: TiererContext
     broker: BrokerState
     log_dirs: WatchedLogDirs
     dropped: DroppedPins
@@ -107,7 +102,7 @@ class PinManager:
             broker, failures = self.broker, _Failures()
             if self.log_dirs.refresh():
                 self._full_check_at_ms = 0
-            now_ms, pin_dirs = self.state.clock.now_ms(), self.pins.pin_dirs
+            now_ms, pin_dirs = self.context.clock.now_ms(), self.pins.pin_dirs
             broker.last_scan = scan_log_dirs(
                 broker.last_scan, pin_dirs, wanted=broker.wants, now_ms=now_ms, assigned_ids=broker.assigned_ids
             )
@@ -150,9 +145,8 @@ class PinManager:
         skipped = filter(None, map(self.broker.replicas.get, self._skipped))
         wanted = {replica.id for replica in skipped if self.broker.is_wanted(replica)}
         elected = {part for part in ends.keys() & self.pins.parts if not self.is_checked(part, ends[part])}
-        stable = {
-            part for part, end in self.pins.unconfirmed_ends.items() if part in ends and end <= ends[part].last_stable
-        }
+        unconfirmed = self.pins.unconfirmed_ends
+        stable = {part for part, end in unconfirmed.items() if part in ends and end <= ends[part].last_stable}
         return wanted | elected | stable
 
     def is_checked(self, part: PartitionId, ends: EndOffsets) -> bool:
@@ -160,7 +154,7 @@ class PinManager:
         return self.pins.segments(part) is None or self._epochs.get(part) == ends.leader_epoch
 
     def _to_pin(self, ends: Mapping[PartitionId, EndOffsets]) -> list[PartitionId]:
-        replicas, before, now_ms = self.broker.replicas, self._skipped, self.state.clock.monotonic_ms()
+        replicas, before, now_ms = self.broker.replicas, self._skipped, self.context.clock.monotonic_ms()
         self._due |= {replica.id for replica in self.broker.last_scan.replicas.changed} | self.needing_update(ends)
         if now_ms >= self._full_check_at_ms:
             self._due |= replicas.keys()
@@ -194,12 +188,10 @@ class PinManager:
 
     def _unneeded_ranges(self, part: PartitionId) -> Sequence[Span]:
         replica, pinned = self.broker.replicas.get(part), self.pins.segments(part)
+        ranges = list(self._matching_durable_ranges(part))
         if replica is not None and pinned is not None and not self.broker.is_wanted(replica):
-            return [
-                *self._matching_durable_ranges(part),
-                *((segment.base, segment.next_base) for segment in pinned.closed if segment.base in pinned.unconfirmed),
-            ]
-        return self._matching_durable_ranges(part)
+            ranges += (span for span in pinned.spans if span[0] in pinned.unconfirmed)
+        return ranges
 
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
         """Return the durable offset ranges in the bucket that have the same history as the replica."""
@@ -211,24 +203,21 @@ class PinManager:
         self._sole_copies = self.pins.sole_copies()
         if self.max_bytes is not None:
             self._drop(oldest(self._sole_copies, self.sole_copy_bytes - self.max_bytes), "watch.pin.max.bytes")
-        if (min_free_bytes := self.state.options.disk_drop_bytes) is not None:
-            for place in {copy.pin_dir for copy in self._sole_copies}:
-                copies = [copy for copy in self._sole_copies if copy.pin_dir == place]
-                self._drop(oldest(copies, min_free_bytes - self.pins.disk.free_bytes(place)), "tierd.disk.drop.bytes")
+        if (min_free_bytes := self.context.options.disk_drop_bytes) is not None:
+            for pin_dir in {copy.pin_dir for copy in self._sole_copies}:
+                copies = [copy for copy in self._sole_copies if copy.pin_dir == pin_dir]
+                self._drop(oldest(copies, min_free_bytes - self.pins.disk.free_bytes(pin_dir)), "tierd.disk.drop.bytes")
 
     def _drop(self, copies: Sequence[SoleCopy], setting: str) -> None:
         """Drop pins, recording the offsets durably first."""
-        names, now_ms = self.pins.names, self.state.clock.now_ms()
+        names, now_ms = self.pins.names, self.context.clock.now_ms()
         for copy in copies:
             start, stop = copy.view.base, copy.view.next_base
-            self.dropped.add(
-                copy.part, Gap(start=start, stop=stop, reason=_DROP_REASON, who=setting, accepted_ms=now_ms)
-            )
+            gap = Gap(start=start, stop=stop, reason=_DROP_REASON, who=setting, accepted_ms=now_ms)
+            self.dropped.add(copy.part, gap)
             fields = {"partition": str(names[copy.part]), "start": start, "stop": stop}
             log.error(
-                "dropping a pinned segment because of %s; ITS RECORDS ARE LOST unless another tierd has them",
-                setting,
-                extra=fields,
+                "%s forces a pin to be dropped; RECORDS ARE LOST unless another tierd has them", setting, extra=fields
             )
             self.pins.unpin(copy.part, [(start, stop)])
         if copies:

@@ -70,29 +70,22 @@ class _PartitionPins:
     """The base offsets of Kafka's segments. Empty if the broker no longer has the log."""
 
     @cached_property
-    def stock(self) -> PinnedSegments:
+    def segments(self) -> PinnedSegments:
         closed = tuple(pin.view for _, pin in sorted(self.pins.items()))
-        unsure = frozenset(base for base, pin in self.pins.items() if not pin.stable)
+        unconfirmed = frozenset(base for base, pin in self.pins.items() if not pin.stable)
         lost = tuple(pin.lost for _, pin in sorted(self.pins.items()) if pin.lost is not None)
-        return PinnedSegments(
-            self.folder, closed, unsure, contiguous_start(closed, self.bases[0]) if self.bases else 0, lost
-        )
+        start = contiguous_start(closed, self.bases[0]) if self.bases else 0
+        return PinnedSegments(self.folder, closed, unconfirmed, start, lost)
 
     @cached_property
-    def unsure_end(self) -> int | None:
-        stock = self.stock
-        return next(
-            (
-                view.next_base
-                for view in stock.closed
-                if view.base in stock.unconfirmed and view.base >= stock.contiguous_from
-            ),
-            None,
-        )
+    def unconfirmed_end(self) -> int | None:
+        confirmable = (base for base in self.segments.unconfirmed if base >= self.segments.contiguous_from)
+        first = min(confirmable, default=None)
+        return None if first is None else self.pins[first].view.next_base
 
     @property
     def stable(self) -> tuple[SegmentView, ...]:
-        return self.stock.stable.closed
+        return self.segments.stable.closed
 
     @property
     def ends(self) -> set[int]:
@@ -121,9 +114,7 @@ class PinStore:
     def abandon(self, log_dir: Path) -> None:
         """Undo `load` without changing any file."""
         pin_dir = self.pin_dirs.pop(log_dir)
-        self._parts = {
-            part: pinned for part, pinned in self._parts.items() if not pinned.folder.is_relative_to(pin_dir)
-        }
+        self._parts = {part: pins for part, pins in self._parts.items() if not pins.folder.is_relative_to(pin_dir)}
 
     @property
     def parts(self) -> tuple[PartitionId, ...]:
@@ -132,28 +123,23 @@ class PinStore:
 
     @property
     def names(self) -> dict[PartitionId, TopicPartition]:
-        return {
-            part: TopicPartition(pinned.folder.parent.name, part.partition)
-            for part, pinned in self._parts.copy().items()
-        }
+        parts = self._parts.copy()
+        return {part: TopicPartition(pins.folder.parent.name, part.partition) for part, pins in parts.items()}
 
     @property
     def unconfirmed_ends(self) -> dict[PartitionId, int]:
         """The last stable offset that each partition must reach for its next pin to become stable."""
-        return {part: pinned.unsure_end for part, pinned in self._parts.copy().items() if pinned.unsure_end is not None}
+        return {part: end for part, pins in self._parts.copy().items() if (end := pins.unconfirmed_end) is not None}
 
     def segments(self, part: PartitionId) -> PinnedSegments | None:
         """Return the pinned segments of *part*, or None if there are none."""
         pinned = self._parts.get(part)
-        return None if pinned is None else pinned.stock
+        return None if pinned is None else pinned.segments
 
     def pin(self, replica: Replica, durable: Sequence[Span] = (), stable_to: int = 0) -> None:
-        """Durably pin the closed segments of *replica* that are not *durable*, and mark those up to *stable_to* as
-        stable.
-
-        Raises DiskFull or OSError. The pins made until then, oldest first, are kept; call it again for the rest.
-        """
-        empty = _PartitionPins(partition_folder(self.pin_dirs[replica.directory.parent], replica), {})
+        """Durably pin the closed segments that are not *durable*, and mark those up to *stable_to* as stable. Raises
+        DiskFull or OSError; the pins made until then, oldest first, are kept, and another call makes the rest."""
+        empty = self._empty(replica)
         before = self._parts.get(replica.id, empty)
         if before.folder != empty.folder:  # it has moved to another log directory
             needed = [base for base, pin in before.pins.items() if pin.stable or base < replica.bases[0]]
@@ -175,9 +161,7 @@ class PinStore:
         """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError. Unconfirmed
         pins of files that Kafka still has are dropped, so `pin` must follow."""
         source = self._parts[old]
-        target = self._parts.get(replica.id) or _PartitionPins(
-            partition_folder(self.pin_dirs[replica.directory.parent], replica), {}
-        )
+        target = self._parts.get(replica.id) or self._empty(replica)
         needed = [base for base, pin in source.pins.items() if pin.stable or replica.removed or base < replica.bases[0]]
         self._store(replica.id, self._move_pins(source, target, needed, link=True))
         del self._parts[old]
@@ -190,9 +174,8 @@ class PinStore:
         """Durably mark as stable the pins that can never be confirmed, because Kafka's log is gone or starts after a
         gap. Raises DiskFull, OSError."""
         before = self._parts[part]
-        stranded = [
-            base for base in before.stock.unconfirmed if not before.bases or base < before.stock.contiguous_from
-        ]
+        pinned = before.segments
+        stranded = [base for base in pinned.unconfirmed if not before.bases or base < pinned.contiguous_from]
         if stranded:
             stable = {base: replace(before.pins[base], stable=True) for base in stranded}
             after = replace(before, pins={**before.pins, **stable})
@@ -223,6 +206,9 @@ class PinStore:
                 if stat.st_nlink == 0 or (stat.st_nlink == 1 and not path.is_symlink()):
                     found.append(SoleCopy(part, pinned.folder, pin.view, pin.stable, stat.st_blocks * 512))
         return sorted(found, key=lambda copy: (copy.view.append_ms, copy.view.base))
+
+    def _empty(self, replica: Replica) -> _PartitionPins:
+        return _PartitionPins(partition_folder(self.pin_dirs[replica.directory.parent], replica), {})
 
     def _move_pins(
         self, source: _PartitionPins, target: _PartitionPins, bases: Collection[int], *, link: bool = False

@@ -51,21 +51,18 @@ class WatchPipeline:
 
     async def run(self, pause: Step, after_lead: Step) -> None:
         """Run until cancelled, awaiting *pause* between disk scans. Unexpected errors are propagated."""
-        pinned, asked, led = asyncio.Event(), self.polled, asyncio.Event()
+        pinned, polled, led = asyncio.Event(), self.polled, asyncio.Event()
+        leader_steps: list[Step] = [self.resolve_ids, self.leadership.acquire_led, after_lead]
         await self.update_pins()
         pinned.set()
         async with asyncio.TaskGroup() as stages:
             stages.create_task(_run_stage(pause, [self.update_pins], pinned))
-            stages.create_task(_run_stage(partial(_wait_and_clear, pinned), [self.poll_cluster], asked))
-            stages.create_task(
-                _run_stage(
-                    partial(_wait_and_clear, asked), [self.resolve_ids, self.leadership.acquire_led, after_lead], led
-                )
-            )
+            stages.create_task(_run_stage(partial(_wait_and_clear, pinned), [self.poll_cluster], polled))
+            stages.create_task(_run_stage(partial(_wait_and_clear, polled), leader_steps, led))
             stages.create_task(_run_stage(partial(_wait_and_clear, led), [self.gap_filler.run_once]))
 
     async def run_once(self) -> None:
-        """Run the stages up to leadership once, in order, so that the copier sees every segment closed so far."""
+        """Run the stages up to leadership once, in order, so that the uploader sees every segment closed so far."""
         await self.update_pins()
         await self.poll_cluster()
         await self.resolve_ids()
@@ -90,14 +87,11 @@ class WatchPipeline:
         await self.poller.run_in_thread(partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition)))
 
     async def poll_cluster(self) -> None:
+        pins = self.pin_manager.pins
         async with self._polling:
-            await self.poller.poll(
-                lambda: self.leadership.partitions_to_poll() | self.pin_manager.pins.unconfirmed_ends.keys()
-            )
+            await self.poller.poll(lambda: self.leadership.partitions_to_poll() | pins.unconfirmed_ends.keys())
             # Without a head, only the cluster can tell whether the topic should be archived.
-            await self.poller.read_local_ends(
-                self.pin_manager.pins.unconfirmed_ends.keys() & self.leadership.survey.heads.keys()
-            )
+            await self.poller.read_local_ends(pins.unconfirmed_ends.keys() & self.gap_filler.inventory.heads.keys())
             self.leadership.release_lost()
             if self.pin_manager.needing_update(self.poller.end_offsets.by_partition):
                 await self.update_pins()

@@ -89,9 +89,8 @@ class PinnedSegments:
 
     @cached_property
     def stable(self) -> "PinnedSegments":
-        return PinnedSegments(
-            self.directory, tuple(segment for segment in self.closed if segment.base not in self.unconfirmed)
-        )
+        stable = (segment for segment in self.closed if segment.base not in self.unconfirmed)
+        return PinnedSegments(self.directory, tuple(stable))
 
     @property
     def spans(self) -> list[Span]:

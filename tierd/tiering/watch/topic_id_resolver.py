@@ -1,9 +1,8 @@
 """Topic ids in watch mode for partitions that Kafka has not given one (remote/LAYOUT.md, "Assigned topic ids").
 
 A directory without `partition.metadata` is first pinned under a provisional id, so that pinning never waits for the
-bucket. `TopicIdResolver` then finds its id in the bucket and stores it in `BrokerState.assigned_ids`, which the next
-scan applies. The mapping is saved in the catalog, so that a restart during a bucket outage can still serve these
-partitions.
+bucket. The resolver then finds its id in the bucket and sets `BrokerState.assigned_ids`, which the next scan applies.
+The mapping is saved in the catalog, so that these partitions can be served after a restart during a bucket outage.
 """
 
 import json
@@ -52,14 +51,14 @@ class _Resolved:
 class TopicIdResolver:
     """Event loop thread only. Calls of `resolve` must not overlap."""
 
-    state: TiererContext
+    context: TiererContext
     broker: BrokerState
     log_dirs: WatchedLogDirs
     inventory: BucketInventory
     errors: dict[str, str] = field(default_factory=dict)
     """By topic, why its id could not be resolved."""
     _etags: dict[str, str] = field(default_factory=dict)
-    """Of the topic id files in the bucket, by topic."""
+    """The ETags of the topic id files in the bucket, by topic."""
     _listed_ms: int | None = None
     _listing_error: str | None = None
     _resolved: dict[str, _Resolved] = field(default_factory=dict)
@@ -84,7 +83,7 @@ class TopicIdResolver:
 
     async def resolve(self) -> bool:
         """Resolve the topics that need it, and return whether `BrokerState.assigned_ids` changed. Raises DiskFull."""
-        if not self.state.held or not await self._refresh_listing():
+        if not self.context.held or not await self._refresh_listing():
             return False
         assigned, topics = self._prune(dict(self.broker.assigned_ids)), self._group_replicas()
         self.errors = {topic: error for topic, error in self.errors.items() if topic in topics}
@@ -97,15 +96,15 @@ class TopicIdResolver:
         if assigned == self.broker.assigned_ids:
             return False
         self.broker.assigned_ids = assigned
-        self.state.catalog.put(_CATALOG_KEY, json.dumps({str(key): str(value) for key, value in assigned.items()}))
+        self.context.catalog.put(_CATALOG_KEY, json.dumps({str(key): str(value) for key, value in assigned.items()}))
         return True
 
     async def _refresh_listing(self) -> bool:
         """Return whether a listing is available. A failed refresh keeps the previous one."""
-        bucket, now_ms = self.state.bucket, self.state.clock.monotonic_ms()
-        if self._listed_ms is None or now_ms - self._listed_ms >= self.state.options.remote.refresh_interval_ms:
+        bucket, now_ms = self.context.bucket, self.context.clock.monotonic_ms()
+        if self._listed_ms is None or now_ms - self._listed_ms >= self.context.options.remote.refresh_interval_ms:
             try:
-                self._etags = await self.state.blocking(lambda: list_topic_ids(bucket.store, bucket.keys))
+                self._etags = await self.context.blocking(lambda: list_topic_ids(bucket.store, bucket.keys))
                 self._listed_ms = now_ms
             except TierdError as error:
                 self._listing_error = str(error)
@@ -125,12 +124,11 @@ class TopicIdResolver:
 
     def _prune(self, assigned: dict[Uuid, Uuid]) -> dict[Uuid, Uuid]:
         """Forget directories that were absent twice in a row. A single scan can miss one that is being renamed."""
-        replicas, now_ms = self.broker.last_scan.replicas, self.state.clock.monotonic_ms()
+        replicas, now_ms = self.broker.last_scan.replicas, self.context.clock.monotonic_ms()
         if now_ms < self._prune_at_ms or replicas.failed or self.log_dirs.unusable:
             return assigned
-        present = {
-            local for replica in (*replicas.by_id.values(), *replicas.removed) for local in replica.local_topic_ids
-        }
+        all_replicas = (*replicas.by_id.values(), *replicas.removed)
+        present = {local for replica in all_replicas for local in replica.local_topic_ids}
         absent = (assigned.keys() | self._first_seen_ms.keys()) - present
         gone, self._absent, self._prune_at_ms = absent & self._absent, absent, now_ms + _PRUNE_INTERVAL_MS
         self._first_seen_ms = {local: ms for local, ms in self._first_seen_ms.items() if local not in gone}
@@ -142,12 +140,12 @@ class TopicIdResolver:
         if self._is_up_to_date(topic, _describe_inputs(replicas, [replica.bases[-1] for replica in replicas])):
             return  # the common case needs no file access
         try:
-            newest = await self.state.blocking(lambda: _find_newest_segments(replicas))
+            newest = await self.context.blocking(lambda: _find_newest_segments(replicas))
             inputs = _describe_inputs(replicas, newest)
             if self._is_up_to_date(topic, inputs) or self._is_metadata_pending(topic, replicas, newest):
                 return
             kafka_id = self._choose_kafka_id(topic, replicas)
-            result = await self.state.blocking(lambda: self._query_bucket(topic, replicas, kafka_id))
+            result = await self.context.blocking(lambda: self._query_bucket(topic, replicas, kafka_id))
         except FileNotFoundError:
             return  # Kafka changed a directory; the next scan shows how
         except (TierdError, OSError) as error:
@@ -172,19 +170,15 @@ class TopicIdResolver:
             return False
         if any(replica.has_topic_id or not replica.is_provisional for replica in replicas):
             return False
-        now_ms = self.state.clock.monotonic_ms()
+        now_ms = self.context.clock.monotonic_ms()
         first_seen_ms = min(self._first_seen_ms.setdefault(replica.id.topic_id, now_ms) for replica in replicas)
         return now_ms - first_seen_ms < METADATA_WAIT_MS
 
     def _choose_kafka_id(self, topic: str, replicas: Sequence[Replica]) -> Uuid | None:
         """`import` can see only the id on disk, so the cluster's id counts only if the bucket already uses it."""
         on_disk = next((replica.kafka_topic_id for replica in replicas if replica.has_topic_id), None)
-        cluster_topic = self.broker.topics.get(topic)
-        if (
-            on_disk is None
-            and cluster_topic
-            and any(part.topic_id == cluster_topic.id for part in self.inventory.heads)
-        ):
+        cluster_topic, heads = self.broker.topics.get(topic), self.inventory.heads
+        if on_disk is None and cluster_topic and any(part.topic_id == cluster_topic.id for part in heads):
             return cluster_topic.id
         return on_disk
 
@@ -194,10 +188,10 @@ class TopicIdResolver:
             if not replica.is_same_directory() or read_topic_id(replica.directory) != replica.kafka_topic_id:
                 raise FileNotFoundError(replica.directory)
         return resolve_topic_id(
-            self.state.bucket,
+            self.context.bucket,
             topic,
             {replica.name.partition: replica.directory for replica in replicas},
-            now_ms=self.state.clock.now_ms(),
+            now_ms=self.context.clock.now_ms(),
             cluster_id=self.log_dirs.cluster_id or None,
             kafka_topic_id=kafka_id,
             watched=True,
@@ -214,9 +208,9 @@ class TopicIdResolver:
         else:
             self._etags[topic] = result.etag
         if result.reason is not None:
-            because = printable(result.reason)
+            reason = printable(result.reason)
             self._new_histories[topic] = (
-                f"topic {topic} is archived under the new id {result.topic_id} because {because}"
+                f"topic {topic} is archived under the new id {result.topic_id} because {reason}"
             )
         self.errors.pop(topic, None)
         self._failing.well(topic)

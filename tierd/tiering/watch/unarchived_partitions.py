@@ -59,11 +59,8 @@ class UnarchivedPartitions:
 
     def refresh(self) -> list[_Finding]:
         """Return the current findings and start the grace period of new ones."""
-        unconfirmed = self.pin_manager.pins.unconfirmed_ends
-        checked = (
-            self._check_replica(item, has_unconfirmed_pins=item.id in unconfirmed)
-            for item in self.broker.replicas.values()
-        )
+        unconfirmed, replicas = self.pin_manager.pins.unconfirmed_ends, self.broker.replicas.values()
+        checked = (self._check_replica(replica, has_unconfirmed_pins=replica.id in unconfirmed) for replica in replicas)
         findings = [*filter(None, checked), *self._find_missing()]
         deadline_ms = self.clock.monotonic_ms() + GRACE_MS
         self._report_at_ms = {item.name: self._report_at_ms.get(item.name, deadline_ms) for item in findings}

@@ -1,7 +1,4 @@
-"""Builds the PartitionView that the copier sees for a partition that the watched broker leads.
-
-What the copier is shown of one partition that this broker leads: its pins, or first a part of a segment.
-"""
+"""Builds the PartitionView that the uploader sees for a partition that the watched broker leads."""
 
 import asyncio
 import logging
@@ -62,9 +59,7 @@ def build_view(
         log_start=log_start,
         local_start=pinned.closed[0].base if pinned.closed else end,
         log_end=max(end, ends.high_watermark),
-        last_stable=min(
-            [ends.last_stable, *(segment.base for segment in pinned.closed if segment.base in pinned.unconfirmed)]
-        ),
+        last_stable=min([ends.last_stable, *(base for base, _ in pinned.spans if base in pinned.unconfirmed)]),
         recovery_point=ends.high_watermark,
         leader_epoch=ends.leader_epoch,
         closed=pinned.closed,
@@ -80,10 +75,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class UploadViewBuilder:
-    """Builds the copier's view of a partition during one leader epoch. Event loop only. The view has the pinned
+    """Builds the uploader's view of a partition during one leader epoch. Event loop only. The view has the pinned
     segments or, if one must be split first, the partial segment."""
 
-    state: TiererContext
+    context: TiererContext
     pins: PinStore
     folder: Path
     """Scratch directory for the partial segment."""
@@ -98,26 +93,21 @@ class UploadViewBuilder:
     async def view(self, ends: EndOffsets, kafka_start: int, *, compacted: bool) -> PartitionView | None:
         """Return None if nothing changed. *kafka_start* is the replica's first offset. Raises TierdError, OSError."""
         async with self._lock:
-            state, replica = self.state, self.replica
-            row, pinned = (
-                state.catalog.partition(replica.id),
-                self.pins.segments(replica.id) or PinnedSegments(replica.directory, ()),
-            )
+            context, replica = self.context, self.replica
+            row = context.catalog.partition(replica.id)
+            pinned = self.pins.segments(replica.id) or PinnedSegments(replica.directory, ())
             if row is None or self._last_inputs == (row, pinned, ends, kafka_start):
                 return None
             log_start = row.log_start or 0
             end = max(row.copied_to or 0, log_start)
             uploadable = await self._next_uploadable(pinned, end)
-            held = [
-                *uploadable.spans,
-                *pinned.stable.spans,
-                (pinned.contiguous_from if pinned.closed else kafka_start, ends.high_watermark + 1),
-            ]
+            local_start = pinned.contiguous_from if pinned.closed else kafka_start
+            held = [*uploadable.spans, *pinned.stable.spans, (local_start, ends.high_watermark + 1)]
             held_from = min((start for start, stop in held if stop > end), default=end)
             if held_from > end:
                 self._skip_gap(end, held_from)
             self._last_inputs = (row, pinned, ends, kafka_start)
-            settings = state.options.topics.resolve(replica.name.topic, adopted=True)
+            settings = context.options.topics.resolve(replica.name.topic, adopted=True)
             view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start)
             # The cleaner replaces a log and its indexes one by one, so a mismatch proves nothing in a compacted topic.
             return view if compacted else self._add_losses(view, pinned, end)
@@ -134,44 +124,37 @@ class UploadViewBuilder:
     def _skip_gap(self, start: int, stop: int) -> None:
         """Skip offsets that are not available here. The head shows the gap at once to operators and other instances."""
         fields = {"partition": str(self.replica.name), "start": start, "stop": stop}
-        log.warning(
-            "skipping offsets that neither the bucket nor this broker has; uploads continue after them", extra=fields
-        )
-        self.state.catalog.set_copied_to(self.replica.id, stop)
-        self.state.catalog.mark_head_dirty(self.replica.id)
+        log.warning("uploads skip offsets that neither the bucket nor this broker has", extra=fields)
+        self.context.catalog.set_copied_to(self.replica.id, stop)
+        self.context.catalog.mark_head_dirty(self.replica.id)
 
     async def _next_uploadable(self, pinned: PinnedSegments, copied_to: int) -> PinnedSegments:
         if self._partial is not None and self._partial.next_base <= copied_to:
-            await self.state.blocking(lambda: shutil.rmtree(self.folder, ignore_errors=True))
+            await self.context.blocking(lambda: shutil.rmtree(self.folder, ignore_errors=True))
             self._partial = None
-        if self._partial is None and (
-            self.diverged is not None or segment_spanning(pinned.stable, copied_to) is not None
-        ):
-            self._partial = await self.state.blocking(lambda: self._build_partial(pinned, copied_to))
-        return (
-            uploadable_prefix(pinned, copied_to)
-            if self._partial is None
-            else PinnedSegments(self.folder, (self._partial,))
-        )
+        if self._partial is None and (self.diverged or segment_spanning(pinned.stable, copied_to)):
+            self._partial = await self.context.blocking(lambda: self._build_partial(pinned, copied_to))
+        if self._partial is None:
+            return uploadable_prefix(pinned, copied_to)
+        return PinnedSegments(self.folder, (self._partial,))
 
     def _build_partial(self, pinned: PinnedSegments, copied_to: int) -> SegmentView | None:
         """Build the partial segment that must be uploaded first, if one is needed. Blocking."""
         first, diverged, partial = segment_spanning(pinned.stable, copied_to), self.diverged, None
         if first is not None:
             partial = extract_range(self.pins.disk, pinned.directory, self.folder, first, copied_to, first.next_base)
-        # otherwise the replica has, or will have, all of it
         elif diverged is not None and self.replica.bases[0] > diverged.segment.base:
-            partial = self._download_prefix(diverged)
+            partial = self._download_prefix(diverged)  # needed only if the replica lacks the start of the segment
         self.diverged = None
         return partial
 
     def _download_prefix(self, diverged: DivergedSegment) -> SegmentView | None:
-        state, source = self.state, self.replica.directory
-        rows = state.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
+        context, source = self.context, self.replica.directory
+        rows = context.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
         before = next((row.remote for row in rows if row.remote.next_base == diverged.segment.base), None)
         try:
             return download_valid_prefix(
-                state.bucket, self.pins.disk, source, self.folder, diverged.segment, diverged.stop, before
+                context.bucket, self.pins.disk, source, self.folder, diverged.segment, diverged.stop, before
             )
         except (NotFound, CorruptFile) as error:
             log.error("cannot recover the valid prefix of a diverged remote segment: %s", error)

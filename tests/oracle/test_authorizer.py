@@ -1,4 +1,4 @@
-"""The matcher and Kafka's StandardAuthorizer say the same of thousands of questions to random sets of rules."""
+"""tierd's ACL matcher and Kafka's StandardAuthorizer agree on thousands of requests against random ACLs."""
 
 import random
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ def rules(rng: random.Random) -> Iterator[AclBinding]:
         )
 
 
-def test_rules_mean_what_they_mean_in_kafka() -> None:
+def test_acl_decisions_match_kafka() -> None:
     rng = random.Random(5)
     lines: list[str] = []
     ours: list[tuple[str, bool]] = []
@@ -48,13 +48,13 @@ def test_rules_mean_what_they_mean_in_kafka() -> None:
             if rng.random() < 0.8:
                 name = rng.choice([name for name in NAMES if name])
                 lines.append(f"may\t{principal}\t{host}\t{int(operation)}\t{int(kind)}\t{name}")
-                said = index.decide(AccessRequest(principal, host, operation, kind, name)).allowed
+                allowed = index.decide(AccessRequest(principal, host, operation, kind, name)).allowed
             else:
                 lines.append(f"any\t{principal}\t{host}\t{int(operation)}\t{int(kind)}")
-                said = index.decide_any(principal, host, operation, kind)
-            ours.append((f"{lines[-1]} of {list(map(str, acls))}, {without=}", said))
+                allowed = index.decide_any(principal, host, operation, kind)
+            ours.append((f"{lines[-1]} of {list(map(str, acls))}, {without=}", allowed))
     theirs = kafka.java(kafka.JAVA / "Authorize.java", stdin="\n".join(lines) + "\n").strip().splitlines()[-1]
     assert len(theirs) == len(ours)
-    wrong = [question for (question, said), other in zip(ours, theirs, strict=True) if said is not (other == "1")]
+    wrong = [request for (request, allowed), other in zip(ours, theirs, strict=True) if allowed is not (other == "1")]
     assert not wrong, f"{len(wrong)} of {len(ours)}, such as {min(wrong, key=len)}"
     assert 0.1 < theirs.count("1") / len(theirs) < 0.9

@@ -1,4 +1,4 @@
-"""A consumer of tierd's endpoint reads from offset 0 to the live end, while a real Kafka writes, rolls and deletes."""
+"""A consumer reads from a watch-mode tierd, from offset 0 to the log end, while a real Kafka writes and deletes."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ from kit.watching import Watcher, watching
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 TOPIC = "orders"
-TRANSACTIONS, A_TRANSACTION = 90, 8
+TRANSACTIONS, RECORDS_PER_TRANSACTION = 90, 8
 SETTINGS = {
     "log.segment.bytes": str(1024 * 1024),
     "log.retention.check.interval.ms": "500",
@@ -29,28 +29,28 @@ SETTINGS = {
 
 
 @dataclass
-class Beside:
+class WatchedKafka:
     kafka: Kafka
     served: Watcher
 
 
-def some(number: int) -> list[bytes]:
-    return [f"{number}-{i}:".encode() + bytes(9000) for i in range(A_TRANSACTION)]
+def transaction_values(number: int) -> list[bytes]:
+    return [f"{number}-{i}:".encode() + bytes(9000) for i in range(RECORDS_PER_TRANSACTION)]
 
 
 def fill(kafka: Kafka) -> None:
-    made = producer(kafka.address, "writer")
+    writer = producer(kafka.address, "writer")
     for number in range(TRANSACTIONS):
-        write(made, TOPIC, some(number), commit=number % 4 > 0)
+        write(writer, TOPIC, transaction_values(number), commit=number % 4 > 0)
 
 
 @pytest.fixture(scope="module")
-def beside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Beside]:
+def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedKafka]:
     root = tmp_path_factory.mktemp("beside")
     with running(root / "kafka", SETTINGS) as kafka:
         kafka.tool("TopicCommand", "--create", "--topic", TOPIC, "--config", f"retention.bytes={2 * 1024 * 1024}")
         with watching(kafka, root / "tierd") as served:
-            yield Beside(kafka, served)
+            yield WatchedKafka(kafka, served)
 
 
 def bases(kafka: Kafka) -> list[int]:
@@ -58,7 +58,7 @@ def bases(kafka: Kafka) -> list[int]:
 
 
 def read(address: str, start: int, count: int, *, committed: bool) -> list[bytes]:
-    """*count* values from offset *start* on."""
+    """Read *count* values from offset *start*."""
     consumer = confluent_kafka.Consumer(
         {
             "bootstrap.servers": address,
@@ -81,11 +81,13 @@ def read(address: str, start: int, count: int, *, committed: bool) -> list[bytes
     return values
 
 
-def test_one_log_from_the_first_record_to_the_live_end(beside: Beside) -> None:
-    """Read along, and once more when Kafka has deleted nearly all of it."""
+def test_consumer_reads_every_record_during_and_after_kafkas_retention(watched: WatchedKafka) -> None:
     wanted = {
         committed: [
-            value[:10] for number in range(TRANSACTIONS) if number % 4 or not committed for value in some(number)
+            value[:10]
+            for number in range(TRANSACTIONS)
+            if number % 4 or not committed
+            for value in transaction_values(number)
         ]
         for committed in (True, False)
     }
@@ -93,32 +95,36 @@ def test_one_log_from_the_first_record_to_the_live_end(beside: Beside) -> None:
 
         def readers() -> dict[bool, "Future[list[bytes]]"]:
             return {
-                committed: threads.submit(read, beside.served.address, 0, len(values), committed=committed)
+                committed: threads.submit(read, watched.served.address, 0, len(values), committed=committed)
                 for committed, values in wanted.items()
             }
 
-        along = readers()
-        threads.submit(fill, beside.kafka).result()
-        until("Kafka deletes its oldest segments", lambda: min(bases(beside.kafka)) > 0)
-        for found in (along, readers()):
+        concurrent = readers()
+        threads.submit(fill, watched.kafka).result()
+        until("Kafka deletes its oldest segments", lambda: min(bases(watched.kafka)) > 0)
+        for found in (concurrent, readers()):
             for committed, reader in found.items():
                 assert reader.result() == wanted[committed]
 
 
-def test_a_reader_at_the_live_end_waits_for_no_scan(beside: Beside, figure: Callable[[str], None]) -> None:
-    made = confluent_kafka.Producer({"bootstrap.servers": beside.kafka.address, "linger.ms": 0})
+def test_tail_latency_does_not_depend_on_the_scan_interval(
+    watched: WatchedKafka, figure: Callable[[str], None]
+) -> None:
+    writer = confluent_kafka.Producer({"bootstrap.servers": watched.kafka.address, "linger.ms": 0})
     late_ms: list[int] = []
-    with Asker(beside.kafka.address) as asker:
+    with Asker(watched.kafka.address) as asker:
         end = asker.list_offsets(TOPIC, LATEST).offset
-    settings = {"bootstrap.servers": beside.served.address, "group.id": "late", "isolation.level": "read_uncommitted"}
+    settings = {"bootstrap.servers": watched.served.address, "group.id": "late", "isolation.level": "read_uncommitted"}
     with closing(confluent_kafka.Consumer({**settings, "enable.auto.commit": False})) as reader:
         reader.assign([confluent_kafka.TopicPartition(TOPIC, 0, end)])
-        for _ in range(40):  # each right after tierd has asked for the end: the longest wait
-            made.produce(TOPIC, b"late", partition=0)
-            made.flush(60)
+        for _ in range(40):  # each write directly follows tierd's poll of the end offset, which is the worst case
+            writer.produce(TOPIC, b"late", partition=0)
+            writer.flush(60)
             sent_s, came = time.monotonic(), reader.poll(60)
             late_ms.append(int((time.monotonic() - sent_s) * 1000))
             assert came is not None
             assert came.value() == b"late"
-    figure(f"from acknowledged by Kafka to read at tierd: median {median(late_ms[10:])} ms, most {max(late_ms[10:])}")
+    figure(
+        f"from Kafka's acknowledgment to the read from tierd: median {median(late_ms[10:])} ms, max {max(late_ms[10:])}"
+    )
     assert median(late_ms[10:]) < 1_000

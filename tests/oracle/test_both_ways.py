@@ -1,4 +1,4 @@
-"""The same directory under tierd and a real Kafka, in either order: no recovery, no complaint, the same answers."""
+"""tierd and a real Kafka open each other's log directories without recovery or warnings, and respond alike."""
 
 import shutil
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ REPLAYED = {
     "logappend": "clean", "idempotent": "clean", "txn": "clean", "timestamps": "clean", "tiny": "clean",
     "big": "clean", "prealloc": "clean", "hanging": "final",
 }  # fmt: skip
-"""Topics whose recorded batches tierd writes anew."""
+"""The topics whose recorded batches tierd appends again, with the recording that each comes from."""
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 BY_CLIENTS = {
     **{f"by-{codec}": {} for codec in CODECS},
@@ -45,11 +45,11 @@ OFFSETS = "__consumer_offsets"
 GROUP, TXN_GROUP = "readers", "readers-in-transactions"
 
 
-# -- what tierd writes --
+# Data written by tierd.
 
 
-def tierds(root: Path) -> Path:
-    """A data directory with a topic of every kind, made by the log engine and then by clients of a whole tierd."""
+def write_with_tierd(root: Path) -> Path:
+    """Create a data directory with every kind of topic, through the storage engine and then through clients."""
     place = Place(root)
     directory = place.open()
     for topic, recording in REPLAYED.items():
@@ -60,7 +60,7 @@ def tierds(root: Path) -> Path:
     with running(place.data, None, *SMALL) as tierd:
         by_clients(tierd.address)
         transactions(tierd.address, "by-txn")
-        undecided(tierd.address, "by-hanging")
+        leave_transaction_open(tierd.address, "by-hanging")
         assert tierd.stop() == 0
     return place.data
 
@@ -77,7 +77,7 @@ def replay(directory: LogDirectory, topic: str, source: Path) -> Any:
 
 
 def compact(directory: LogDirectory, now_ms: int) -> None:
-    """Keys that come again and tombstones, cleaned twice; and transactions, cleaned once."""
+    """Write repeated keys and tombstones and compact them twice; write transactions and compact them once."""
     settings = TopicSettings(
         cleanup_policy=frozenset({"compact"}), internal_segment_bytes=8192, index_interval_bytes=512,
         segment_index_bytes=2048, min_cleanable_dirty_ratio=0.0, file_delete_delay_ms=0, remote_storage_enable=False,
@@ -97,7 +97,7 @@ def compact(directory: LogDirectory, now_ms: int) -> None:
     assert clean(txns, now_ms) is not None
 
 
-# -- what clients write to either --
+# Data written by clients, to either broker.
 
 
 def by_clients(address: str) -> None:
@@ -114,40 +114,40 @@ def by_clients(address: str) -> None:
     traffic.group_confluent(address, "by-none", GROUP, 300)
 
 
-def ask(kafka: Kafka, into: Path) -> Path:
-    """About all topics but Kafka's own, which change with every client that looks."""
+def record_responses(kafka: Kafka, into: Path) -> Path:
+    """Record Kafka's responses for all topics except the internal ones, which change with every client."""
     topics = AdminClient({"bootstrap.servers": kafka.address}).list_topics(timeout=30).topics
     return record(kafka.address, sorted(topic for topic in topics if not topic.startswith("__")), kafka.data, into)
 
 
-def agree(address: str, recording: Path) -> None:
+def assert_same_responses(address: str, recording: Path) -> None:
     report = check(address, recording)
     assert report.agreed == report.asked > 3000, str(report)
 
 
 def committed(address: str) -> tuple[int, int]:
-    """By the plain group, and by the one whose offsets are committed in transactions."""
+    """Return the committed offsets of the plain group and of the group that commits in transactions."""
     plain, in_transactions = (traffic.committed_confluent(address, "by-none", group) for group in (GROUP, TXN_GROUP))
     return plain, in_transactions
 
 
-def test_what_tierd_wrote_kafka_takes_as_its_own(tmp_path: Path) -> None:
-    data = tierds(tmp_path / "tierd")
+def test_kafka_opens_a_directory_written_by_tierd(tmp_path: Path) -> None:
+    data = write_with_tierd(tmp_path / "tierd")
     logs = list(topics_in(data))
     with opened(tmp_path / "kafka", data, sorted(set(logs))) as kafka:
         assert kafka.complaints() == []
         assert kafka.recovered_nothing(len(logs))
-        answers = ask(kafka, tmp_path / "kafkas.jsonl")
+        answers = record_responses(kafka, tmp_path / "kafkas.jsonl")
         offset = committed(kafka.address)
         traffic.produce_confluent(kafka.address, "by-zstd", traffic.stream("by-zstd", 700, 800, 1000))
         assert kafka.complaints() == []
     with running(data) as tierd:
-        agree(tierd.address, answers)
+        assert_same_responses(tierd.address, answers)
         assert committed(tierd.address) == offset == (300, 11)
         assert tierd.stop() == 0
 
 
-# -- what Kafka writes --
+# Data written by Kafka.
 
 KAFKA = {"log.cleaner.enable": "true", "log.cleaner.backoff.ms": "100", "log.retention.ms": "-1"}
 COMPACTING = {
@@ -156,15 +156,15 @@ COMPACTING = {
 }  # fmt: skip
 
 
-def kafkas(kafka: Kafka) -> None:
-    """A topic of every kind in a Kafka that has just been formatted."""
+def write_with_kafka(kafka: Kafka) -> None:
+    """Create every kind of topic in a freshly formatted Kafka."""
     by_clients(kafka.address)
     admin = AdminClient({"bootstrap.servers": kafka.address})
     for topic, config in (("compacted", COMPACTING), ("txn", {}), ("hanging", {})):
         admin.create_topics([NewTopic(topic, 1, 1, config=config)])[topic].result(30)
     keyed(kafka.address)
     transactions(kafka.address, "txn")
-    undecided(kafka.address, "hanging")
+    leave_transaction_open(kafka.address, "hanging")
     checkpoint = kafka.data / file_names.CLEANER_CHECKPOINT
     tiers.until("the checkpoint", lambda: checkpoint.exists() and b"compacted 0 " in checkpoint.read_bytes())
 
@@ -177,12 +177,13 @@ def keyed(address: str) -> None:
 
 
 def transactions(address: str, topic: str) -> confluent_kafka.Producer:
-    """Some that are committed, some that are aborted, each with an offset of a group."""
+    """Write committed and aborted transactions, each of which also commits a group offset."""
     producer = confluent_kafka.Producer(
         {
             "bootstrap.servers": address,
             "transactional.id": f"writes-{topic}",
             "transaction.timeout.ms": 900_000,  # so that one that is left open stays so
+            # so that an open transaction is not aborted during the test
         }
     )
     producer.init_transactions(60)
@@ -199,47 +200,46 @@ def transactions(address: str, topic: str) -> confluent_kafka.Producer:
     return producer
 
 
-def undecided(address: str, topic: str) -> None:
-    """As above, and a last one whose producer goes away."""
+def leave_transaction_open(address: str, topic: str) -> None:
+    """Like `transactions`, followed by one that its producer abandons."""
     producer = transactions(address, topic)
     producer.begin_transaction()
     producer.produce(topic, b"never decided")
     producer.flush(30)
 
 
-def test_what_kafka_wrote_tierd_goes_on_with_and_gives_back(tmp_path: Path) -> None:
+def test_directory_goes_from_kafka_to_tierd_and_back(tmp_path: Path) -> None:
     with kafka_running(tmp_path / "first", KAFKA) as kafka:
-        kafkas(kafka)
-        answers = ask(kafka, tmp_path / "first.jsonl")
+        write_with_kafka(kafka)
+        answers = record_responses(kafka, tmp_path / "first.jsonl")
         offset = committed(kafka.address)
         data = tmp_path / "tierd"
     shutil.copytree(kafka.data, data)
     with running(data) as tierd:
-        agree(tierd.address, answers)
+        assert_same_responses(tierd.address, answers)
         assert committed(tierd.address) == offset == (300, 11)
-        go_on(tierd.address)
+        write_more(tierd.address)
         assert tierd.stop() == 0
     logs = [topic for topic in topics_in(data) if topic != "__cluster_metadata"]
     with opened(tmp_path / "second", data, sorted(set(logs))) as kafka:
         assert kafka.complaints() == []
         assert kafka.recovered_nothing(len(logs))
-        answers = ask(kafka, tmp_path / "second.jsonl")
+        answers = record_responses(kafka, tmp_path / "second.jsonl")
         assert committed(kafka.address) == (450, 11)
     with running(data) as tierd:
-        agree(tierd.address, answers)
+        assert_same_responses(tierd.address, answers)
         assert committed(tierd.address) == (450, 11)
         assert tierd.stop() == 0
 
 
-def go_on(address: str) -> None:
-    """More of everything that tierd takes."""
+def write_more(address: str) -> None:
     for codec in CODECS:
         more = traffic.stream(f"by-{codec}", 700, 900, 1000)
         traffic.produce_confluent(address, f"by-{codec}", more, **{"compression.type": codec})
     for topic in ("by-logappend", "by-prealloc", "txn"):
         traffic.produce_confluent(address, topic, traffic.stream(topic, 0, 300, 500))
     transactions(address, "txn")
-    transactions(address, "hanging")  # first of all it ends the one that was left open
+    transactions(address, "hanging")  # this first aborts the open transaction
     traffic.group_confluent(address, "by-none", GROUP, 150)
 
 

@@ -1,4 +1,4 @@
-"""Random logs cleaned by a real Kafka and by us, three times: the same batches are left, record for record."""
+"""Random logs are compacted three times by a real Kafka and by tierd, with identical results."""
 
 import shutil
 import threading
@@ -28,10 +28,10 @@ pytestmark = pytest.mark.kafka
 TOPIC = "t"
 EACH = tuple(Codec)
 CODECS: Sequence[tuple[Codec, ...]] = ((Codec.NONE,), (Codec.NONE,), *((codec,) for codec in EACH[1:]), EACH, EACH)
-"""Of each partition's batches."""
+"""The codecs of each partition's batches."""
 SETTINGS = replace(COMPACTED, delete_retention_ms=1)
 GROUPED = replace(SETTINGS, internal_segment_bytes=None, segment_index_bytes=10 * MIB)
-"""Kafka's own limits, by which neighbours are merged."""
+"""Kafka's default limits, which determine how adjacent segments are merged."""
 KAFKA = {
     "log.cleaner.enable": "true",
     "log.cleanup.policy": "compact",
@@ -45,7 +45,7 @@ WAIT_S = 60
 
 
 @pytest.mark.timeout(300)
-def test_three_cleanings(tmp_path: Path) -> None:
+def test_three_compaction_rounds_match_kafka(tmp_path: Path) -> None:
     histories = [
         History(Random(number), keys=5 + 4 * number, codecs=codecs, clock_ms=now_ms() - HOUR_MS, large=0.2)
         for number, codecs in enumerate(CODECS)
@@ -54,7 +54,7 @@ def test_three_cleanings(tmp_path: Path) -> None:
     for cleaning in range(3):
         ours = Place(tmp_path / f"ours-{cleaning}", SETTINGS)
         if theirs is not None:
-            # Both go on with what Kafka left: horizons, emptied batches and indexes as it writes them.
+            # Both continue from Kafka's result, with its delete horizons, emptied batches and indexes.
             take_over(theirs, ours.data)
         write(ours, histories, 10 * cleaning)
         theirs = cleaned_by_kafka(tmp_path / f"kafka-{cleaning}", ours.data)
@@ -130,18 +130,18 @@ def take_over(source: Path, target: Path) -> None:
 
 def compare(ours: Path, theirs: Path, histories: list[History]) -> None:
     for tp, history in zip(_partitions(ours), histories, strict=True):
-        one, other = (data / file_names.partition_directory(tp) for data in (ours, theirs))
-        assert records(one) == records(other), tp
-        assert markers(one) == markers(other), tp
-        assert shapes(one) == shapes(other), tp
-        for record in records(one):
+        mine, other = (data / file_names.partition_directory(tp) for data in (ours, theirs))
+        assert records(mine) == records(other), tp
+        assert markers(mine) == markers(other), tp
+        assert shapes(mine) == shapes(other), tp
+        for record in records(mine):
             assert record == history.written[record.offset]
-        assert _segments(one) == _segments(other), tp
-        assert _aborted(one) == _aborted(other), tp
+        assert _segments(mine) == _segments(other), tp
+        assert _aborted(mine) == _aborted(other), tp
 
 
 def _segments(directory: Path) -> dict[str, int]:
-    """Files below the active segment; sizes where both write the same bytes."""
+    """Return the files of the closed segments, with sizes where both brokers write the same bytes."""
     active = f"{_active_base(directory):020d}"
     plain = all(header.codec == Codec.NONE for header, _ in batches(directory))
     sized = (".log", ".index", ".timeindex") if plain else ()

@@ -1,4 +1,4 @@
-"""A group of the consumer protocol handed over while a member is in it: from Kafka to tierd, and on to Kafka."""
+"""A consumer protocol group with an active member moves from Kafka to tierd and back."""
 
 from pathlib import Path
 from typing import Any
@@ -25,8 +25,8 @@ OURS = ("--set", "group.consumer.heartbeat.interval.ms=500ms")
 def described(address: str) -> Any:
     host, _, port = address.rpartition(":")
     with Client((host, int(port))) as client:
-        asked = {"group_ids": [GROUP], "include_authorized_operations": False}
-        return client.call(ApiKey.CONSUMER_GROUP_DESCRIBE, 1, **asked).groups[0]
+        request = {"group_ids": [GROUP], "include_authorized_operations": False}
+        return client.call(ApiKey.CONSUMER_GROUP_DESCRIBE, 1, **request).groups[0]
 
 
 def joined(address: str, **config: str) -> confluent_kafka.Consumer:
@@ -37,11 +37,11 @@ def joined(address: str, **config: str) -> confluent_kafka.Consumer:
 
 
 def commit(consumer: confluent_kafka.Consumer, offset: int) -> None:
-    places = [confluent_kafka.TopicPartition(TOPIC, number, offset) for number in range(PARTITIONS)]
+    offsets = [confluent_kafka.TopicPartition(TOPIC, number, offset) for number in range(PARTITIONS)]
     while True:
         consumer.poll(0.2)
         try:
-            consumer.commit(offsets=places, asynchronous=False)
+            consumer.commit(offsets=offsets, asynchronous=False)
         except confluent_kafka.KafkaException as error:
             stale = error.args[0].code() == confluent_kafka.KafkaError.STALE_MEMBER_EPOCH
             if not stale and not error.args[0].retriable():
@@ -50,7 +50,7 @@ def commit(consumer: confluent_kafka.Consumer, offset: int) -> None:
             return
 
 
-def test_the_member_reads_on_and_is_not_fenced(tmp_path: Path) -> None:
+def test_member_keeps_its_assignment_and_is_not_fenced(tmp_path: Path) -> None:
     with kafka_running(tmp_path / "kafka", SETTINGS) as kafka:
         admin = AdminClient({"bootstrap.servers": kafka.address})
         admin.create_topics([NewTopic(TOPIC, PARTITIONS)])[TOPIC].result(30)
@@ -62,7 +62,7 @@ def test_the_member_reads_on_and_is_not_fenced(tmp_path: Path) -> None:
         kafka.kill()
         with running(kafka.data, None, "--listen", kafka.address, *OURS) as tierd:
             while (after := described(tierd.address)).group_epoch == before.group_epoch:
-                consumer.poll(0.2)  # Kafka has another way to tell that topics have changed: the epoch rises once
+                consumer.poll(0.2)  # Kafka detects topic changes differently, so the group epoch increases once
             (was,), (now,) = before.members, after.members
             assert (now.member_id, now.instance_id, now.assignment) == (was.member_id, was.instance_id, was.assignment)
             assert now.member_epoch == after.group_epoch == after.assignment_epoch == before.group_epoch + 1
@@ -72,7 +72,7 @@ def test_the_member_reads_on_and_is_not_fenced(tmp_path: Path) -> None:
             assert tierd.stop() == 0
         consumer.close()
         with opened(tmp_path / "again", kafka.data, [TOPIC, "__consumer_offsets"]) as again:
-            said = again.tool(TOOL, "--describe", "--group", GROUP, "--members", "--verbose")
-            assert was.member_id in said
-            assert f"{TOPIC}:0,1,2" in said
+            output = again.tool(TOOL, "--describe", "--group", GROUP, "--members", "--verbose")
+            assert was.member_id in output
+            assert f"{TOPIC}:0,1,2" in output
             assert not [line for line in again.complaints() if "GroupCoordinator" in line or "GroupMetadata" in line]

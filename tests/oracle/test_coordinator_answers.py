@@ -1,4 +1,4 @@
-"""The transaction coordinator, asked in any order by several producers of one id: the answers of Kafka 4.3.1."""
+"""Random transaction coordinator requests from several producers of one id get the responses of Kafka 4.3.1."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,14 +29,14 @@ Producer = tuple[int, int]
 
 
 class Script:
-    """Sends requests by the dice, and writes down what came back; producer ids by the order in which they came."""
+    """Sends random requests and records the responses. Producer ids are numbered in order of appearance."""
 
-    def __init__(self, client: Client, name: str, dice: Random, *, newest: bool) -> None:
-        """*newest*: transaction version 2."""
-        self.said: list[tuple[Any, ...]] = []
+    def __init__(self, client: Client, name: str, rng: Random, *, newest: bool) -> None:
+        """*newest* selects transaction version 2."""
+        self.transcript: list[tuple[Any, ...]] = []
         self._client = client
         self._name = name
-        self._dice = dice
+        self._rng = rng
         self._newest = newest
         self._ids: list[int] = []
         self._known: list[Producer] = [(12345, 0)]
@@ -45,102 +45,102 @@ class Script:
         return self._described().error_code in STARTING
 
     def run(self) -> None:
-        steps = [self.init, self.go_on, self.add, self.verify, self.add_offsets, self.end, self.end, self.look]
+        steps = [self.init, self.reinit, self.add, self.verify, self.add_offsets, self.end, self.end, self.describe]
         for _ in range(STEPS):
-            self._dice.choice(steps)()
-            self._settle()
+            self._rng.choice(steps)()
+            self._wait_for_completion()
 
     def _note(self, what: str, *facts: Any) -> None:
-        self.said.append((len(self.said), what, *facts))
+        self.transcript.append((len(self.transcript), what, *facts))
 
     def _number(self, producer_id: int) -> int:
         if producer_id >= 0 and producer_id not in self._ids:
             self._ids.append(producer_id)
         return self._ids.index(producer_id) if producer_id >= 0 else -1
 
-    def _who(self) -> Producer:
-        """One of the newest, or an epoch that nobody was given."""
-        producer_id, epoch = self._dice.choice(self._known[-4:])
-        return producer_id, epoch + (self._dice.random() < 0.1)
+    def _random_producer(self) -> Producer:
+        """Return one of the latest producers, sometimes with an epoch that was never issued."""
+        producer_id, epoch = self._rng.choice(self._known[-4:])
+        return producer_id, epoch + (self._rng.random() < 0.1)
 
-    def _told(self, what: str, asked: Producer | None, answer: Any) -> None:
-        error = ErrorCode(answer.error_code)
-        told = (answer.producer_id, answer.producer_epoch)
-        self._note(what, asked and asked[1], error.name, self._number(told[0]), told[1])
+    def _record_producer(self, what: str, requested: Producer | None, response: Any) -> None:
+        error = ErrorCode(response.error_code)
+        issued = (response.producer_id, response.producer_epoch)
+        self._note(what, requested and requested[1], error.name, self._number(issued[0]), issued[1])
         if error is ErrorCode.NONE:
-            self._known.append(told)
+            self._known.append(issued)
 
     # requests
 
     def init(self) -> None:
-        self._ask_init(None, 5)
+        self._send_init(None, 5)
 
-    def go_on(self) -> None:
-        self._ask_init(self._who(), self._dice.choice((3, 5)))
+    def reinit(self) -> None:
+        self._send_init(self._random_producer(), self._rng.choice((3, 5)))
 
-    def _ask_init(self, given: Producer | None, version: int) -> None:
+    def _send_init(self, given: Producer | None, version: int) -> None:
         producer_id, epoch = given or (-1, -1)
         while True:
-            answer = self._client.call(
+            response = self._client.call(
                 ApiKey.INIT_PRODUCER_ID, version, transactional_id=self._name, transaction_timeout=60_000,
                 producer_id=producer_id, producer_epoch=epoch,
             )  # fmt: skip
-            if answer.error_code not in STARTING:
+            if response.error_code not in STARTING:
                 break
-        self._told(f"init {version}", given, answer)
+        self._record_producer(f"init {version}", given, response)
 
     def add(self) -> None:
-        topic, partition = self._dice.choice((("t", 0), ("t", 1), ("t", 9), ("none", 0)))
-        self._ask_add(self._who(), topic, partition, verify=False)
+        topic, partition = self._rng.choice((("t", 0), ("t", 1), ("t", 9), ("none", 0)))
+        self._send_add(self._random_producer(), topic, partition, verify=False)
 
     def verify(self) -> None:
-        self._ask_add(self._who(), "t", self._dice.choice((0, 1)), verify=True)
+        self._send_add(self._random_producer(), "t", self._rng.choice((0, 1)), verify=True)
 
-    def _ask_add(self, producer: Producer, topic: str, partition: int, *, verify: bool) -> None:
+    def _send_add(self, producer: Producer, topic: str, partition: int, *, verify: bool) -> None:
         topics = [{"name": topic, "partitions": [partition]}]
         if not self._newest and not verify:
-            version = self._dice.choice((0, 1, 2, 3))
-            answer = self._client.call(
+            version = self._rng.choice((0, 1, 2, 3))
+            response = self._client.call(
                 ApiKey.ADD_PARTITIONS_TO_TXN, version, v3_and_below_transactional_id=self._name,
                 v3_and_below_producer_id=producer[0], v3_and_below_producer_epoch=producer[1],
                 v3_and_below_topics=topics,
             )  # fmt: skip
-            rows = answer.results_by_topic_v3_and_below
+            rows = response.results_by_topic_v3_and_below
         else:
-            version = self._dice.choice((4, 5))
-            asked = {
+            version = self._rng.choice((4, 5))
+            request = {
                 "transactional_id": self._name, "producer_id": producer[0], "producer_epoch": producer[1],
                 "verify_only": verify, "topics": topics,
             }  # fmt: skip
-            answer = self._client.call(ApiKey.ADD_PARTITIONS_TO_TXN, version, transactions=[asked])
-            rows = answer.results_by_transaction[0].topic_results
+            response = self._client.call(ApiKey.ADD_PARTITIONS_TO_TXN, version, transactions=[request])
+            rows = response.results_by_transaction[0].topic_results
         error = ErrorCode(rows[0].results_by_partition[0].partition_error_code)
         self._note(f"add {version} {topic}-{partition} {verify}", producer[1], error.name)
 
     def add_offsets(self) -> None:
-        producer = self._who()
-        version = self._dice.choice((0, 1, 2, 4))
-        if self._newest:  # They make it a transaction of the older protocol.
+        producer = self._random_producer()
+        version = self._rng.choice((0, 1, 2, 4))
+        if self._newest:  # this request would switch the transaction to the older protocol
             return
-        answer = self._client.call(
+        response = self._client.call(
             ApiKey.ADD_OFFSETS_TO_TXN, version, transactional_id=self._name, producer_id=producer[0],
             producer_epoch=producer[1], group_id="g",
         )  # fmt: skip
-        self._note(f"offsets {version}", producer[1], ErrorCode(answer.error_code).name)
+        self._note(f"offsets {version}", producer[1], ErrorCode(response.error_code).name)
 
     def end(self) -> None:
-        producer, commit = self._who(), self._dice.random() < 0.5
-        version = 5 if self._newest else self._dice.choice((0, 1, 2, 4))
-        answer = self._client.call(
+        producer, commit = self._random_producer(), self._rng.random() < 0.5
+        version = 5 if self._newest else self._rng.choice((0, 1, 2, 4))
+        response = self._client.call(
             ApiKey.END_TXN, version, transactional_id=self._name, producer_id=producer[0],
             producer_epoch=producer[1], committed=commit,
         )  # fmt: skip
         if self._newest:
-            self._told(f"end {commit}", producer, answer)
+            self._record_producer(f"end {commit}", producer, response)
         else:
-            self._note(f"end {version} {commit}", producer[1], ErrorCode(answer.error_code).name)
+            self._note(f"end {version} {commit}", producer[1], ErrorCode(response.error_code).name)
 
-    def look(self) -> None:
+    def describe(self) -> None:
         found = self._described()
         own = [topic for topic in found.topics if topic.topic == "t"]  # offsets: by the number of partitions
         places = sorted(number for topic in own for number in topic.partitions), len(found.topics)
@@ -154,23 +154,21 @@ class Script:
             {"duration_filter": 3_600_000},
             {"transactional_id_pattern": self._name[:2] + ".*"},
         ):
-            asked = {"state_filters": (), "producer_id_filters": (), "duration_filter": -1, **filters}
-            told = self._client.call(ApiKey.LIST_TRANSACTIONS, 2, **asked)
-            names = [row.transactional_id for row in told.transaction_states if row.transactional_id == self._name]
-            self._note(f"list {list(filters)}", int(told.error_code), names, list(told.unknown_state_filters))
-
-    # what is there
+            request = {"state_filters": (), "producer_id_filters": (), "duration_filter": -1, **filters}
+            listed = self._client.call(ApiKey.LIST_TRANSACTIONS, 2, **request)
+            names = [row.transactional_id for row in listed.transaction_states if row.transactional_id == self._name]
+            self._note(f"list {list(filters)}", int(listed.error_code), names, list(listed.unknown_state_filters))
 
     def _described(self) -> Any:
-        """By our own reader: kio's refuses a time of -1."""
+        """Decode with tierd's reader, because kio rejects a time of -1."""
         self._client.send(ApiKey.DESCRIBE_TRANSACTIONS, 0, transactional_ids=[self._name])
         raw = self._client.frame()
         schema = load_response_schema(ApiKey.DESCRIBE_TRANSACTIONS, 0)
         _, position = entity_reader(schema.__header_schema__)(raw, 0)
         return get_reader(schema)(DecodeCursor(memoryview(raw), position)).transaction_states[0]
 
-    def _settle(self) -> None:
-        """Wait until no transaction is being ended."""
+    def _wait_for_completion(self) -> None:
+        """Wait until no transaction is in a Prepare state."""
         while self._described().transaction_state.startswith("Prepare"):
             pass
 
@@ -181,28 +179,32 @@ def kafkas(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield kafka.address
 
 
-def told_by(address: str, *, newest: bool, seed: int) -> list[tuple[Any, ...]]:
+def run_script(address: str, *, newest: bool, seed: int) -> list[tuple[Any, ...]]:
     host, port = address.rsplit(":", 1)
     with Client((host, int(port))) as client:
         client.create("t", 2)
-        for kind in (0, 1):  # Kafka makes its topics now
-            asked = {"key_type": kind, "coordinator_keys": ["x"]}
-            while client.call(ApiKey.FIND_COORDINATOR, 4, **asked).coordinators[0].error_code:
+        for kind in (0, 1):  # this makes Kafka create its internal topics
+            request = {"key_type": kind, "coordinator_keys": ["x"]}
+            while client.call(ApiKey.FIND_COORDINATOR, 4, **request).coordinators[0].error_code:
                 pass
         script = Script(client, f"{'new' if newest else 'old'}{seed}", Random(seed), newest=newest)
         while script.starting():
             pass
         script.run()
-        return script.said
+        return script.transcript
 
 
 @pytest.mark.parametrize("newest", [True, False])
-def test_any_order_is_answered_alike(kafkas: str, tmp_path: Path, newest: bool) -> None:
+def test_random_requests_get_kafkas_responses(kafkas: str, tmp_path: Path, newest: bool) -> None:
     with running(tmp_path / "data", None, *SMALL) as tierd:
-        ours = [told_by(tierd.address, newest=newest, seed=seed) for seed in range(3)]
+        ours = [run_script(tierd.address, newest=newest, seed=seed) for seed in range(3)]
         assert tierd.stop() == 0
-    theirs = [told_by(kafkas, newest=newest, seed=seed) for seed in range(3)]
+    theirs = [run_script(kafkas, newest=newest, seed=seed) for seed in range(3)]
     for mine, its in zip(ours, theirs, strict=True):
-        differ = [f"tierd {one}, Kafka {other}" for one, other in zip(mine, its, strict=False) if one != other]
+        differ = [
+            f"tierd {ours_at}, Kafka {kafkas_at}"
+            for ours_at, kafkas_at in zip(mine, its, strict=False)
+            if ours_at != kafkas_at
+        ]
         assert not differ, "\n".join(differ[:5])
         assert len(mine) == len(its) > STEPS

@@ -1,4 +1,4 @@
-"""A directory goes from tierd to Kafka, or back, with a transaction open: its producer ends it there."""
+"""A log directory with an open transaction moves between tierd and Kafka, and the producer commits it there."""
 
 import time
 from pathlib import Path
@@ -18,14 +18,14 @@ from tierd.wire.errors import ErrorCode
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 
 FIRST, SECOND, THIRD, ABORTED = range(1, 5)
-"""Sizes of the values that tell transactions apart."""
+"""The value sizes that identify the transactions."""
 STATE = "__transaction_state"
 NOT_YET = (*AGAIN, ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-"""The broker begins, or a transaction is being ended."""
+"""Retriable errors during startup or while a transaction is completing."""
 
 
 class Producers:
-    """Of two transactional ids: one has ended its transactions, the other one is in its second."""
+    """Two transactional ids: one has ended its transactions, and the other is in its second."""
 
     def __init__(self) -> None:
         self.of: dict[str, tuple[int, int]] = {}
@@ -33,7 +33,8 @@ class Producers:
     def begin(self, address: str) -> None:
         with _client(address) as client:
             client.create("t", 2)
-            _patiently(client, ApiKey.FIND_COORDINATOR, 2, key="open", key_type=1)  # Kafka makes its topic now
+            # this makes Kafka create its internal topic
+            _call_with_retries(client, ApiKey.FIND_COORDINATOR, 2, key="open", key_type=1)
             for name in ("ended", "open"):
                 self._init(client, name)
                 self._produce(client, name, FIRST)
@@ -42,7 +43,7 @@ class Producers:
             self._end(client, "ended", commit=False)
             self._produce(client, "open", SECOND)
 
-    def go_on(self, address: str) -> None:
+    def finish(self, address: str) -> None:
         with _client(address) as client:
             self._end(client, "open", commit=True)
             self._produce(client, "ended", THIRD)
@@ -50,16 +51,20 @@ class Producers:
             before = self.of["open"]
             self._init(client, "open")
             assert self.of["open"] == (before[0], before[1] + 1)
-            told = _patiently(client, ApiKey.LIST_TRANSACTIONS, 0, state_filters=(), producer_id_filters=())
-            found = {row.transactional_id: (row.producer_id, row.transaction_state) for row in told.transaction_states}
+            response = _call_with_retries(client, ApiKey.LIST_TRANSACTIONS, 0, state_filters=(), producer_id_filters=())
+            found = {
+                row.transactional_id: (row.producer_id, row.transaction_state) for row in response.transaction_states
+            }
             assert found == {
                 "ended": (self.of["ended"][0], "CompleteCommit"),
                 "open": (self.of["open"][0], "Empty"),
             }
 
     def _init(self, client: Client, name: str) -> None:
-        told = _patiently(client, ApiKey.INIT_PRODUCER_ID, 5, transactional_id=name, transaction_timeout=600_000)
-        self.of[name] = told.producer_id, told.producer_epoch
+        response = _call_with_retries(
+            client, ApiKey.INIT_PRODUCER_ID, 5, transactional_id=name, transaction_timeout=600_000
+        )
+        self.of[name] = response.producer_id, response.producer_epoch
 
     def _produce(self, client: Client, name: str, size: int) -> None:
         producer_id, epoch = self.of[name]
@@ -76,12 +81,12 @@ class Producers:
 
     def _end(self, client: Client, name: str, *, commit: bool) -> None:
         producer_id, epoch = self.of[name]
-        told = _patiently(
+        response = _call_with_retries(
             client, ApiKey.END_TXN, 5, transactional_id=name, producer_id=producer_id, producer_epoch=epoch,
             committed=commit,
         )  # fmt: skip
-        assert told.producer_epoch == epoch + 1
-        self.of[name] = told.producer_id, told.producer_epoch
+        assert response.producer_epoch == epoch + 1
+        self.of[name] = response.producer_id, response.producer_epoch
 
 
 def _client(address: str) -> Client:
@@ -89,13 +94,13 @@ def _client(address: str) -> Client:
     return Client((host, int(port)))
 
 
-def _patiently(client: Client, key: ApiKey, version: int, /, **fields: Any) -> Any:
+def _call_with_retries(client: Client, key: ApiKey, version: int, /, **fields: Any) -> Any:
     for _ in range(2000):
-        told = client.call(key, version, **fields)
-        if told.error_code not in NOT_YET:
-            assert told.error_code == ErrorCode.NONE, ErrorCode(told.error_code)
-            return told
-    pytest.fail(f"always {ErrorCode(told.error_code).name}")
+        response = client.call(key, version, **fields)
+        if response.error_code not in NOT_YET:
+            assert response.error_code == ErrorCode.NONE, ErrorCode(response.error_code)
+            return response
+    pytest.fail(f"always {ErrorCode(response.error_code).name}")
 
 
 def check(address: str) -> None:
@@ -103,23 +108,23 @@ def check(address: str) -> None:
     assert sizes == [FIRST] * 4 + [SECOND] * 2 + [THIRD] * 2
 
 
-def test_from_tierd_to_kafka(tmp_path: Path) -> None:
+def test_transaction_opened_in_tierd_commits_in_kafka(tmp_path: Path) -> None:
     producers = Producers()
     with running(tmp_path / "data", None, *SMALL) as tierd:
         producers.begin(tierd.address)
         assert tierd.stop() == 0
     many = {"transaction.state.log.num.partitions": "3"}
     with opened(tmp_path / "kafka", tmp_path / "data", ["t", STATE], many) as kafka:
-        producers.go_on(kafka.address)
+        producers.finish(kafka.address)
         check(kafka.address)
 
 
-def test_from_kafka_to_tierd(tmp_path: Path) -> None:
+def test_transaction_opened_in_kafka_commits_in_tierd(tmp_path: Path) -> None:
     producers = Producers()
     with kafka_running(tmp_path / "kafka") as kafka:
         producers.begin(kafka.address)
         kafka.stop()
         with running(kafka.data, None, *SMALL) as tierd:
-            producers.go_on(tierd.address)
+            producers.finish(tierd.address)
             check(tierd.address)
             assert tierd.stop() == 0

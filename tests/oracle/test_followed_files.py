@@ -1,5 +1,4 @@
-"""The files of a real Kafka are read while it writes, rolls and deletes them: every record once, each transaction as it
-ended."""
+"""Reading a real Kafka's files while it writes, rolls and deletes them yields each record once, in both isolations."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,7 +21,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
 
 TOPIC = "orders"
 TRANSACTIONS = 160
-A_TRANSACTION = 8
+RECORDS_PER_TRANSACTION = 8
 SETTINGS = {
     "log.segment.bytes": str(1024 * 1024),
     "log.retention.bytes": str(3 * 1024 * 1024),
@@ -40,7 +39,7 @@ def kafka(tmp_path: Path) -> Iterator[Kafka]:
 
 
 class Reader:
-    """Reads on as a client does, which leaves out what the answer calls aborted."""
+    """Reads like a client, which skips the transactions that the response lists as aborted."""
 
     def __init__(self, log: FollowedLog, *, committed: bool) -> None:
         self.offset = 0
@@ -54,8 +53,8 @@ class Reader:
         while self.offset < stop:
             found = self._log.read(self.offset, 300_000, committed=self._committed)
             starts: dict[int, list[int]] = {}
-            for one in found.aborted:
-                starts.setdefault(one.producer_id, []).append(one.first_offset)
+            for txn in found.aborted:
+                starts.setdefault(txn.producer_id, []).append(txn.first_offset)
             found.release()
             self._take(slice_bytes(self._log, self.offset, 300_000, committed=self._committed), starts)
 
@@ -79,17 +78,20 @@ class Reader:
 
 
 def _must_equal(found: list[bytes | None], wanted: list[bytes]) -> None:
-    """Without a diff of megabytes."""
+    """Compare only prefixes, to avoid a diff of megabytes."""
     assert [(value or b"")[:8] for value in found] == [value[:8] for value in wanted]
 
 
-def test_a_reader_of_the_files_sees_what_was_written(kafka: Kafka, tmp_path: Path) -> None:
-    values = [[f"{number}-{i}".encode() + bytes(9000) for i in range(A_TRANSACTION)] for number in range(TRANSACTIONS)]
+def test_followed_log_returns_every_record_written(kafka: Kafka, tmp_path: Path) -> None:
+    values = [
+        [f"{number}-{i}".encode() + bytes(9000) for i in range(RECORDS_PER_TRANSACTION)]
+        for number in range(TRANSACTIONS)
+    ]
 
     def produce() -> None:
-        made = producer(kafka.address, "writer")
-        for number, some in enumerate(values):
-            write(made, TOPIC, some, commit=number % 4 > 0)
+        writer = producer(kafka.address, "writer")
+        for number, txn_values in enumerate(values):
+            write(writer, TOPIC, txn_values, commit=number % 4 > 0)
 
     place = Place(tmp_path / "reader").open()
     (tmp_path / "pins").mkdir()
@@ -115,8 +117,10 @@ def test_a_reader_of_the_files_sees_what_was_written(kafka: Kafka, tmp_path: Pat
                     theirs.timestamp_ms,
                     theirs.leader_epoch,
                 )
-        _must_equal(committed.values, [value for number, some in enumerate(values) if number % 4 for value in some])
-        _must_equal(every.values, [value for some in values for value in some])
+        _must_equal(
+            committed.values, [value for number, txn_values in enumerate(values) if number % 4 for value in txn_values]
+        )
+        _must_equal(every.values, [value for txn_values in values for value in txn_values])
         assert not (kafka.data / f"{TOPIC}-0" / f"{0:020d}.log").exists(), "Kafka has deleted nothing"
     finally:
         place.close(clean=False)

@@ -1,4 +1,4 @@
-"""What our codecs write, Kafka's own DumpLogSegments reads."""
+"""Kafka's DumpLogSegments reads the files that tierd's codecs write."""
 
 import re
 from pathlib import Path
@@ -21,7 +21,7 @@ T0 = 1_700_000_000_000
 BASE = 100
 
 
-def test_a_segment_with_all_its_files(tmp_path: Path) -> None:
+def test_dump_log_segments_accepts_a_segment_and_its_indexes(tmp_path: Path) -> None:
     log, index = b"", []
     offset = BASE
     for codec in Codec:
@@ -59,14 +59,14 @@ def test_a_segment_with_all_its_files(tmp_path: Path) -> None:
     for name, content in contents.items():
         (tmp_path / name).write_bytes(content)
 
-    said = dump_log_segments(*(tmp_path / name for name in contents))
+    output = dump_log_segments(*(tmp_path / name for name in contents))
 
-    assert said.count("isvalid: true") == len(Codec) + 1
-    assert "isvalid: false" not in said
-    assert not re.search("mismatch|error|corrupt", said, re.IGNORECASE)
-    assert re.findall(r"\| offset: (\d+) ", said) == [str(number) for number in range(BASE, offset + 1)]
-    assert "endTxnMarker: ABORT coordinatorEpoch: 3" in said
+    assert output.count("isvalid: true") == len(Codec) + 1
+    assert "isvalid: false" not in output
+    assert not re.search("mismatch|error|corrupt", output, re.IGNORECASE)
+    assert re.findall(r"\| offset: (\d+) ", output) == [str(number) for number in range(BASE, offset + 1)]
+    assert "endTxnMarker: ABORT coordinatorEpoch: 3" in output
     for entry in index:
-        assert f"offset: {entry.offset} position: {entry.position}" in said
-    assert f"producerId: 4 firstOffset: {BASE} lastOffset: {offset} lastStableOffset: {offset + 1}" in said
-    assert "producerId: 4 producerEpoch: 2 coordinatorEpoch: 3 currentTxnFirstOffset: OptionalLong.empty" in said
+        assert f"offset: {entry.offset} position: {entry.position}" in output
+    assert f"producerId: 4 firstOffset: {BASE} lastOffset: {offset} lastStableOffset: {offset + 1}" in output
+    assert "producerId: 4 producerEpoch: 2 coordinatorEpoch: 3 currentTxnFirstOffset: OptionalLong.empty" in output

@@ -1,4 +1,4 @@
-"""The judge judged: a real Kafka agrees with the recordings, so what the checker objects to is the broker's fault."""
+"""A real Kafka agrees with the recordings, so a difference that the checker reports is tierd's."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from kit.kafka import Kafka, opened, running
 pytestmark = pytest.mark.kafka
 
 
-def test_kafka_gives_every_recorded_answer_again(tmp_path: Path) -> None:
+def test_kafka_reproduces_every_recorded_response(tmp_path: Path) -> None:
     recording = golden("kafka") / "final.answers.jsonl"
     topics = sorted({line.split('"topic": "')[1].split('"')[0] for line in recording.read_text().splitlines()})
     with opened(tmp_path, golden("kafka") / "final", topics) as kafka:
@@ -21,7 +21,7 @@ def test_kafka_gives_every_recorded_answer_again(tmp_path: Path) -> None:
     assert not report.repeats
 
 
-def test_a_broker_can_be_killed_and_started_again(tmp_path: Path) -> None:
+def test_kafka_can_be_killed_and_restarted(tmp_path: Path) -> None:
     with running(tmp_path) as kafka:
         _create(kafka, "before")
         kafka.kill()

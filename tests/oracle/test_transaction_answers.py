@@ -1,4 +1,4 @@
-"""Produce, offsets and markers of transactions, request by request: tierd answers what a real Kafka 4.3.1 does."""
+"""Transactional Produce, offset commit and marker requests get the responses of a real Kafka 4.3.1."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -20,34 +20,34 @@ TOPIC = "t"
 
 
 class Script:
-    """Sends requests and writes down what came back, without ids and epochs that differ from broker to broker."""
+    """Sends requests and records the responses, without the ids and epochs that differ between brokers."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self.said: list[tuple[str, Any]] = []
+        self.transcript: list[tuple[str, Any]] = []
         self.producer_id = self.epoch = self.first_epoch = -1
 
     def note(self, what: str, answer: Any) -> None:
-        self.said.append((what, answer))
+        self.transcript.append((what, answer))
 
-    def patiently(self, ask: Callable[[], tuple[int, ...]]) -> tuple[int, ...]:
+    def with_retries(self, send: Callable[[], tuple[int, ...]]) -> tuple[int, ...]:
         for _ in range(3000):
-            told = ask()
-            if told[0] not in AGAIN:
-                return told
-        pytest.fail(f"always {ErrorCode(told[0]).name}")
+            response = send()
+            if response[0] not in AGAIN:
+                return response
+        pytest.fail(f"always {ErrorCode(response[0]).name}")
 
     # requests
 
     def init(self, name: str = "x") -> None:
-        def ask() -> tuple[int, ...]:
-            told = self._client.call(
+        def send() -> tuple[int, ...]:
+            response = self._client.call(
                 ApiKey.INIT_PRODUCER_ID, 5, transactional_id=name, transaction_timeout=60_000, producer_id=-1,
                 producer_epoch=-1,
             )  # fmt: skip
-            return int(told.error_code), told.producer_id, told.producer_epoch
+            return int(response.error_code), response.producer_id, response.producer_epoch
 
-        error, self.producer_id, self.epoch = self.patiently(ask)
+        error, self.producer_id, self.epoch = self.with_retries(send)
         self.first_epoch = self.epoch
         self.note("init", error)
 
@@ -55,38 +55,38 @@ class Script:
         self, what: str, sequence: int, *, version: int = 12, partition: int = 0, epoch: int = 0,
         name: str | None = "x", transactional: bool = True,
     ) -> None:  # fmt: skip
-        """*epoch*: added to the producer's."""
+        """*epoch* is added to the producer's epoch."""
         records = batch(
             2, producer_id=self.producer_id, producer_epoch=self.epoch + epoch, base_sequence=sequence,
             attributes=0x10 if transactional else 0,
         )  # fmt: skip
 
-        def ask() -> tuple[int, ...]:
+        def send() -> tuple[int, ...]:
             row = self._client.produce(TOPIC, records, partition, version=version, transactional_id=name)
             return int(row.error_code), row.base_offset
 
-        self.note(f"produce {what}", self.patiently(ask))
+        self.note(f"produce {what}", self.with_retries(send))
 
     def add(self, *, partition: int = 0) -> None:
-        def ask() -> tuple[int, ...]:
-            told = self._client.call(
+        def send() -> tuple[int, ...]:
+            response = self._client.call(
                 ApiKey.ADD_PARTITIONS_TO_TXN, 3, v3_and_below_transactional_id="x",
                 v3_and_below_producer_id=self.producer_id, v3_and_below_producer_epoch=self.epoch,
                 v3_and_below_topics=[{"name": TOPIC, "partitions": [partition]}],
             )  # fmt: skip
-            return (int(told.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code),)
+            return (int(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code),)
 
-        self.note("add", self.patiently(ask))
+        self.note("add", self.with_retries(send))
 
     def add_offsets(self) -> None:
-        def ask() -> tuple[int, ...]:
-            told = self._client.call(
+        def send() -> tuple[int, ...]:
+            response = self._client.call(
                 ApiKey.ADD_OFFSETS_TO_TXN, 3, transactional_id="x", producer_id=self.producer_id,
                 producer_epoch=self.epoch, group_id="g",
             )  # fmt: skip
-            return (int(told.error_code),)
+            return (int(response.error_code),)
 
-        self.note("add offsets", self.patiently(ask))
+        self.note("add offsets", self.with_retries(send))
 
     def commit_offset(
         self, what: str, offset: int, *, version: int = 5, topic: str = TOPIC, epoch: int = 0, metadata: str = "",
@@ -97,35 +97,35 @@ class Script:
             "committed_metadata": metadata,
         }  # fmt: skip
 
-        def ask() -> tuple[int, ...]:
-            told = self._client.call(
+        def send() -> tuple[int, ...]:
+            response = self._client.call(
                 ApiKey.TXN_OFFSET_COMMIT, version, transactional_id="x", group_id=group, producer_id=self.producer_id,
                 producer_epoch=self.epoch + epoch, generation_id=generation, member_id=member,
                 topics=[{"name": topic, "partitions": [part]}],
             )  # fmt: skip
-            return (int(told.topics[0].partitions[0].error_code),)
+            return (int(response.topics[0].partitions[0].error_code),)
 
-        self.note(f"offset {what}", self.patiently(ask))
+        self.note(f"offset {what}", self.with_retries(send))
 
     def offset(self) -> None:
         for stable in (True, False):
             group = {"group_id": "g", "topics": [{"name": TOPIC, "partition_indexes": [0]}]}
-            told = self._client.call(ApiKey.OFFSET_FETCH, 9, groups=[group], require_stable=stable)
-            row = told.groups[0].topics[0].partitions[0]
+            response = self._client.call(ApiKey.OFFSET_FETCH, 9, groups=[group], require_stable=stable)
+            row = response.groups[0].topics[0].partitions[0]
             self.note(f"stable={stable}", (int(row.error_code), row.committed_offset))
 
     def end(self, *, commit: bool, version: int = 5) -> None:
-        """Ends and waits until the markers are there."""
+        """End the transaction and wait for its markers."""
 
-        def ask() -> tuple[int, ...]:
-            told = self._client.call(
+        def send() -> tuple[int, ...]:
+            response = self._client.call(
                 ApiKey.END_TXN, version, transactional_id="x", producer_id=self.producer_id,
                 producer_epoch=self.epoch, committed=commit,
             )  # fmt: skip
-            raised = (told.producer_id, told.producer_epoch) if version >= 5 else (self.producer_id, self.epoch)
-            return int(told.error_code), *raised
+            raised = (response.producer_id, response.producer_epoch) if version >= 5 else (self.producer_id, self.epoch)
+            return int(response.error_code), *raised
 
-        error, producer_id, epoch = self.patiently(ask)
+        error, producer_id, epoch = self.with_retries(send)
         self.note("end", (error, epoch - self.epoch, producer_id == self.producer_id))
         self.producer_id, self.epoch = producer_id, epoch
         while any(stable != end for stable, end in map(self._ends, (0, 1))):
@@ -139,32 +139,32 @@ class Script:
             "transaction_result": False, "topics": [topic], "coordinator_epoch": coordinator,
             "transaction_version": of.get("transaction_version", 0),
         }  # fmt: skip
-        told = self._client.call(ApiKey.WRITE_TXN_MARKERS, version, markers=[written])
-        self.note(f"marker {what}", int(told.markers[0].topics[0].partitions[0].error_code))
+        response = self._client.call(ApiKey.WRITE_TXN_MARKERS, version, markers=[written])
+        self.note(f"marker {what}", int(response.markers[0].topics[0].partitions[0].error_code))
 
-    # what is there
+    # log state
 
     def _ends(self, partition: int) -> tuple[int, int]:
-        asked = [{"partition_index": partition, "timestamp": -1, "current_leader_epoch": -1}]
-        topics = [{"name": TOPIC, "partitions": asked}]
+        request = [{"partition_index": partition, "timestamp": -1, "current_leader_epoch": -1}]
+        topics = [{"name": TOPIC, "partitions": request}]
         both = [self._client.call(2, 8, replica_id=-1, isolation_level=n, topics=topics) for n in (1, 0)]
-        stable, end = (told.topics[0].partitions[0].offset for told in both)
+        stable, end = (response.topics[0].partitions[0].offset for response in both)
         return stable, end
 
     def log(self) -> None:
-        """Ends, aborted transactions and producers of both partitions."""
+        """Record the end offsets, aborted transactions and producers of both partitions."""
         for partition in (0, 1):
             row = self._client.fetch(TOPIC, 0, partition, isolation_level=1)
             ends = (*self._ends(partition), row.high_watermark, row.last_stable_offset)
             self.note(f"log {partition}", (*ends, self._aborted(partition, row.last_stable_offset)))
-            told = self._client.call(
+            response = self._client.call(
                 ApiKey.DESCRIBE_PRODUCERS, 0, topics=[{"name": TOPIC, "partition_indexes": [partition]}]
             )
-            rows = sorted(told.topics[0].partitions[0].active_producers, key=lambda found: found.producer_id)
+            rows = sorted(response.topics[0].partitions[0].active_producers, key=lambda found: found.producer_id)
             self.note(f"producers {partition}", [self._shown(found) for found in rows])
 
     def _aborted(self, partition: int, stop: int) -> list[int]:
-        """All of the log, read as Kafka lets it be read: segment by segment."""
+        """Return the aborted transactions of the whole log. Kafka returns at most one segment per fetch."""
         offset, aborted = 0, set()
         while offset < stop:
             row = self._client.fetch(TOPIC, offset, partition, isolation_level=1)
@@ -228,7 +228,7 @@ def older(script: Script) -> None:
 
 
 def tools(script: Script) -> None:
-    """What kafka-transactions.sh asks for, and what it must not be given."""
+    """The requests of kafka-transactions.sh, including those that must be rejected."""
     script.init()
     script.produce("first", 0)
     script.marker("of an older epoch", epoch=-1)
@@ -250,29 +250,30 @@ def kafkas(tmp_path_factory: pytest.TempPathFactory) -> Any:
         yield kafka.address
 
 
-def told_by(address: str, *parts: Callable[[Script], None]) -> list[tuple[str, Any]]:
+def run_script(address: str, *parts: Callable[[Script], None]) -> list[tuple[str, Any]]:
     host, port = address.rsplit(":", 1)
     with Client((host, int(port))) as client:
         client.create(TOPIC, 2)
         script = Script(client)
-        for kind, key in enumerate("gx"):  # a group's and a transaction's: Kafka makes its topics now
-            script.patiently(lambda kind=kind, key=key: (_found(client, kind, key),))
+        # a group and a transaction coordinator; this makes Kafka create its internal topics
+        for kind, key in enumerate("gx"):
+            script.with_retries(lambda kind=kind, key=key: (_found(client, kind, key),))
         for part in parts:
             script.note(part.__name__, None)
             part(script)
-        return script.said
+        return script.transcript
 
 
 def _found(client: Client, kind: int, key: str) -> int:
-    told = client.call(ApiKey.FIND_COORDINATOR, 4, key_type=kind, coordinator_keys=[key])
-    return int(told.coordinators[0].error_code)
+    response = client.call(ApiKey.FIND_COORDINATOR, 4, key_type=kind, coordinator_keys=[key])
+    return int(response.coordinators[0].error_code)
 
 
-def test_the_same_requests_are_answered_alike(kafkas: str, tmp_path: Path) -> None:
+def test_scripted_requests_get_kafkas_responses(kafkas: str, tmp_path: Path) -> None:
     with running(tmp_path / "data", None, *SMALL) as tierd:
-        ours = told_by(tierd.address, newest, older, tools)
+        ours = run_script(tierd.address, newest, older, tools)
         assert tierd.stop() == 0
-    theirs = told_by(kafkas, newest, older, tools)
+    theirs = run_script(kafkas, newest, older, tools)
     differ = [f"tierd {mine}, Kafka {its}" for mine, its in zip(ours, theirs, strict=True) if mine != its]
     assert not differ, "\n".join(differ)
     assert len(ours) > 60

@@ -1,4 +1,4 @@
-"""What became of a suite's tests, and the tables that say so."""
+"""Parses the results of a suite's tests and formats them as tables."""
 
 import re
 from collections import Counter
@@ -14,18 +14,18 @@ _GO: Final = {"PASS": PASSED, "FAIL": FAILED, "SKIP": SKIPPED}
 _LONGEST_WHY: Final = 160
 
 Reasons = Mapping[str, str]
-"""Regular expressions over names of tests that cannot pass here, and why."""
+"""The known reason for each regular expression that matches tests which cannot pass against tierd."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One test; *why* it did not pass."""
+    """The result of one test, and *why* it did not pass."""
 
     test: str
     result: str
     why: str = ""
     known: bool = False
-    """Whether *why* is a reason given beforehand."""
+    """Whether *why* is one of the known reasons."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,16 +45,16 @@ class Report:
         return [outcome for outcome in self.outcomes if outcome.result == FAILED and not outcome.known]
 
 
-def of_go(said: str) -> list[Outcome]:
-    """What `go test -v` prints: whole tests only; their parts and the seeds of fuzzers are theirs."""
-    found = re.findall(r"^--- (PASS|FAIL|SKIP): (\S+) ", said, re.MULTILINE)
+def of_go(output: str) -> list[Outcome]:
+    """Parse the output of `go test -v`. Subtests and fuzz seeds count as part of their top-level test."""
+    found = re.findall(r"^--- (PASS|FAIL|SKIP): (\S+) ", output, re.MULTILINE)
     if not found:
-        raise RuntimeError(f"no test ran: {said[-2000:]}")
+        raise RuntimeError(f"no test ran: {output[-2000:]}")
     return [Outcome(test, _GO[result]) for result, test in found]
 
 
 def of_junit(text: str) -> list[Outcome]:
-    """pytest's `--junitxml`."""
+    """Parse pytest's `--junitxml` report."""
     return [_of_case(case) for case in ElementTree.fromstring(text).iter("testcase")]  # pytest's own file
 
 
@@ -72,19 +72,19 @@ def _first_line(text: str) -> str:
 
 
 def explained(outcomes: Iterable[Outcome], reasons: Reasons) -> list[Outcome]:
-    """With the reasons that are known for those that did not pass."""
+    """Attach the known reasons to the tests that did not pass."""
 
-    def one(outcome: Outcome) -> Outcome:
+    def explain(outcome: Outcome) -> Outcome:
         if outcome.result == PASSED:
             return outcome
         why = next((why for test, why in reasons.items() if re.search(test, outcome.test)), None)
         return outcome if why is None else replace(outcome, why=why, known=True)
 
-    return list(map(one, outcomes))
+    return list(map(explain, outcomes))
 
 
 def table(reports: Iterable[Report]) -> str:
-    """The counts, and below them each reason with what it keeps from passing."""
+    """Format a table of counts, followed by a table of reasons and the tests that each affects."""
     lines = ["| suite | version | passed | failed | skipped | s |", "| --- | --- | --- | --- | --- | --- |"]
     reasons: dict[tuple[str, str, str], list[str]] = {}
     for report in reports:

@@ -1,4 +1,4 @@
-"""The suites: how each is pointed at a broker, and which of its tests cannot pass here."""
+"""The client suites: how to run each against a broker, and which of its tests cannot pass against tierd."""
 
 import os
 import shutil
@@ -16,11 +16,11 @@ from peers.outcome import Outcome, Reasons, of_go, of_junit
 RUN_S: Final = 1800
 AIOKAFKAS_PASSWORD: Final = "abcdefgh"
 EACH_S: Final = 100
-"""For one test of a Python client."""
+"""The timeout of one test of a Python client."""
 
 
 class CannotRun(Exception):
-    """Something that the suite needs is not here."""
+    """A prerequisite of the suite is missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,9 @@ class Job:
     secured: Secured | None = None
 
     def checkout(self, name: str) -> Path:
-        """The checkout of that name. Raises CannotRun."""
+        """Raises CannotRun."""
         if self.checkouts is None or not (self.checkouts / name).is_dir():
-            raise CannotRun(f"no checkout of {name}: its package has no tests; say --checkouts FOLDER")
+            raise CannotRun(f"no checkout of {name}: its package has no tests; pass --checkouts FOLDER")
         return self.checkouts / name
 
 
@@ -45,7 +45,7 @@ class Suite:
 
     name: str
     module: str
-    """What tells the version: a Go module or a Python distribution."""
+    """The Go module or Python distribution whose version is reported."""
     run: Callable[[Job], list[Outcome]]
     reasons: Reasons
     settings: Sequence[str] = field(default=())
@@ -62,7 +62,7 @@ def _kgo(job: Job) -> list[Outcome]:
     env = {"KGO_SEEDS": job.address, "KGO_TEST_RF": "1", "KGO_TEST_RECORDS": "5000"}
     if job.secured is not None:
         env |= {"KGO_TEST_SCRAM": f"{USER}:{PASSWORD}", "KGO_TEST_SCRAM_SEEDS": job.secured.address("SASL")}
-    return of_go(_say(job, [str(binary), "-test.v", f"-test.timeout={RUN_S}s"], source, env))
+    return of_go(_run_command(job, [str(binary), "-test.v", f"-test.timeout={RUN_S}s"], source, env))
 
 
 def _kafka_python(job: Job) -> list[Outcome]:
@@ -78,16 +78,16 @@ def _aiokafka(job: Job) -> list[Outcome]:
     tests = [f"tests/test_{name}.py" for name in (*files, "transactional_consumer", "transactional_producer")]
     options = ["-p", "as_aiokafka_wants", "--docker-image", "apache:2.13_4.3.1", "-W", "ignore"]
     env = {"PEER_HOST": host, "PEER_PORT": port}
-    place = _copy(job, "aiokafka", "tests")
+    directory = _copy(job, "aiokafka", "tests")
     if job.secured is not None:
-        _secure(job.secured, place / "tests" / "ssl_cert")
+        _secure(job.secured, directory / "tests" / "ssl_cert")
         for name, listener in (("SSL", "TLS"), ("SASL", "SASL"), ("BOTH", "BOTH")):
             env[f"PEER_{name}_PORT"] = job.secured.address(listener).rpartition(":")[2]
-    return _pytest(job, place, [*options, *tests], env)
+    return _pytest(job, directory, [*options, *tests], env)
 
 
 def _secure(secured: Secured, folder: Path) -> None:
-    """The user and the files that aiokafka's tests know by name."""
+    """Create the user and certificate files that aiokafka's tests expect."""
     _user(secured, "test")
     client = secured.authority.sign("client", password=AIOKAFKAS_PASSWORD)
     folder.mkdir()
@@ -97,7 +97,7 @@ def _secure(secured: Secured, folder: Path) -> None:
 
 
 def _user(secured: Secured, name: str) -> None:
-    """One whose password is the name."""
+    """Add a user whose password is its name."""
     password = secured.folder / f"password-of-{name}"
     password.write_text(name)
     secured.daemon.verb("users", "add", name, "--password-file", str(password))
@@ -116,29 +116,29 @@ def _confluent(protocol: str) -> Callable[[Job], list[Outcome]]:
 
 
 def _copy(job: Job, name: str, *folders: str) -> Path:
-    """A copy of the parts of a checkout that are needed: its tests write beside themselves."""
+    """Copy the needed parts of a checkout, because its tests write into their own directories."""
     source, target = job.checkout(name), job.work / name
     for folder in folders:
         shutil.copytree(source / folder, target / folder)
     return target
 
 
-def _pytest(job: Job, place: Path, words: Sequence[str], env: Mapping[str, str]) -> list[Outcome]:
+def _pytest(job: Job, directory: Path, arguments: Sequence[str], env: Mapping[str, str]) -> list[Outcome]:
     report = job.work / "report.xml"
     limits = [f"--timeout={EACH_S}", "--timeout-method=signal", "-p", "no:cacheprovider"]
-    command = [str(python()), "-m", "pytest", "-q", f"--junitxml={report}", *limits, *words]
-    said = _say(job, command, place, {**env, "PYTHONPATH": str(HERE / "stand_ins")})
+    command = [str(python()), "-m", "pytest", "-q", f"--junitxml={report}", *limits, *arguments]
+    printed = _run_command(job, command, directory, {**env, "PYTHONPATH": str(HERE / "stand_ins")})
     if not report.exists():
-        raise RuntimeError(f"the suite did not run: {said[-2000:]}")
+        raise RuntimeError(f"the suite did not run: {printed[-2000:]}")
     return of_junit(report.read_text())
 
 
-def _say(job: Job, command: Sequence[str], place: Path, env: Mapping[str, str]) -> str:
-    """What a suite printed, which is kept beside its other files; that tests fail is no error here."""
+def _run_command(job: Job, command: Sequence[str], directory: Path, env: Mapping[str, str]) -> str:
+    """Run a suite and return its output, which is also saved in the work folder. Failed tests are not an error."""
     output = job.work / "output.txt"
     with output.open("wb") as out:
         subprocess.run(
-            command, cwd=place, env={**os.environ, **env}, stdout=out, stderr=out, timeout=RUN_S, check=False
+            command, cwd=directory, env={**os.environ, **env}, stdout=out, stderr=out, timeout=RUN_S, check=False
         )
     return output.read_text(errors="replace")
 

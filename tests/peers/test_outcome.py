@@ -1,4 +1,4 @@
-"""What suites print is read as what it says, and the table tells it again."""
+"""Parsing suite output, and formatting the result table."""
 
 import pytest
 
@@ -19,13 +19,13 @@ JUNIT = """<testsuites><testsuite name="pytest">
 </testsuite></testsuites>"""
 
 
-def test_whole_tests_of_go_are_counted() -> None:
+def test_only_top_level_go_tests_are_counted() -> None:
     assert of_go(GO) == [Outcome("TestOne", PASSED), Outcome("TestTwo", SKIPPED), Outcome("TestThree", FAILED)]
     with pytest.raises(RuntimeError, match="no test ran"):
         of_go("cannot find package")
 
 
-def test_what_pytest_reports_is_read() -> None:
+def test_junit_report_is_parsed() -> None:
     assert of_junit(JUNIT) == [
         Outcome("TestA.test_one", PASSED),
         Outcome("test_a.test_two", FAILED, "E: no"),
@@ -34,7 +34,7 @@ def test_what_pytest_reports_is_read() -> None:
     ]
 
 
-def test_reasons_explain_only_what_did_not_pass() -> None:
+def test_reasons_apply_only_to_tests_that_did_not_pass() -> None:
     found = explained(of_go(GO), {"One|Three": "not served"})
     assert found == [
         Outcome("TestOne", PASSED),

@@ -1,4 +1,4 @@
-"""The unit under a real systemd: what it is told, and what it does about a daemon that hangs or must not start."""
+"""The unit under a real systemd: readiness, reloads, and a daemon that hangs or has invalid settings."""
 
 import sys
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ def host() -> Iterator[Systemd]:
 
 
 def write_settings(host: Systemd, port: int | str) -> str:
-    """The daemon's address by them."""
+    """Write the settings file and return the listener address."""
     (host.root / "etc/tierd").mkdir(exist_ok=True)
     settings = host.root / "etc/tierd/tierd.toml"
     settings.write_text(
@@ -50,7 +50,7 @@ def write_settings(host: Systemd, port: int | str) -> str:
 
 @pytest.fixture
 def address(host: Systemd) -> Iterator[str]:
-    """Of the service, started: `systemctl start` comes back when READY=1 was sent, and not before."""
+    """Start the service and yield its address. `systemctl start` returns only after READY=1."""
     address = write_settings(host, free_ports(1)[0])
     host.call("systemctl", "reset-failed", NAME, expect=None)
     host.call("systemctl", "start", NAME)
@@ -58,7 +58,7 @@ def address(host: Systemd) -> Iterator[str]:
     host.call("systemctl", "stop", NAME)
 
 
-def test_it_is_ready_when_it_answers_and_says_what_it_does(host: Systemd, address: str) -> None:
+def test_service_reports_readiness_and_status_and_restarts(host: Systemd, address: str) -> None:
     assert host.said(NAME, "ActiveState") == "active"
     assert "claim held" in host.said(NAME, "StatusText")
     sent = list(traffic.stream("kept", 0, MESSAGES, 100))
@@ -67,13 +67,13 @@ def test_it_is_ready_when_it_answers_and_says_what_it_does(host: Systemd, addres
     assert traffic.consume_confluent(address, "kept", 0, MESSAGES) == sent
 
 
-def test_a_stop_is_clean(host: Systemd, address: str) -> None:
+def test_stop_is_a_clean_shutdown(host: Systemd, address: str) -> None:
     host.call("systemctl", "stop", NAME)
     assert (host.said(NAME, "Result"), host.said(NAME, "ExecMainStatus")) == ("success", "0")
     assert (host.root / "var/lib/tierd/data/.kafka_cleanshutdown").exists()
 
 
-def test_a_reload_takes_over_what_it_can_and_fails_at_a_broken_file(host: Systemd, address: str) -> None:
+def test_reload_applies_changes_and_fails_on_an_invalid_file(host: Systemd, address: str) -> None:
     before, settings = host.said(NAME, "MainPID"), host.root / "etc/tierd/tierd.toml"
     whole = settings.read_text()
     settings.write_text(f'prices.currency = "EUR"\n{whole}')
@@ -84,7 +84,7 @@ def test_a_reload_takes_over_what_it_can_and_fails_at_a_broken_file(host: System
     assert (host.said(NAME, "ActiveState"), host.said(NAME, "MainPID")) == ("active", before)
 
 
-def test_a_daemon_that_hangs_is_started_again(host: Systemd, address: str) -> None:
+def test_watchdog_restarts_a_hung_daemon(host: Systemd, address: str) -> None:
     hung = host.said(NAME, "MainPID")
     host.call("kill", "-STOP", hung)
     tiers.until("the watchdog bites", lambda: host.said(NAME, "NRestarts") == "1")
@@ -92,7 +92,7 @@ def test_a_daemon_that_hangs_is_started_again(host: Systemd, address: str) -> No
     assert host.said(NAME, "MainPID") != hung
 
 
-def test_wrong_settings_wait_for_a_person(host: Systemd) -> None:
+def test_invalid_settings_prevent_automatic_restarts(host: Systemd) -> None:
     write_settings(host, '0"\nno_such_setting = "1')
     host.call("systemctl", "start", NAME, expect=1)
     assert (host.said(NAME, "ActiveState"), host.said(NAME, "ExecMainStatus")) == ("failed", "2")

@@ -14,7 +14,7 @@ UNIT = UNITS / "tierd.service"
 
 
 @pytest.mark.parametrize("name", ["tierd.service", "tierd-watch.service"])
-def test_systemd_finds_nothing_wrong(tmp_path: Path, name: str) -> None:
+def test_systemd_analyze_accepts_the_unit(tmp_path: Path, name: str) -> None:
     if shutil.which("systemd-analyze") is None:
         if os.environ.get("CI") == "true":
             pytest.fail("needs systemd-analyze")
@@ -26,7 +26,7 @@ def test_systemd_finds_nothing_wrong(tmp_path: Path, name: str) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-def test_it_says_what_the_daemon_keeps() -> None:
+def test_unit_matches_the_daemons_notify_protocol_and_exit_codes() -> None:
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.optionxform = str  # type: ignore[assignment,method-assign]
     unit.read_string(UNIT.read_text())

@@ -1,4 +1,4 @@
-"""Under the unit for a tierd beside a Kafka broker hard links of Kafka's segments can be made; under the other not."""
+"""Hard links to Kafka's segments work under the watch mode unit, and fail with an explanation under others."""
 
 import sys
 from collections.abc import Iterator
@@ -13,9 +13,9 @@ UNITS = Path(__file__).resolve().parents[2] / "systemd"
 TRY = """
 import sys
 from pathlib import Path
-from tierd.storage.disk import PosixDisk
-from tierd.tiering.watching.holding import why_no_links
-sys.exit(why_no_links(PosixDisk(), Path("/var/lib/kafka/data"), Path("/var/lib/kafka/data.tierd-pins")))
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.pin_directory import check_hard_links
+sys.exit(check_hard_links(PosixDisk(), Path("/var/lib/kafka/data"), Path("/var/lib/kafka/data.tierd-pins")))
 """
 
 pytestmark = [
@@ -26,7 +26,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def host() -> Iterator[Systemd]:
-    """With a broker's log directory, and the program from this checkout."""
+    """A host with a broker's log directory and the program from this checkout."""
     with systemd.running() as host:
         for user in ("kafka", "tierd"):
             host.call("useradd", "--system", "--user-group", "--no-create-home", user)
@@ -36,8 +36,8 @@ def host() -> Iterator[Systemd]:
         yield host
 
 
-def tried(host: Systemd, unit: str, *more: str) -> str:
-    """What the try says in a service with all that *unit* says; empty when a link could be made."""
+def check_links_under(host: Systemd, unit: str, *more: str) -> str:
+    """Run the hard link check in a service with the settings of *unit*. Return its error, or "" on success."""
     service = (UNITS / unit).read_text().partition("[Install]")[0].splitlines()
     kept = [line for line in service if not line.startswith(("Exec", "Restart"))]
     own = [
@@ -53,12 +53,12 @@ def tried(host: Systemd, unit: str, *more: str) -> str:
     return (host.root / "run/try.err").read_text()
 
 
-def test_links_work_under_its_unit(host: Systemd) -> None:
-    assert tried(host, "tierd-watch.service") == ""
+def test_links_work_under_the_watch_unit(host: Systemd) -> None:
+    assert check_links_under(host, "tierd-watch.service") == ""
     assert host.said("try", "Result") == "success"
 
 
-def test_what_goes_wrong_elsewhere_is_explained(host: Systemd) -> None:
-    assert "another mount" in tried(host, "tierd-watch.service", "ReadOnlyPaths=/var/lib/kafka/data")
+def test_separate_mounts_are_explained(host: Systemd) -> None:
+    assert "different mounts" in check_links_under(host, "tierd-watch.service", "ReadOnlyPaths=/var/lib/kafka/data")
     pins_alone = ("User=kafka", "Group=kafka", "ReadWritePaths=/var/lib/kafka/data.tierd-pins")
-    assert "another mount" in tried(host, "tierd.service", *pins_alone)
+    assert "different mounts" in check_links_under(host, "tierd.service", *pins_alone)

@@ -1,4 +1,4 @@
-"""A pytest plugin: aiokafka's tests start a broker with Docker; they get the one that runs at PEER_HOST:PEER_PORT."""
+"""A pytest plugin that gives aiokafka's tests the broker at PEER_HOST:PEER_PORT instead of one in Docker."""
 
 import os
 import re
@@ -25,23 +25,23 @@ ADMIN = AdminClient({"bootstrap.servers": f"{HOST}:{PORT}"})
 
 
 class NoKerberos:
-    """Skips what asks for it."""
+    """Skips the tests that need Kerberos."""
 
     def kinit(self, principal: str) -> None:
         pytest.skip(f"no Kerberos server knows {principal}")
 
     def kdestroy(self) -> None:
-        """Nothing was made."""
+        """There is no ticket to destroy."""
 
 
 class Rules:
-    """What the suite asks of kafka-acls."""
+    """Replaces the suite's calls of kafka-acls."""
 
     def __init__(self) -> None:
         self._made: list[AclBinding] = []
 
     def add_acl(self, *, operation: str = "All", **wanted: Any) -> None:
-        """With the words of the tool: `allow_principal`, `deny_principal`; `topic`, `group`, `transactional_id`..."""
+        """Accepts the tool's options: `allow_principal`, `deny_principal`, `topic`, `group`, `transactional_id`."""
         allowed = wanted.get("allow_principal")
         principal = f"User:{allowed or wanted['deny_principal']}"
         permission = AclPermissionType.ALLOW if allowed else AclPermissionType.DENY
@@ -70,10 +70,10 @@ class Rules:
 
 
 class Users:
-    """What it asks of kafka-configs."""
+    """Replaces the suite's calls of kafka-configs."""
 
     def add_scram_user(self, user: str, password: str) -> None:
-        """All of them were made before."""
+        """The users were created in advance."""
 
 
 PORTS = {f"{name}_port": int(os.environ[f"PEER_{key}_PORT"]) for name, key in OTHERS.items()}
@@ -95,7 +95,7 @@ sys.modules["docker"] = docker
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_fixture_setup(fixturedef: Any, request: Any) -> object:
-    """Instead of the suite's own."""
+    """Override the suite's own fixtures."""
     if fixturedef.argname not in GIVEN:
         return None
     found = GIVEN[fixturedef.argname]

@@ -73,7 +73,7 @@ def test_ranges_are_split_and_merged_by_verdict_and_reasons() -> None:
         Finding(FAILURE, 10, 20, "gone"),
         Finding(WARNING, 15, 30, "old"),
         Finding(WARNING, 30, 40, "old"),
-        Finding(FAILURE, 90, 95, "not looked at, and yet known"),
+        Finding(FAILURE, 90, 95, "known without a check"),
     ]
     assert range_verdicts([(0, 10), (10, 20), (20, 50)], found, ()) == [
         RangeVerdict(OK, 0, 10),
@@ -81,7 +81,7 @@ def test_ranges_are_split_and_merged_by_verdict_and_reasons() -> None:
         RangeVerdict(FAILURE, 15, 20, ("gone", "old")),
         RangeVerdict(WARNING, 20, 40, ("old",)),
         RangeVerdict(OK, 40, 50),
-        RangeVerdict(FAILURE, 90, 95, ("not looked at, and yet known",)),
+        RangeVerdict(FAILURE, 90, 95, ("known without a check",)),
     ]
 
 

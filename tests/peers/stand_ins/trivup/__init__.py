@@ -1,1 +1,1 @@
-"""Stands for the package that starts brokers for confluent-kafka's tests: here one runs already."""
+"""Replaces trivup, which starts brokers for confluent-kafka's tests, because a broker is already running."""

@@ -1,10 +1,10 @@
-"""What confluent-kafka's tests start a broker with: one runs already, with a listener for SASL at PEER_SASL."""
+"""Points confluent-kafka's tests to the running broker's SASL listener at PEER_SASL."""
 
 import os
 
 
 class KafkaCluster:
-    """Tells them how to connect; there is nothing to start, to wait for or to stop."""
+    """Provides the connection settings only."""
 
     def __init__(self, **settings: object) -> None:
         user, mechanism = str(settings["sasl_users"]).split("=")[0], settings["sasl_mechanism"]
@@ -17,10 +17,10 @@ class KafkaCluster:
         }
 
     def wait_operational(self) -> None:
-        """It is."""
+        """The broker is already running."""
 
     def client_conf(self) -> dict[str, object]:
         return dict(self._conf)
 
     def stop(self, cleanup: bool) -> None:
-        """Whoever started it stops it."""
+        """The test runner stops the broker."""

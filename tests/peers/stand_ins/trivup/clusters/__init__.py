@@ -1,1 +1,1 @@
-"""See the package above."""
+"""Replaces `trivup.clusters`."""

@@ -93,7 +93,9 @@ def _importable(
         return next((segment for segment in dropped if not covers(spans, segment.base, segment.next_base)), None)
 
     if partition.safe_end is not None and (excluded := stop_before(partition.safe_end)):
-        plan.deferred.append(f"offsets from {excluded.base} on are not yet flushed and replicated")
+        plan.deferred.append(
+            f"offsets from {excluded.base} on are not yet flushed and replicated, according to Kafka's checkpoints"
+        )
     if not segments:
         return segments
     # If a transaction is open where records are lost, its outcome is unknown, so none of its records may be archived.

@@ -70,9 +70,9 @@ def _apply_watch_defaults(draft: SettingsDraft) -> None:
     path = values.get("watch.kafka.config")
     broker = _read_kafka_config(draft, path) if isinstance(path, Path) else None
     if isinstance(path, Path) and broker is not None:
-        _take_kafka_config(draft, path, broker)
+        _apply_kafka_config(draft, path, broker)
     log_dirs = values.get("watch.log.dirs") or []
-    _take_broker_id(draft, log_dirs)
+    _apply_broker_id(draft, log_dirs)
     if broker is not None or not path:  # otherwise the unreadable file is the only problem to report
         _report_missing_watch_settings(draft)
     avoid_broker_addresses(draft, () if broker is None else broker.listeners)
@@ -84,7 +84,7 @@ def _apply_watch_defaults(draft: SettingsDraft) -> None:
     _apply_read_only_defaults(draft)
 
 
-def _take_broker_id(draft: SettingsDraft, log_dirs: object) -> None:
+def _apply_broker_id(draft: SettingsDraft, log_dirs: object) -> None:
     if "node.id" not in draft.daemon and isinstance(log_dirs, list):
         node_id = read_broker_id(path for path in log_dirs if isinstance(path, Path))
         if node_id is not None:
@@ -100,11 +100,8 @@ def _report_missing_watch_settings(draft: SettingsDraft) -> None:
             why = "neither server.properties nor a readable meta.properties has the broker id"
             draft.wrong(path, None, f"{why}: start Kafka first, or pass {option}")
         else:
-            draft.wrong(
-                path,
-                None,
-                f"required in watch mode: pass {option}, or --kafka-config FILE with the broker's server.properties",
-            )
+            remedy = f"pass {option}, or --kafka-config FILE with the broker's server.properties"
+            draft.wrong(path, None, f"required in watch mode: {remedy}")
 
 
 def _read_kafka_config(draft: SettingsDraft, path: Path) -> KafkaConfig | None:
@@ -117,7 +114,7 @@ def _read_kafka_config(draft: SettingsDraft, path: Path) -> KafkaConfig | None:
     return None
 
 
-def _take_kafka_config(draft: SettingsDraft, path: Path, broker: KafkaConfig) -> None:
+def _apply_kafka_config(draft: SettingsDraft, path: Path, broker: KafkaConfig) -> None:
     """Use the values from the broker's configuration for the settings that were not given."""
     values = draft.daemon
     if not values.get("watch.log.dirs"):

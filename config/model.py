@@ -2,8 +2,6 @@
 
 Each field is annotated with its path in tierd.toml, its value type and its description. `load.load` builds a
 `Settings`, and docs/settings.md is generated from these annotations.
-
-Reads and formats the value of a setting.
 """
 
 from collections.abc import Iterator, Mapping

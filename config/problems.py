@@ -1,7 +1,4 @@
-"""A problem with one setting, and the formatting of values in its message.
-
-The unvalidated settings collected from all sources during loading, and the problems found so far.
-"""
+"""Problems found in the settings, and the draft that collects them together with the raw values during loading."""
 
 import re
 from dataclasses import dataclass, field

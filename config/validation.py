@@ -1,7 +1,4 @@
-"""Validation across the `remote.s3` settings.
-
-Validation across settings: finds conflicts between values that are each valid on their own.
-"""
+"""Validation across settings: finds conflicts between values that are each valid on their own."""
 
 import os
 from collections.abc import Iterator
@@ -25,7 +22,10 @@ def find_s3_conflicts(s3: S3) -> Iterator[SettingProblem]:
     for kind in ("indexes", "manifest", "documents"):
         name = getattr(s3.storage_class, kind)
         if name in FROZEN:
-            why = "tierd reads these objects constantly, and this storage class needs a restore before each read"
+            why = (
+                "tierd reads these objects constantly, and objects of this class must be restored before they "
+                "can be read"
+            )
             yield SettingProblem(f"remote.s3.storage.class.{kind}", quote_value(name), why)
     if s3.proxy is not None and s3.proxy != "none":
         yield from _check_proxy(s3.proxy)
@@ -64,18 +64,12 @@ def find_conflicts(settings: Settings) -> Iterator[SettingProblem]:
     listener = settings.listener
     yield from _check_listeners(settings)
     if listener.max_in_flight_bytes < listener.max_frame_bytes:
-        yield SettingProblem(
-            "listener.max.in.flight.bytes",
-            str(listener.max_in_flight_bytes),
-            "must be at least listener.max.frame.bytes",
-        )
+        why = "must be at least listener.max.frame.bytes"
+        yield SettingProblem("listener.max.in.flight.bytes", str(listener.max_in_flight_bytes), why)
     http = settings.http.address
     if http is not None and not http.is_loopback and not listener.allow_anonymous:
-        yield SettingProblem(
-            "http.address",
-            quote_value(http),
-            "reachable from other machines without authentication: set listener.allow.anonymous=true to allow this",
-        )
+        why = "reachable from other machines without authentication: set listener.allow.anonymous=true to allow this"
+        yield SettingProblem("http.address", quote_value(http), why)
     yield from _check_disk_thresholds(settings)
     yield from _check_directories(settings)
     yield from _check_bucket_directory(settings)
@@ -97,28 +91,21 @@ def _check_listeners(settings: Settings) -> Iterator[SettingProblem]:
     taken = {settings.listener.address}
     for name, endpoint in settings.listeners.items():
         if endpoint.port and endpoint.address in taken:
-            yield SettingProblem(
-                f"listeners.{name}.address", quote_value(endpoint.address), "another listener has this address"
-            )
+            why = "another listener has this address"
+            yield SettingProblem(f"listeners.{name}.address", quote_value(endpoint.address), why)
         taken.add(endpoint.address)
         yield from _check_listener(endpoint, f"listeners.{name}")
 
 
 def _check_listener(listener: Endpoint, table: str) -> Iterator[SettingProblem]:
     if not listener.address.is_loopback and not listener.allow_anonymous and not listener.authenticates:
-        yield SettingProblem(
-            f"{table}.address",
-            quote_value(listener.address),
-            f"reachable from other machines without authentication: set {table}.security.protocol, or set "
-            f"{table}.allow.anonymous=true to allow this",
-        )
-    if (listener.advertised or listener.address).is_wildcard:
-        yield SettingProblem(
-            f"{table}.advertised" if listener.advertised else f"{table}.address",
-            quote_value(listener.advertised or listener.address),
-            "clients cannot connect to this address: "
-            + ("pass --advertise HOST:PORT" if table == "listener" else f"set {table}.advertised"),
-        )
+        remedy = f"set {table}.security.protocol, or set {table}.allow.anonymous=true to allow this"
+        why = f"reachable from other machines without authentication: {remedy}"
+        yield SettingProblem(f"{table}.address", quote_value(listener.address), why)
+    if (advertised := listener.advertised or listener.address).is_wildcard:
+        path = f"{table}.advertised" if listener.advertised else f"{table}.address"
+        remedy = "pass --advertise HOST:PORT" if table == "listener" else f"set {table}.advertised"
+        yield SettingProblem(path, quote_value(advertised), f"clients cannot connect to this address: {remedy}")
     if listener.speaks_tls:
         yield from _check_tls(listener.tls, table)
     if listener.asks_sasl:
@@ -129,8 +116,7 @@ def _check_tls(tls: Tls, table: str) -> Iterator[SettingProblem]:
     if tls.certificate is None:
         yield SettingProblem(f"{table}.ssl.certificate.location", None, "required for TLS")
     if tls.client_auth != "none" and tls.ca is None:
-        why = "required to verify client certificates"
-        yield SettingProblem(f"{table}.ssl.ca.location", None, why)
+        yield SettingProblem(f"{table}.ssl.ca.location", None, "required to verify client certificates")
     try:
         parse_rules(tls.mapping_rules)
     except ValueError as error:
@@ -158,10 +144,8 @@ def _check_keys(encryption: Encryption) -> Iterator[SettingProblem]:
 def _check_disk_thresholds(settings: Settings) -> Iterator[SettingProblem]:
     """Check that dropping records, which loses data, is configured to start only after early eviction."""
     drop_bytes = settings.disk_drop_bytes
-    if drop_bytes is None:
+    if drop_bytes is None or settings.is_watch:  # watch mode releases the pins of uploaded segments immediately
         return
-    if settings.is_watch:
-        return  # watch mode releases the pins of uploaded segments immediately
     if drop_bytes <= settings.disk_reserve_bytes:
         why = "must be above tierd.disk.reserve.bytes, where writes stop and free space no longer falls"
         yield SettingProblem("tierd.disk.drop.bytes", show_bytes(drop_bytes), why)
@@ -173,18 +157,15 @@ def _check_disk_thresholds(settings: Settings) -> Iterator[SettingProblem]:
 def _check_directories(settings: Settings) -> Iterator[SettingProblem]:
     """Check that the directories are not nested and are not files. One of several data directories may be broken."""
     for data in settings.data_dirs:
-        if settings.state_dir == data or data in settings.state_dir.parents:
-            yield SettingProblem(
-                "state", quote_value(settings.state_dir), f"must not be inside the data directory {data}"
-            )
+        if settings.state_dir.is_relative_to(data):
+            why = f"must not be inside the data directory {data}"
+            yield SettingProblem("state", quote_value(settings.state_dir), why)
         for outer in settings.data_dirs:
             if outer in data.parents:
                 yield SettingProblem("data", quote_value(data), f"must not be inside the data directory {outer}")
     only_data_dir = settings.data_dirs if len(settings.data_dirs) == 1 else ()
     for path, directory in [("state", settings.state_dir), *(("data", data) for data in only_data_dir)]:
-        existing = next(
-            (ancestor for ancestor in (directory, *directory.parents) if os.path.lexists(ancestor)), directory
-        )
+        existing = next(filter(os.path.lexists, (directory, *directory.parents)), directory)
         if not existing.is_dir():
             yield SettingProblem(path, quote_value(directory), f"{existing} is not a directory")
 
@@ -200,10 +181,9 @@ def _check_watch_directories(settings: Settings) -> Iterator[SettingProblem]:
         own_dirs.append(("remote.url", Path(url.removeprefix("file:"))))
     for path, directory in own_dirs:
         for log_dir in watch.log_dirs:
-            if directory == log_dir or log_dir in directory.parents:
-                yield SettingProblem(
-                    path, quote_value(directory), f"must not be inside Kafka's log directory {log_dir}"
-                )
+            if directory.is_relative_to(log_dir):
+                why = f"must not be inside Kafka's log directory {log_dir}"
+                yield SettingProblem(path, quote_value(directory), why)
 
 
 def _check_bucket_directory(settings: Settings) -> Iterator[SettingProblem]:

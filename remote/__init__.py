@@ -1,2 +1,1 @@
-"""Remote storage: the object store interface, its backends, and the format of every object in the bucket
-(LAYOUT.md)."""
+"""Remote storage: the object store interface, its backends, and the bucket format (see LAYOUT.md)."""

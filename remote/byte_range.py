@@ -1,4 +1,4 @@
-"""Half-open byte ranges, and their conversion to HTTP's inclusive `RangeVerdict` header."""
+"""Half-open byte ranges, and their conversion to HTTP's inclusive `Range` header."""
 
 from dataclasses import dataclass
 
@@ -16,7 +16,7 @@ class ByteRange:
 
 
 def http_range(start: int | None, stop: int | None) -> str | None:
-    """Return the `RangeVerdict` header for bytes [start, stop), or None for the whole object. An empty range is invalid."""
+    """Return the `Range` header for bytes [start, stop), or None for the whole object. An empty range is invalid."""
     if start is None and stop is None:
         return None
     first = start or 0

@@ -4,25 +4,8 @@ Every backend maps its own failures to these classes. RemoteUnavailable and its 
 other errors are final.
 """
 
-from tierd.base.errors import Archived, RemoteUnavailable, StartRefused, TierdError
-
-__all__ = [
-    "AccessRefused",
-    "BucketFull",
-    "BucketMissing",
-    "ClaimLost",
-    "ConditionalWritesRejected",
-    "EpochTaken",
-    "KeyMissing",
-    "NotFound",
-    "ObjectArchived",
-    "PreconditionFailed",
-    "RemoteUnavailable",
-    "RequestRefused",
-    "Throttled",
-    "TransferCorrupted",
-    "WrongBucket",
-]
+from tierd.base.errors import Archived, StartRefused, TierdError
+from tierd.base.errors import RemoteUnavailable as RemoteUnavailable
 
 
 class NotFound(TierdError):

@@ -19,7 +19,7 @@ def checksum_params(key: str, body: memoryview, crc32c: int, *, send_crc: bool, 
     """Parameters of PutObject or UploadPart; at least one checksum is always sent.
 
     The MD5 is computed here, so it cannot reveal corruption since the caller computed *crc32c*. The CRC is therefore
-    checked locally in that case. Raises Damaged.
+    checked locally in that case. Raise TransferCorrupted.
     """
     params = {"ChecksumCRC32C": crc.to_header(crc32c)} if send_crc else {}
     if send_md5 or not send_crc:

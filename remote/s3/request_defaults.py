@@ -35,10 +35,9 @@ class RequestDefaults:
     """A botocore `provide-client-params` handler. Thread-safe. Raises UsageError for an invalid SSE-C key."""
 
     def __init__(self, options: "S3Options") -> None:
-        self._defaults = {
-            **_encryption_params(options),
-            **({"RequestPayer": "requester"} if options.requester_pays else {}),
-        }
+        self._defaults = _encryption_params(options)
+        if options.requester_pays:
+            self._defaults["RequestPayer"] = "requester"
         self._classes = dict(options.classes)
         self._by_operation: dict[str, Mapping[str, Any]] = {}
         """The subset of the parameters that each operation accepts."""
@@ -48,16 +47,12 @@ class RequestDefaults:
         members = model.input_shape.members
         defaults = self._by_operation.get(model.name)
         if defaults is None:
-            defaults = self._by_operation[model.name] = {
-                name: value for name, value in self._defaults.items() if name in members
-            }
+            defaults = {name: value for name, value in self._defaults.items() if name in members}
+            self._by_operation[model.name] = defaults
         for name, value in defaults.items():
             params.setdefault(name, value)
-        if (
-            self._classes
-            and "StorageClass" in members
-            and (storage_class := self._classes.get(object_kind(params["Key"])))
-        ):
+        has_class = self._classes and "StorageClass" in members
+        if has_class and (storage_class := self._classes.get(object_kind(params["Key"]))):
             params.setdefault("StorageClass", storage_class)
 
 
@@ -75,21 +70,14 @@ def _encryption_params(options: "S3Options") -> dict[str, Any]:
             raise UsageError("remote.s3.sse.customer.key.file is required for SSE-C")
         key = read_customer_key(options.customer_key_file)
         digest = hashlib.md5(key, usedforsecurity=False).digest()
-        return {
-            "SSECustomerAlgorithm": "AES256",
-            "SSECustomerKey": _to_base64(key),
-            "SSECustomerKeyMD5": _to_base64(digest),
-        }
+        key_text, digest_text = (base64.b64encode(raw).decode("ascii") for raw in (key, digest))
+        return {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": key_text, "SSECustomerKeyMD5": digest_text}
     params: dict[str, Any] = {"ServerSideEncryption": options.sse}
     if options.kms_key_id is not None:
         params["SSEKMSKeyId"] = options.kms_key_id
     if options.sse == KMS[0]:
         params["BucketKeyEnabled"] = options.bucket_key
     return params
-
-
-def _to_base64(raw: bytes) -> str:
-    return base64.b64encode(raw).decode("ascii")
 
 
 def read_customer_key(path: Path) -> bytes:

@@ -1,8 +1,7 @@
 """Counts billable bucket requests and transferred bytes per topic and operation. Thread-safe.
 
-Every attempt counts as a request when it is sent. Only the bytes of request and response bodies are counted.
-
-Metering and rate limits for `file:` buckets. Each call counts as the S3 request that it corresponds to.
+Every attempt counts as a request when it is sent, and only the bytes of bodies are counted. `S3Store` reports its own
+requests. `MeteredStore` meters and rate-limits a `file:` bucket as if each call were the corresponding S3 request.
 """
 
 import functools

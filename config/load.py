@@ -22,7 +22,7 @@ from tierd.config.mode_defaults import apply_mode_defaults
 from tierd.config.model import SettingField, Settings, daemon_settings
 from tierd.config.problems import SettingProblem, SettingsDraft, without_credentials
 from tierd.config.topic_definitions import BY_NAME
-from tierd.config.topic_names import find_name_error as name_problem
+from tierd.config.topic_names import find_name_error
 from tierd.config.validation import find_conflicts
 from tierd.config.watch import CLIENT, Properties, is_secret
 
@@ -98,7 +98,7 @@ def _read_file(draft: SettingsDraft, path: Path) -> None:
 
 
 def _check_topic_name(draft: SettingsDraft, path: str, topic: str) -> bool:
-    reason = name_problem(topic)
+    reason = find_name_error(topic)
     if reason is not None:
         draft.wrong(path, None, reason)
     return reason is None

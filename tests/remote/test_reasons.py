@@ -8,9 +8,9 @@ from tierd.broker.monitoring.status import untiered
 from tierd.remote.status.remedies import NEXT_STEPS, next_step
 from tierd.remote.status.views import WaitReason
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 SOURCES = [*(ROOT / "tierd").rglob("*.py"), *(ROOT / "remote").rglob("*.py"), *(ROOT / "storage").rglob("*.py")]
-REASON_ARGUMENTS = {"Why": 0, "_for_segment": 1}
+REASON_ARGUMENTS = {"Explanation": 0, "_for_segment": 1}
 """The callables that take a reason, and the position of that argument."""
 
 

@@ -78,8 +78,8 @@ def test_restore_is_requested_once_and_makes_objects_readable(store: S3Store) ->
     assert (dry.storage_class, dry.objects, dry.bytes, dry.asked, dry.ready) == ("GLACIER", 2, 20, 2, False)
     assert dry.takes == "5 to 12 hours"
     assert store.requests["restore_object"] == 0
-    (one,) = thaw(bucket, ["one"], days=3, tier="Bulk", dry=False)
-    assert (one.objects, one.asked) == (1, 1)
+    (first,) = thaw(bucket, ["one"], days=3, tier="Bulk", dry=False)
+    assert (first.objects, first.asked) == (1, 1)
     (both,) = thaw(bucket, (), days=3, tier="Standard", dry=False)
     assert (both.objects, both.readable, both.asked) == (2, 1, 1)
     assert store.requests["restore_object"] == 2

@@ -188,7 +188,7 @@ def test_repr_never_shows_key_material(tmp_path: Path) -> None:
     assert manifest.encryption is not None
     secret = recorded_ring().open(manifest.encryption, "m")
     assert repr(secret.key) not in repr(secret)
-    assert repr(secret) == f"{type(secret).__name__}()"
+    assert repr(secret) == "SegmentCipher()"
     assert repr(recorded_ring()) == "KeyRing(key1)"
     assert repr(secret.key)[2:-1] not in repr(create_chunk_decoder(manifest, recorded_ring(), "m"))
 

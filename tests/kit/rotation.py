@@ -44,7 +44,8 @@ class Rotation:
         until("the new key works", lambda: self._works(created))
         new = self.file.with_suffix(".new")
         new.write_text(
-            f"[default]\naws_access_key_id = {created['AccessKeyId']}\naws_secret_access_key = {created['SecretAccessKey']}\n"
+            f"[default]\naws_access_key_id = {created['AccessKeyId']}\n"
+            f"aws_secret_access_key = {created['SecretAccessKey']}\n"
         )
         new.replace(self.file)
         key: str = created["AccessKeyId"]

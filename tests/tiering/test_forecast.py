@@ -1,4 +1,4 @@
-"""What a plan says: requests of a copy, how fast data comes, and what is stored after months."""
+"""`tierd plan`: the requests per upload, the write rate, and the stored size after some months."""
 
 from collections import Counter
 from dataclasses import replace
@@ -12,13 +12,13 @@ from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, count
 
 REMOTE = RemoteSettings()
 PRICES = Prices(write_requests=1, read_requests=0, delete_requests=0, egress=2, storage=Storage(standard=1))
-KEEPS = TopicSettings(tierd_archive_max_age_ms=None, segment_ms=None)
-ONE = PartitionSizes(
+NO_TIME_ROLL = TopicSettings(tierd_archive_max_age_ms=None, segment_ms=None)
+PARTITION = PartitionSizes(
     topic="t",
     closed=tuple((GIB, day * DAY_MS) for day in range(4)),
     index_bytes=0,
     active_bytes=5,
-    settings=KEEPS,
+    settings=NO_TIME_ROLL,
     adopted=False,
 )
 ASSUMED = Assumptions(rate_bytes_s=100 * MIB)
@@ -27,7 +27,7 @@ ASSUMED = Assumptions(rate_bytes_s=100 * MIB)
 @pytest.mark.parametrize(
     ("size_bytes", "parts"), [(0, None), (1, 0), (16 * MIB, 0), (16 * MIB + 1, 2), (32 * MIB, 2), (GIB, 64)]
 )
-def test_the_requests_of_one_copy(size_bytes: int, parts: int | None) -> None:
+def test_upload_request_count_depends_on_the_segment_size(size_bytes: int, parts: int | None) -> None:
     if parts is None:
         assert count_upload_requests(size_bytes, 16 * MIB) == Counter()
         return
@@ -39,8 +39,8 @@ def test_the_requests_of_one_copy(size_bytes: int, parts: int | None) -> None:
     assert count_upload_requests(size_bytes, 16 * MIB) == expected
 
 
-def test_data_comes_as_fast_as_it_did() -> None:
-    document = forecast_costs(PRICES, REMOTE, [ONE], ASSUMED)
+def test_forecast_extrapolates_the_observed_write_rate() -> None:
+    document = forecast_costs(PRICES, REMOTE, [PARTITION], ASSUMED)
     (topic,) = document["topics"]
     assert (topic["bytes_per_day"], topic["segments_per_month"]) == (GIB, 30)
     assert topic["upload"]["seconds"] == 41
@@ -49,32 +49,32 @@ def test_data_comes_as_fast_as_it_did() -> None:
     assert (round(first["stored_bytes"] / GIB), round(last["stored_bytes"] / GIB)) == (34, 364)
     assert first["storage_cost"] == pytest.approx(first["stored_bytes"] / GIB)
     assert first["cost"] == first["storage_cost"] + first["requests_cost"] + first["egress_cost"]
-    assert document["beside"]["requests"] == {"ListObjectsV2": 259_200}, "an idle daemon asks whose the bucket is"
+    assert document["beside"]["requests"] == {"ListObjectsV2": 259_200}, "an idle daemon still checks its claim"
 
 
-def test_an_age_closes_more_segments_than_their_size() -> None:
-    hourly = replace(ONE, settings=replace(KEEPS, tierd_archive_max_age_ms=HOUR_MS))
+def test_max_age_rolls_more_segments_than_size_alone() -> None:
+    hourly = replace(PARTITION, settings=replace(NO_TIME_ROLL, tierd_archive_max_age_ms=HOUR_MS))
     (topic,) = forecast_costs(PRICES, REMOTE, [hourly, hourly], ASSUMED)["topics"]
     assert (topic["partitions"], topic["segments_per_month"]) == (2, 2 * 720)
 
 
-def test_limits_end_the_growth() -> None:
-    by_time = replace(ONE, settings=replace(KEEPS, retention_ms=7 * DAY_MS))
-    by_size = replace(ONE, topic="u", settings=replace(KEEPS, retention_bytes=2 * GIB))
+def test_retention_limits_cap_the_stored_size() -> None:
+    by_time = replace(PARTITION, settings=replace(NO_TIME_ROLL, retention_ms=7 * DAY_MS))
+    by_size = replace(PARTITION, topic="u", settings=replace(NO_TIME_ROLL, retention_bytes=2 * GIB))
     stored = forecast_costs(PRICES, REMOTE, [by_time, by_size], ASSUMED)["months"][1]["stored_bytes"]
     assert stored == 7 * GIB + 2 * GIB
 
 
-def test_what_the_disk_does_not_tell_is_asked_for() -> None:
-    quick = replace(ONE, closed=((GIB, 5), (GIB, 6)))
+def test_write_rate_that_cannot_be_observed_comes_from_the_assumptions() -> None:
+    quick = replace(PARTITION, closed=((GIB, 5), (GIB, 6)))
     (topic,) = forecast_costs(PRICES, REMOTE, [quick], ASSUMED)["topics"]
     assert (topic["bytes_per_day"], topic["segments_per_month"]) == (None, None)
-    told = replace(ASSUMED, bytes_per_day=3 * GIB, read_per_day=GIB)
+    assumptions = replace(ASSUMED, bytes_per_day=3 * GIB, read_per_day=GIB)
     other = replace(quick, topic="u", closed=((4 * GIB, 5),), active_bytes=10, adopted=True)
-    document = forecast_costs(PRICES, REMOTE, [quick, other], told)
-    assert [round(one["bytes_per_day"] / GIB, 3) for one in document["topics"]] == [1.0, 2.0]
-    assert [one["segments_per_month"] for one in document["topics"]] == [30, 15]
+    document = forecast_costs(PRICES, REMOTE, [quick, other], assumptions)
+    assert [round(row["bytes_per_day"] / GIB, 3) for row in document["topics"]] == [1.0, 2.0]
+    assert [row["segments_per_month"] for row in document["topics"]] == [30, 15]
     assert document["reads"]["egress_cost"] == 60
     assert document["reads"]["requests"] == {"GetObject": 30 * 64}
     empty = replace(quick, closed=(), active_bytes=0)
-    assert forecast_costs(PRICES, REMOTE, [empty], told)["upload"]["segments"] == 0
+    assert forecast_costs(PRICES, REMOTE, [empty], assumptions)["upload"]["segments"] == 0

@@ -1,4 +1,4 @@
-"""A tierer, or a call of the bucket, that gives no answer: said first, ended later. Answers come when the test says."""
+"""The heartbeat first reports an unresponsive tierer or a stuck bucket request, and later kills the tierer."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -17,68 +17,68 @@ QUICK = HeartbeatTimeouts(
 )
 
 
-def until_ended(ask: Callable[[], Awaitable[Health]]) -> list[str | None]:
-    """Let one heart beat until it ends somebody; what it says at that moment."""
+def run_until_killed(ping: Callable[[], Awaitable[Health]]) -> list[str | None]:
+    """Run a heartbeat until it kills the tierer, and return the problem that it reports then."""
 
     async def run() -> list[str | None]:
-        ended = asyncio.Event()
-        said: list[str | None] = []
+        killed = asyncio.Event()
+        problems: list[str | None] = []
 
-        def end() -> None:
-            said.append(heart.problem)
-            ended.set()
+        def kill() -> None:
+            problems.append(heartbeat.problem)
+            killed.set()
 
-        heart = Heartbeat(ask, end, QUICK)
-        beating = asyncio.ensure_future(heart.run())
-        await ended.wait()
+        heartbeat = Heartbeat(ping, kill, QUICK)
+        beating = asyncio.ensure_future(heartbeat.run())
+        await killed.wait()
         beating.cancel()
         await asyncio.gather(beating, return_exceptions=True)
-        return said
+        return problems
 
     return asyncio.run(run())
 
 
-def test_silence_is_said_before_the_tierer_is_ended() -> None:
+def test_unresponsive_tierer_is_reported_before_it_is_killed() -> None:
     async def never() -> Health:
         await asyncio.Event().wait()
         raise AssertionError
 
-    said = until_ended(never)[0]
-    assert said is not None
-    assert said.startswith("the tierer has not responded for")
+    problems = run_until_killed(never)[0]
+    assert problems is not None
+    assert problems.startswith("the tierer has not responded for")
 
 
-def test_who_is_gone_is_nobody_to_end() -> None:
+def test_tierer_that_is_not_running_is_not_killed() -> None:
     answers = [RemoteUnavailable("the tierer is not running")] * 3
     calls: list[int] = []
 
-    async def ask() -> Health:
+    async def ping() -> Health:
         calls.append(1)
         if answers:
             raise answers.pop()
         return Health(0, QUICK.bucket_kill_after_ms)
 
-    until_ended(ask)
+    run_until_killed(ping)
     assert len(calls) == 4
 
 
-def test_a_bucket_that_does_not_answer_is_said_and_a_call_that_never_ends_is_ended() -> None:
+def test_bucket_problems_are_reported_and_a_stuck_request_kills_the_tierer() -> None:
     replies = [Health(0, 0), Health(999, 999, paused=True), Health(5_000, 5_000), Health(0, 9_000)]
     replies.insert(3, Health(5_000, 0, refusal="AccessDenied: no"))
     seen: list[str | None] = []
     paused: list[bool] = []
 
-    async def ask() -> Health:
+    async def ping() -> Health:
         return replies.pop(0)
 
     async def run() -> None:
-        ended: list[int] = []
-        heart = Heartbeat(ask, lambda: ended.append(1), QUICK)
+        killed: list[int] = []
+        heartbeat = Heartbeat(ping, lambda: killed.append(1), QUICK)
         for _ in range(5):
-            await heart._beat()
-            seen.append(heart.problem)
-            paused.append(heart.paused)
-        assert ended == [1]
+            await heartbeat._beat()
+            seen.append(heartbeat.problem)
+            paused.append(heartbeat.paused)
+        assert killed == [1]
         assert paused == [False, True, False, False, False]
 
     asyncio.run(run())

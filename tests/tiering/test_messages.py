@@ -1,4 +1,4 @@
-"""Messages between the processes: every kind survives, wrong ones are refused, long ones and descriptors arrive."""
+"""IPC messages: serialization, rejection of malformed input, errors, and framing with file descriptors."""
 
 import asyncio
 import os
@@ -211,9 +211,9 @@ def test_random_bytes_are_rejected(raw: bytes) -> None:
         receive(raw)
 
 
-def test_errors_cross_as_the_class_that_the_caller_handles() -> None:
+def test_errors_keep_the_class_that_the_caller_handles() -> None:
     class Throttled(RemoteUnavailable):
-        """A subclass that this side does not know."""
+        """A subclass that the receiver does not know."""
 
     for error in (RemoteUnavailable("a"), StartRefused("b"), DiskFull("c"), UsageError("d")):
         back = ErrorReply.from_error(error).to_error()
@@ -226,7 +226,7 @@ def test_errors_cross_as_the_class_that_the_caller_handles() -> None:
 
 
 class End:
-    """One end of a channel that keeps what arrives."""
+    """One end of a channel, which records what it receives."""
 
     def __init__(self) -> None:
         self.got: list[tuple[bytes, list[int]]] = []

@@ -1,4 +1,4 @@
-"""The whole tierer as a process of its own, over a `file:` bucket, with partitions that a real Kafka wrote."""
+"""The tierer as a real child process, with a `file:` bucket and partitions that a real Kafka wrote."""
 
 import asyncio
 import os
@@ -44,7 +44,7 @@ def open_request(who: RunIdentity, *views: PartitionView, recover: bool = False)
 
 
 class Daemon:
-    """A link, its local tier and a bucket below one directory."""
+    """A tierer client, a fake broker and a bucket under one directory."""
 
     def __init__(
         self,
@@ -61,18 +61,18 @@ class Daemon:
             startup_timeout_ms=2_000,
             lock_wait_ms=1_000,
         )
-        self.link = TiererClient(options, SystemClock(), timeouts=timeouts)
-        self.local.changed = self.link.partition_changed
+        self.client = TiererClient(options, SystemClock(), timeouts=timeouts)
+        self.local.changed = self.client.partition_changed
 
     async def open(self, who: RunIdentity, *, recover: bool = False):
         request = open_request(who, *self.local.views.values(), recover=recover)
-        return await self.link.start(OwnSession(self.link, self.local, request))
+        return await self.client.start(OwnSession(self.client, self.local, request))
 
 
-async def restarted(link: TiererClient) -> None:
-    """The tierer that runs now ends, and another one is open."""
-    await link._child.exited.wait()
-    await link.running.wait()
+async def restarted(client: TiererClient) -> None:
+    """Wait until the current tierer has exited and its successor is open."""
+    await client._child.exited.wait()
+    await client.running.wait()
 
 
 def content(got: LogSlice) -> bytes:
@@ -81,11 +81,11 @@ def content(got: LogSlice) -> bytes:
     return data
 
 
-async def closed_part(link: TiererClient, view: PartitionView) -> bytes:
-    """Everything below the active segment, read piece by piece."""
+async def read_closed_segments(client: TiererClient, view: PartitionView) -> bytes:
+    """Read everything below the active segment, in several reads."""
     got, offset = b"", view.log_start
     while offset < view.active_base:
-        part = await link.read(view.id, offset, max_bytes=100_000, stop=view.active_base, committed=False)
+        part = await client.read(view.id, offset, max_bytes=100_000, stop=view.active_base, committed=False)
         if not part.length:
             break
         assert part.stop is not None
@@ -94,7 +94,7 @@ async def closed_part(link: TiererClient, view: PartitionView) -> bytes:
     return got
 
 
-def test_copies_evicts_and_reads_back(tmp_path: Path) -> None:
+def test_uploads_evicts_and_reads_back(tmp_path: Path) -> None:
     async def run() -> None:
         daemon = Daemon(tmp_path)
         views = [
@@ -111,103 +111,103 @@ def test_copies_evicts_and_reads_back(tmp_path: Path) -> None:
         assert all(report.remotes[view.id].copied_to is None for view in views)
 
         seen: list[CommandProgress] = []
-        result = await daemon.link.run_command(m.Copy(), seen.append)
+        result = await daemon.client.run_command(m.Copy(), seen.append)
         assert (result.outcome, result.left) == (Outcome.DONE, ())
         assert seen
         for view in views:
-            remote = daemon.link.remote_partition(view.id)
+            remote = daemon.client.remote_partition(view.id)
             assert remote is not None
             assert (remote.start, remote.copied_to) == (view.log_start, view.closed[-1].next_base)
             assert remote.size_bytes == len(logs[view.id])
 
-        evicted = await daemon.link.call(m.Evict())
+        evicted = await daemon.client.call(m.Evict())
         assert evicted.outcome is Outcome.DONE
         assert evicted.segments == sum(len(view.closed) for view in views)
         assert all(not daemon.local.views[view.id].closed for view in views)
 
         for view in views:
-            assert await closed_part(daemon.link, view) == logs[view.id]
-            seed = await daemon.link.seed(view.id)
+            assert await read_closed_segments(daemon.client, view) == logs[view.id]
+            seed = await daemon.client.seed(view.id)
             assert seed.snapshot[:2] == b"\0\1"
             assert seed.leader_epochs.startswith(b"0\n")
-        rows = await daemon.link.status()
+        rows = await daemon.client.status()
         assert {row.waiting.reason if row.waiting else None for row in rows.values()} <= {"active", None}
-        await daemon.link.close()
+        await daemon.client.close()
 
     asyncio.run(run())
 
 
-def test_a_killed_tierer_is_started_again_and_goes_on(tmp_path: Path) -> None:
+def test_killed_tierer_is_restarted_and_resumes_uploads(tmp_path: Path) -> None:
     async def run() -> None:
         daemon = Daemon(tmp_path)
         view = daemon.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         report = await daemon.open(identity())
-        assert daemon.link.pid is not None
-        os.kill(daemon.link.pid, signal.SIGKILL)
-        await restarted(daemon.link)
-        assert daemon.link.restarts == 1
-        assert daemon.link.claim == report.claim
-        result = await daemon.link.call(m.Copy())
+        assert daemon.client.pid is not None
+        os.kill(daemon.client.pid, signal.SIGKILL)
+        await restarted(daemon.client)
+        assert daemon.client.restarts == 1
+        assert daemon.client.claim == report.claim
+        result = await daemon.client.call(m.Copy())
         assert result.outcome is Outcome.DONE
-        remote = daemon.link.remote_partition(view.id)
+        remote = daemon.client.remote_partition(view.id)
         assert remote is not None
         assert remote.copied_to == view.closed[-1].next_base
-        await daemon.link.close()
+        await daemon.client.close()
 
     asyncio.run(run())
 
 
-def test_a_tierer_that_hangs_is_ended_and_another_goes_on(tmp_path: Path) -> None:
+def test_unresponsive_tierer_is_killed_and_restarted(tmp_path: Path) -> None:
     async def run() -> None:
-        hasty = HeartbeatTimeouts(interval_ms=50, tick_ms=50, report_after_ms=200, kill_after_ms=10_000)
-        daemon = Daemon(tmp_path, timeouts=hasty)
+        short_timeouts = HeartbeatTimeouts(interval_ms=50, tick_ms=50, report_after_ms=200, kill_after_ms=10_000)
+        daemon = Daemon(tmp_path, timeouts=short_timeouts)
         view = daemon.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         report = await daemon.open(identity())
-        hanging = daemon.link.pid
+        hanging = daemon.client.pid
         assert hanging is not None
-        assert daemon.link.problem is None
+        assert daemon.client.problem is None
         os.kill(hanging, signal.SIGSTOP)
-        copying = asyncio.ensure_future(daemon.link.call(m.Copy()))
+        copying = asyncio.ensure_future(daemon.client.call(m.Copy()))
         with pytest.raises(RemoteUnavailable):
             await copying
-        await restarted(daemon.link)
-        assert daemon.link.restarts == 1
-        assert daemon.link.pid != hanging
-        assert (daemon.link.claim, daemon.link.problem) == (report.claim, None)
-        assert (await daemon.link.call(m.Copy())).outcome is Outcome.DONE
-        remote = daemon.link.remote_partition(view.id)
+        await restarted(daemon.client)
+        assert daemon.client.restarts == 1
+        assert daemon.client.pid != hanging
+        assert (daemon.client.claim, daemon.client.problem) == (report.claim, None)
+        assert (await daemon.client.call(m.Copy())).outcome is Outcome.DONE
+        remote = daemon.client.remote_partition(view.id)
         assert remote is not None
         assert remote.copied_to == view.closed[-1].next_base
-        await daemon.link.close()
+        await daemon.client.close()
 
     asyncio.run(run())
 
 
-def test_a_second_start_knows_what_the_first_copied(tmp_path: Path) -> None:
+def test_second_startup_finds_earlier_uploads_with_or_without_the_catalog(tmp_path: Path) -> None:
     async def run() -> None:
         first = Daemon(tmp_path)
         view = first.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         await first.open(identity())
-        await first.link.call(m.Copy())
-        await first.link.close()
-        for state in ("state", "another"):  # with its catalog, and with the bucket alone
+        await first.client.call(m.Copy())
+        await first.client.close()
+        for state in ("state", "another"):
             again = Daemon(tmp_path, state)
             again.local.views[view.id] = view
             report = await again.open(identity())
             assert report.claim.state is ClaimState.HELD
             assert report.remotes[view.id].copied_to == view.closed[-1].next_base
             assert report.remotes[view.id].size_bytes == sum(one.size_bytes for one in view.closed)
-            await again.link.close()
+            await again.client.close()
 
     asyncio.run(run())
 
 
-def test_a_foreign_holder_is_refused_unless_it_recovers(tmp_path: Path) -> None:
+def test_foreign_claim_refuses_startup_unless_recovering(tmp_path: Path) -> None:
     async def run() -> None:
         first = Daemon(tmp_path)
         view = first.local.adopt(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data", SETTINGS)
         await first.open(identity())
-        await first.link.call(m.Copy())
+        await first.client.call(m.Copy())
 
         other = Daemon(tmp_path, "other")
         other.local.views[view.id] = view
@@ -222,17 +222,17 @@ def test_a_foreign_holder_is_refused_unless_it_recovers(tmp_path: Path) -> None:
         assert report.claim.epoch == 6
         assert report.remotes[view.id].copied_to == view.closed[-1].next_base
 
-        result = await first.link.call(m.Evict())
+        result = await first.client.call(m.Evict())
         assert result.outcome is Outcome.LOST
         assert first.local.claims[-1].state is ClaimState.LOST
         assert first.local.views[view.id].closed == view.closed
-        await first.link.close()
-        await taker.link.close()
+        await first.client.close()
+        await taker.client.close()
 
     asyncio.run(run())
 
 
-def test_a_silent_bucket_gives_a_pending_claim_that_is_held_later(tmp_path: Path) -> None:
+def test_claim_is_pending_until_the_bucket_is_reachable(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     server = ThreadedMotoServer("127.0.0.1", port, verbose=False)
     s3 = S3(endpoint=f"http://127.0.0.1:{port}", region="us-east-1", access_key_id="a", secret_access_key="b")
@@ -243,17 +243,17 @@ def test_a_silent_bucket_gives_a_pending_claim_that_is_held_later(tmp_path: Path
         report = await daemon.open(identity())
         assert (report.claim.state, report.claim.epoch) == (ClaimState.PENDING, 1_005)
         assert report.waiting == (view.id,)
-        assert (await daemon.link.call(m.Copy())).outcome is Outcome.UNAVAILABLE
-        rows = await daemon.link.status()
+        assert (await daemon.client.call(m.Copy())).outcome is Outcome.UNAVAILABLE
+        rows = await daemon.client.status()
         assert [row.waiting.reason for row in rows.values() if row.waiting] == ["claim"] * len(rows)
         await asyncio.to_thread(server.start)
         await asyncio.to_thread(make_bucket, s3)
-        await daemon.local.until(lambda: daemon.link.claim.state is ClaimState.HELD)
-        assert daemon.link.claim.epoch == 1_005
+        await daemon.local.until(lambda: daemon.client.claim.state is ClaimState.HELD)
+        assert daemon.client.claim.epoch == 1_005
         assert daemon.local.claims[-1].state is ClaimState.HELD
-        assert (await daemon.link.call(m.Copy())).outcome is Outcome.DONE
+        assert (await daemon.client.call(m.Copy())).outcome is Outcome.DONE
         assert daemon.local.remotes[view.id].copied_to == view.closed[-1].next_base
-        await daemon.link.close()
+        await daemon.client.close()
         server.stop()
 
     asyncio.run(run())
@@ -271,14 +271,14 @@ def make_bucket(s3: S3) -> None:
     client.close()
 
 
-_IN_ONE_BREATH = """
+_BURST_TIERER = """
 import pathlib, socket, sys
 from tierd.base.ids import PartitionId, Uuid
-from tierd.ipc.calls import pack, unpack
+from tierd.ipc.rpc import pack, unpack
 from tierd.ipc.codec import encode
 from tierd.remote.view import Claim, ClaimState, RemotePartition
-from tierd.tiering import messages as m
-from tierd.tiering.options import OpenReport
+from tierd.tiering.service import messages as m
+from tierd.tiering.model.options import OpenReport
 
 sock = socket.socket(fileno=int(sys.argv[sys.argv.index("--fd") + 1]))
 sock.setblocking(True)
@@ -309,27 +309,27 @@ while packet := sock.recv(65536):
 """
 
 
-def test_what_comes_right_behind_the_answer_of_the_start_is_newer_than_that(tmp_path: Path) -> None:
-    """A claim that was pending there would stay so for ever, and partitions that wait for it with it."""
-    said = tmp_path / "said"
+def test_notifications_right_after_the_open_reply_override_it(tmp_path: Path) -> None:
+    """Otherwise a claim that the reply reports as pending would stay pending, and its partitions would never open."""
+    sent_marker = tmp_path / "said"
 
-    class Busy(FolderTier):
+    class BlockingLocalTier(FolderTier):
         def remote_changed(self, remote: RemotePartition) -> None:
-            """The broker's loop is held up until all has been said."""
-            while not said.exists():
+            """Block the broker's event loop until all messages have been sent."""
+            while not sent_marker.exists():
                 Event().wait(0.01)
             super().remote_changed(remote)
 
     async def run() -> None:
         options = TiererOptions(remote=RemoteSettings(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
-        command = (sys.executable, "-c", _IN_ONE_BREATH, str(said))
-        link = TiererClient(options, SystemClock(), command=command)
-        report = await link.start(OwnSession(link, Busy(), open_request(identity())))
+        command = (sys.executable, "-c", _BURST_TIERER, str(sent_marker))
+        client = TiererClient(options, SystemClock(), command=command)
+        report = await client.start(OwnSession(client, BlockingLocalTier(), open_request(identity())))
         assert report.claim.state is ClaimState.PENDING
-        assert link.claim.state is ClaimState.HELD
-        remote = link.remote_partition(PartitionId(Uuid(bytes(16)), 0))
+        assert client.claim.state is ClaimState.HELD
+        remote = client.remote_partition(PartitionId(Uuid(bytes(16)), 0))
         assert remote is not None
         assert remote.copied_to == 10
-        await link.close()
+        await client.close()
 
     asyncio.run(asyncio.wait_for(run(), 60))

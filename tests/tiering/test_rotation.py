@@ -1,4 +1,4 @@
-"""`tierd keys rotate`: manifests alone are written, what was broken off goes on, an old key may go then."""
+"""`tierd keys rotate` rewrites only manifests, resumes after an interruption, and makes the old key unnecessary."""
 
 import asyncio
 import json
@@ -28,7 +28,7 @@ from tierd.tiering.model.command_results import CommandProgress, Outcome
 
 @cache
 def key(key_id: str) -> rsa.RSAPrivateKey:
-    """Of different sizes, so that manifests change theirs."""
+    """The keys differ in size, so that rotation changes the size of a manifest."""
     return rsa.generate_private_key(public_exponent=65537, key_size=2048 if key_id == "old" else 2304)
 
 
@@ -37,8 +37,8 @@ def ring(*ids: str, active: str | None = None) -> KeyRing:
 
 
 @dataclass
-class Place:
-    """One bucket and one state directory, for runs one after the other."""
+class Installation:
+    """A bucket and a state directory that are shared by consecutive runs."""
 
     root: Path
     clock: FakeClock = field(default_factory=FakeClock)
@@ -48,114 +48,119 @@ class Place:
         self.store = MemoryStore(self.clock)
 
     def run(self, keys: KeyRing, work: Callable[[Bench, PartitionView], Awaitable[None]]) -> None:
-        async def whole() -> None:
+        async def scenario() -> None:
             bench = Bench(self.root, self.store, self.clock, remote=REMOTE, ring=keys)
             try:
-                there = self.root / "data" / "txn-0"
-                view = view_of(there, SETTINGS) if there.exists() else bench.adopt("txn-0")
+                directory = self.root / "data" / "txn-0"
+                view = view_of(directory, SETTINGS) if directory.exists() else bench.adopt("txn-0")
                 bench.local.views[view.id] = view
                 await bench.open(who())
                 await work(bench, view)
             finally:
                 await bench.close()
 
-        asyncio.run(asyncio.wait_for(whole(), 60))
+        asyncio.run(asyncio.wait_for(scenario(), 60))
 
     def objects(self, suffix: str) -> dict[str, bytes]:
         return {info.key: self.store.get(info.key) for info in self.store.list("p/") if info.key.endswith(suffix)}
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    """Its segments are encrypted under the key `old`."""
-    place = Place(tmp_path)
+def installation(tmp_path: Path) -> Iterator[Installation]:
+    """A bucket whose segments are encrypted with the key `old`."""
+    installation = Installation(tmp_path)
 
     async def copy(bench: Bench, view: PartitionView) -> None:
         await bench.copy()
         await bench.tierer.publisher.tick()
-        assert bench.catalog.key_uses() == {"old": (len(view.closed), sum(map(len, place.objects(".log").values())))}
+        assert bench.catalog.key_uses() == {
+            "old": (len(view.closed), sum(map(len, installation.objects(".log").values())))
+        }
 
-    place.run(ring("old", active="old"), copy)
-    return place
+    installation.run(ring("old", active="old"), copy)
+    return installation
 
 
 BOTH = ("old", "new")
 
 
-def key_ids(place: Place) -> set[str]:
+def key_ids(installation: Installation) -> set[str]:
     return {
-        json.loads(raw)["encryption"]["dataKey"].partition(":")[0] for raw in place.objects(".rsm-manifest").values()
+        json.loads(raw)["encryption"]["dataKey"].partition(":")[0]
+        for raw in installation.objects(".rsm-manifest").values()
     }
 
 
-def test_only_the_data_keys_in_manifests_change(place: Place) -> None:
-    before = place.objects("")
-    told: list[CommandProgress] = []
+def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installation) -> None:
+    before = installation.objects("")
+    progress: list[CommandProgress] = []
 
     async def work(bench: Bench, view: PartitionView) -> None:
         rotation = bench.tierer.rotation
         planned = await rotation.plan()
         assert (planned.outcome, planned.segments) == (Outcome.DONE, len(view.closed))
         assert [(row.start, row.stop) for row in planned.planned] == [(0, view.active_base)]
-        assert place.objects(".rsm-manifest") == {key: raw for key, raw in before.items() if "rsm-manifest" in key}
+        assert installation.objects(".rsm-manifest") == {
+            key: raw for key, raw in before.items() if "rsm-manifest" in key
+        }
         assert [(use.key_id, use.active, use.segments) for use in rotation.list_keys()] == [
             ("new", True, 0),
             ("old", False, len(view.closed)),
         ]
-        metadata = {name: place.store.head(name).metadata for name in place.objects(".rsm-manifest")}
-        result = await rotation.rotate(told.append)
+        metadata = {name: installation.store.head(name).metadata for name in installation.objects(".rsm-manifest")}
+        result = await rotation.rotate(progress.append)
         assert (result.outcome, result.segments) == (Outcome.DONE, len(view.closed))
-        assert {name: place.store.head(name).metadata for name in metadata} == metadata
+        assert {name: installation.store.head(name).metadata for name in metadata} == metadata
         rows = bench.catalog.segments(view.id)
-        assert fetch_faults(place.store, KEYS, rows) == {}
+        assert fetch_faults(installation.store, KEYS, rows) == {}
         assert set(bench.catalog.key_uses()) == {"new"}
         again = await rotation.rotate(no_report)
         assert (again.outcome, again.segments) == (Outcome.DONE, 0)
         await bench.tierer.publisher.tick()
-        head = read_head(place.store, KEYS, view.name.topic, view.id.topic_id, 0)
+        head = read_head(installation.store, KEYS, view.name.topic, view.id.topic_id, 0)
         assert head is not None
         assert {entry.key_id for entry in head.head.entries} == {"new"}
 
-    place.run(ring(*BOTH, active="new"), work)
-    assert told[-1].segments_done == told[-1].segments > 3
-    assert told[-1].bytes_done == told[-1].bytes
+    installation.run(ring(*BOTH, active="new"), work)
+    assert progress[-1].segments_done == progress[-1].segments > 3
+    assert progress[-1].bytes_done == progress[-1].bytes
     for suffix in (".log", ".indexes"):
-        assert place.objects(suffix) == {name: raw for name, raw in before.items() if name.endswith(suffix)}
-    for name, raw in place.objects(".rsm-manifest").items():
+        assert installation.objects(suffix) == {name: raw for name, raw in before.items() if name.endswith(suffix)}
+    for name, raw in installation.objects(".rsm-manifest").items():
         old, new = json.loads(before[name]), json.loads(raw)
         assert new["encryption"].pop("dataKey").startswith("new:")
         assert old["encryption"].pop("dataKey").startswith("old:")
         assert new == old
         stem = name.removesuffix(".rsm-manifest")
         found = aiven_decoder.decode(raw, before[stem + ".log"], before[stem + ".indexes"], {"new": key("new")})
-        local = place.root / "data" / "txn-0" / f"{new['remoteLogSegmentMetadata']['startOffset']:020d}.log"
+        local = installation.root / "data" / "txn-0" / f"{new['remoteLogSegmentMetadata']['startOffset']:020d}.log"
         assert found.log == local.read_bytes()
 
 
-def test_an_old_key_goes_when_no_manifest_needs_it(place: Place) -> None:
+def test_old_key_can_be_removed_only_after_rotation(installation: Installation) -> None:
     async def nothing(bench: Bench, view: PartitionView) -> None:
-        """Only the start counts."""
+        """Only the startup is tested."""
 
     async def rotate(bench: Bench, view: PartitionView) -> None:
         assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
 
-    count = len(place.objects(".log"))
+    count = len(installation.objects(".log"))
     for keys in (ring("new", active="new"), ring()):
         with pytest.raises(StartRefused, match=f"{count} segments under 'old'"):
-            place.run(keys, nothing)
-    place.run(ring(*BOTH, active="new"), rotate)
-    place.run(ring("new", active="new"), nothing)
+            installation.run(keys, nothing)
+    installation.run(ring(*BOTH, active="new"), rotate)
+    installation.run(ring("new", active="new"), nothing)
     with pytest.raises(StartRefused, match=f"{count} segments under 'new'"):
-        place.run(ring("old", active="old"), nothing)
+        installation.run(ring("old", active="old"), nothing)
 
 
 @pytest.mark.parametrize("lose_answer", [False, True])
-def test_what_was_broken_off_goes_on(place: Place, lose_answer: bool) -> None:
-    """The bucket goes away at every write in turn, before it takes effect or after."""
-    count = len(place.objects(".log"))
+def test_rotation_resumes_after_a_bucket_outage(installation: Installation, lose_answer: bool) -> None:
+    """The bucket fails after every third write, either before the write takes effect or after."""
+    count = len(installation.objects(".log"))
     left = [3]
 
-    def away(operation: str, name: str) -> None:
+    def fail_write(operation: str, name: str) -> None:
         if operation == "put" and name.endswith(".rsm-manifest"):
             left[0] -= 1
             if left[0] < 0:
@@ -165,29 +170,31 @@ def test_what_was_broken_off_goes_on(place: Place, lose_answer: bool) -> None:
         done = 0
         for _ in range(count):
             left[0] = 3
-            place.store.before, place.store.after = (lambda *_: None, away) if lose_answer else (away, lambda *_: None)
+            installation.store.before, installation.store.after = (
+                (lambda *_: None, fail_write) if lose_answer else (fail_write, lambda *_: None)
+            )
             result = await bench.tierer.rotation.rotate(no_report)
             done += result.segments
             if result.outcome is Outcome.DONE:
                 break
             assert result.outcome is Outcome.UNAVAILABLE
-            assert lose_answer or key_ids(place) == set(BOTH)
-        place.store.before = place.store.after = lambda *_: None
+            assert lose_answer or key_ids(installation) == set(BOTH)
+        installation.store.before = installation.store.after = lambda *_: None
         assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
         assert set(bench.catalog.key_uses()) == {"new"}
 
-    place.run(ring(*BOTH, active="new"), work)
-    assert key_ids(place) == {"new"}
+    installation.run(ring(*BOTH, active="new"), work)
+    assert key_ids(installation) == {"new"}
 
 
 class Killed(Exception):
-    """The process ends here: nothing that comes behind is done."""
+    """Simulates the death of the process: nothing after it runs."""
 
 
 @pytest.mark.parametrize("after", [False, True])
-def test_a_process_that_is_killed_at_any_write_leaves_a_rotation_that_goes_on(place: Place, after: bool) -> None:
-    """There and back between the two keys: killed before or after a manifest lands, then finished by a new run."""
-    count = len(place.objects(".log"))
+def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, after: bool) -> None:
+    """Rotate back and forth: each run is killed before or after a manifest write, and the next one completes it."""
+    count = len(installation.objects(".log"))
     left = [0]
 
     def kill(operation: str, name: str) -> None:
@@ -197,83 +204,85 @@ def test_a_process_that_is_killed_at_any_write_leaves_a_rotation_that_goes_on(pl
                 raise Killed
 
     async def killed(bench: Bench, view: PartitionView) -> None:
-        place.store.before, place.store.after = (lambda *_: None, kill) if after else (kill, lambda *_: None)
+        installation.store.before, installation.store.after = (
+            (lambda *_: None, kill) if after else (kill, lambda *_: None)
+        )
         with pytest.raises(Killed):
             await bench.tierer.rotation.rotate(no_report)
-        place.store.before = place.store.after = lambda *_: None
+        installation.store.before = installation.store.after = lambda *_: None
 
     async def finished(bench: Bench, view: PartitionView) -> None:
         assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
-        assert fetch_faults(place.store, KEYS, bench.catalog.segments(view.id)) == {}
+        assert fetch_faults(installation.store, KEYS, bench.catalog.segments(view.id)) == {}
 
     for number, dies_at in enumerate((1, count // 2, count)):
         target = BOTH[(number + 1) % 2]
         left[0] = dies_at
-        place.run(ring(*BOTH, active=target), killed)
-        place.run(ring(*BOTH, active=target), finished)
-        assert key_ids(place) == {target}
-    for name, raw in place.objects(".rsm-manifest").items():
+        installation.run(ring(*BOTH, active=target), killed)
+        installation.run(ring(*BOTH, active=target), finished)
+        assert key_ids(installation) == {target}
+    for name, raw in installation.objects(".rsm-manifest").items():
         stem = name.removesuffix(".rsm-manifest")
-        log, indexes = place.store.get(stem + ".log"), place.store.get(stem + ".indexes")
+        log, indexes = installation.store.get(stem + ".log"), installation.store.get(stem + ".indexes")
         aiven_decoder.decode(raw, log, indexes, {key_id: key(key_id) for key_id in BOTH})
 
 
-def test_what_another_run_had_done_is_only_noted(place: Place) -> None:
-    """The manifests are ahead of the catalog: a crash between the two."""
+def test_already_rotated_manifests_only_update_the_catalog(installation: Installation) -> None:
+    """The manifests are ahead of the catalog after a crash between the two writes."""
 
     async def work(bench: Bench, view: PartitionView) -> None:
         rows = bench.catalog.segments(view.id)
         await bench.tierer.rotation.rotate(no_report)
         for row in rows:
             bench.catalog.record_rewrap(row, "old", row.manifest_bytes)
-        before = place.objects(".rsm-manifest")
+        before = installation.objects(".rsm-manifest")
         result = await bench.tierer.rotation.rotate(no_report)
         assert (result.outcome, result.segments) == (Outcome.DONE, len(rows))
-        assert place.objects(".rsm-manifest") == before
+        assert installation.objects(".rsm-manifest") == before
 
-    place.run(ring(*BOTH, active="new"), work)
+    installation.run(ring(*BOTH, active="new"), work)
 
 
-def test_segments_that_are_gone_and_manifests_that_are_broken(place: Place) -> None:
+def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(installation: Installation) -> None:
     async def work(bench: Bench, view: PartitionView) -> None:
         rows = bench.catalog.segments(view.id)
-        place.store.delete([rows[0].remote.manifest_key])
+        installation.store.delete([rows[0].remote.manifest_key])
         broken = rows[1].remote.manifest_key
-        raw = place.store.get(broken).replace(b'"dataKey":"old:', b'"dataKey":"old:AAAA')
-        place.store.put(broken, raw, crc32c=crc32c(raw))
+        raw = installation.store.get(broken).replace(b'"dataKey":"old:', b'"dataKey":"old:AAAA')
+        installation.store.put(broken, raw, crc32c=crc32c(raw))
         result = await bench.tierer.rotation.rotate(no_report)
         assert result.outcome is Outcome.FAILED
         assert result.detail.startswith("2 segments keep their old key: ")
         assert result.segments == len(rows) - 2
-        assert place.store.get(broken) == raw
+        assert installation.store.get(broken) == raw
         bench.catalog.mark_delete_started(rows[0])
         result = await bench.tierer.rotation.rotate(no_report)
         assert result.detail.startswith("1 segments keep their old key: ")
         assert broken in result.detail
 
-    place.run(ring(*BOTH, active="new"), work)
+    installation.run(ring(*BOTH, active="new"), work)
 
 
-def test_missing_manifest_fails_rotation_until_it_is_restored(place: Place) -> None:
+def test_missing_manifest_fails_rotation_until_it_is_restored(installation: Installation) -> None:
     async def work(bench: Bench, view: PartitionView) -> None:
         rotation = bench.tierer.rotation
         missing = bench.catalog.segments(view.id)[1].remote.manifest_key
-        backup = place.store.get(missing)
-        place.store.delete([missing])
+        backup = installation.store.get(missing)
+        installation.store.delete([missing])
         for result in (await rotation.plan(), await rotation.rotate(no_report)):
             assert result.outcome is Outcome.FAILED
             assert missing in result.detail
             assert "the manifest is missing; keep key 'old'" in result.detail
         assert {use.key_id: use.segments for use in rotation.list_keys()}["old"] == 1
-        place.store.put(missing, backup, crc32c=crc32c(backup))
+        installation.store.put(missing, backup, crc32c=crc32c(backup))
         assert (await rotation.rotate(no_report)).outcome is Outcome.DONE
-        assert key_ids(place) == {"new"}
+        assert key_ids(installation) == {"new"}
 
-    place.run(ring(*BOTH, active="new"), work)
+    installation.run(ring(*BOTH, active="new"), work)
 
 
-def test_without_an_active_key_or_the_claim_nothing_is_written(place: Place) -> None:
-    before = place.objects(".rsm-manifest")
+def test_without_an_active_key_or_the_claim_nothing_is_written(installation: Installation) -> None:
+    before = installation.objects(".rsm-manifest")
 
     async def idle(bench: Bench, view: PartitionView) -> None:
         for result in (await bench.tierer.rotation.plan(), await bench.tierer.rotation.rotate(no_report)):
@@ -285,16 +294,16 @@ def test_without_an_active_key_or_the_claim_nothing_is_written(place: Place) -> 
         rotation: KeyRotation = bench.tierer.rotation
         assert (await rotation.rotate(no_report)).outcome is Outcome.LOST
 
-    place.run(ring(*BOTH), idle)
-    place.run(ring(*BOTH, active="new"), lost)
-    assert place.objects(".rsm-manifest") == before
+    installation.run(ring(*BOTH), idle)
+    installation.run(ring(*BOTH, active="new"), lost)
+    assert installation.objects(".rsm-manifest") == before
 
 
-def test_another_key_under_a_name_that_is_in_use_is_refused(place: Place) -> None:
+def test_different_key_under_an_id_in_use_is_refused(installation: Installation) -> None:
     async def nothing(bench: Bench, view: PartitionView) -> None:
         pytest.fail("it has started")
 
-    before = place.objects("")
+    before = installation.objects("")
     with pytest.raises(StartRefused, match="'old' does not decrypt"):
-        place.run(KeyRing({"old": key("new")}, "old"), nothing)
-    assert place.objects("") == before
+        installation.run(KeyRing({"old": key("new")}, "old"), nothing)
+    assert installation.objects("") == before

@@ -1,4 +1,4 @@
-"""A clean stop while the bucket hangs."""
+"""Shutdown of the tierer."""
 
 import asyncio
 import logging
@@ -17,29 +17,29 @@ from tierd.remote.metadata.topic_files import read_topic
 from tierd.tiering.model.options import TopicState
 
 
-def test_a_job_that_waits_for_the_bucket_is_left_without_a_word(
+def test_shutdown_abandons_a_job_blocked_on_the_bucket_without_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(bench: Bench) -> None:
         bench.tierer.context.options = replace(bench.options, owner_interval_ms=20)
         await bench.open(who())
-        loop, hangs, let_go = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+        loop, hangs, release = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
 
         def hang(operation: str, key: str) -> None:
             loop.call_soon_threadsafe(hangs.set)
-            assert let_go.wait(60)
+            assert release.wait(60)
 
         bench.store.before = hang
         bench.tierer.schedule()
         await asyncio.wait_for(hangs.wait(), 60)
-        loop.call_later(0.1, let_go.set)  # the scheduler has cancelled the job long before
+        loop.call_later(0.1, release.set)  # the scheduler has cancelled the job long before
 
     with caplog.at_level(logging.INFO):
         drive(tmp_path, work)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING], caplog.text
 
 
-def test_what_the_bucket_should_know_is_written_at_a_stop(tmp_path: Path) -> None:
+def test_shutdown_writes_pending_heads_and_topic_files(tmp_path: Path) -> None:
     clock = FakeClock()
     store = MemoryStore(clock)
 

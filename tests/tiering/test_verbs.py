@@ -1,4 +1,4 @@
-"""What the verbs do and say, and partitions that are held still."""
+"""`tierd copy` and `tierd evict` in the tierer, their dry runs, and holding uploads for compaction."""
 
 import asyncio
 import os
@@ -17,7 +17,7 @@ from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.model.options import TopicState
 
 
-def test_copy_names_what_an_open_transaction_pins(tmp_path: Path) -> None:
+def test_copy_reports_segments_blocked_by_an_open_transaction(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, last_stable=160, pinned_by="producer 7's transaction since T")
@@ -30,7 +30,7 @@ def test_copy_names_what_an_open_transaction_pins(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_once_all_is_copied_the_bucket_says_so_or_it_is_told(tmp_path: Path) -> None:
+def test_copy_writes_heads_and_topic_files_or_reports_the_failure(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=9, config={}, created_ms=1)
@@ -49,30 +49,30 @@ def test_once_all_is_copied_the_bucket_says_so_or_it_is_told(tmp_path: Path) -> 
         head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
         file = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
         assert head is not None
-        assert [entry.base for entry in head.head.entries] == [one.base for one in view.closed]
+        assert [entry.base for entry in head.head.entries] == [segment.base for segment in view.closed]
         assert file is not None
         assert file.partitions == 9
 
     drive(tmp_path, work)
 
 
-def test_a_dry_run_of_copy_names_what_would_be_copied(tmp_path: Path) -> None:
+def test_copy_dry_run_lists_the_eligible_segments(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, last_stable=160)
         assert (await bench.tierer.commands.plan_copy()).outcome is Outcome.UNAVAILABLE
         await bench.open(who())
-        plan = await bench.tierer.commands.plan_copy()  # before the loop has turned: no copy has begun
+        plan = await bench.tierer.commands.plan_copy()  # the event loop has not run yet, so no upload has started
         (row,) = plan.planned
         assert (row.start, row.stop) == (0, 150)
-        assert plan.bytes == row.bytes == sum(one.size_bytes for one in view.closed if one.next_base <= 150)
+        assert plan.bytes == row.bytes == sum(segment.size_bytes for segment in view.closed if segment.next_base <= 150)
         await bench.copy()
         assert (await bench.tierer.commands.plan_copy()).planned == ()
 
     drive(tmp_path, work)
 
 
-def test_a_dry_run_of_evict_names_what_a_list_confirms_and_drops_nothing(tmp_path: Path) -> None:
+def test_evict_dry_run_lists_verified_segments_and_deletes_nothing(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -89,15 +89,15 @@ def test_a_dry_run_of_evict_names_what_a_list_confirms_and_drops_nothing(tmp_pat
     drive(tmp_path, work)
 
 
-def test_copy_says_that_the_bucket_does_not_answer(tmp_path: Path) -> None:
+def test_copy_reports_an_unavailable_bucket(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         bench.adopt("codec-none-0")
         await bench.open(who())
 
-        def away(operation: str, key: str) -> None:
+        def fail_request(operation: str, key: str) -> None:
             raise RemoteUnavailable("S3 503")
 
-        bench.store.before = away
+        bench.store.before = fail_request
         result = await bench.copy()
         assert result.outcome is Outcome.UNAVAILABLE
         assert "503" in result.detail
@@ -110,14 +110,14 @@ def test_copy_says_that_the_bucket_does_not_answer(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_a_dry_run_with_roll_counts_the_active_segment_and_names_the_bucket_that_is_away(tmp_path: Path) -> None:
+def test_copy_dry_run_with_roll_includes_the_active_segment_even_during_an_outage(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
         await bench.copy()
         (row,) = (await bench.tierer.commands.plan_copy(roll=True)).planned
         assert (row.start, row.stop, row.bytes) == (view.active_base, view.log_end, view.active_bytes)
-        bench.store.before = _away
+        bench.store.before = _fail_request
         plan = await bench.tierer.commands.plan_copy(roll=True)
         assert (plan.outcome, plan.planned) == (Outcome.UNAVAILABLE, (row,))
         bench.store.before = lambda operation, key: None
@@ -125,28 +125,30 @@ def test_a_dry_run_with_roll_counts_the_active_segment_and_names_the_bucket_that
     drive(tmp_path, work)
 
 
-def test_a_copy_ends_alike_each_time_that_the_bucket_is_away(tmp_path: Path) -> None:
+def test_repeated_copy_reports_an_unavailable_bucket_each_time(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         bench.adopt("codec-none-0")
         await bench.open(who())
-        bench.tierer.context.options = replace(bench.options, retry_ms=600_000)  # one try for each verb
-        bench.store.before = _away
+        bench.tierer.context.options = replace(bench.options, retry_ms=600_000)  # one attempt per command
+        bench.store.before = _fail_request
         for _ in range(2):
             result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
             assert result.outcome is Outcome.UNAVAILABLE
             assert "503" in result.detail
         result = await bench.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
-        assert result.outcome is Outcome.UNAVAILABLE, "the third failure in a row is enough, whoever saw the others"
+        assert result.outcome is Outcome.UNAVAILABLE, (
+            "the third consecutive failure ends the command, even if earlier commands saw the others"
+        )
         bench.store.before = lambda operation, key: None
 
     drive(tmp_path, work)
 
 
-def _away(operation: str, key: str) -> None:
+def _fail_request(operation: str, key: str) -> None:
     raise RemoteUnavailable("S3 503")
 
 
-def test_a_segment_that_retention_took_while_it_was_copied_holds_nothing_up(tmp_path: Path) -> None:
+def test_segment_deleted_by_retention_during_its_upload_does_not_block_copy(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -162,20 +164,20 @@ def test_a_segment_that_retention_took_while_it_was_copied_holds_nothing_up(tmp_
     drive(tmp_path, work)
 
 
-def test_evict_beside_a_copy_is_done_and_names_what_stays(tmp_path: Path) -> None:
+def test_evict_during_an_upload_succeeds_and_lists_the_remaining_segments(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         bench.adopt("codec-none-0")
         await bench.open(who())
-        beside = await bench.tierer.commands.evict(no_report)
-        assert beside.outcome is Outcome.DONE
-        assert [row.waiting.reason for row in beside.left] == ["copying"]
+        during_upload = await bench.tierer.commands.evict(no_report)
+        assert during_upload.outcome is Outcome.DONE
+        assert [row.waiting.reason for row in during_upload.left] == ["copying"]
         await bench.copy()
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
 
     drive(tmp_path, work)
 
 
-def test_copy_times_out_and_goes_on(tmp_path: Path) -> None:
+def test_copy_times_out_and_a_later_copy_completes(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, recovery_point=80)
@@ -189,7 +191,7 @@ def test_copy_times_out_and_goes_on(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_a_held_partition_is_not_copied_and_what_was_under_way_is_known(tmp_path: Path) -> None:
+def test_holding_a_partition_waits_for_the_running_upload_and_starts_no_other(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -198,7 +200,7 @@ def test_a_held_partition_is_not_copied_and_what_was_under_way_is_known(tmp_path
         await bench.tierer.scheduler.wait_until_idle(view.id)
         row = bench.catalog.partition(view.id)
         assert row is not None
-        assert row.copied_to is not None  # the first segment was on its way already
+        assert row.copied_to is not None  # the first upload was already in progress
         copied_to = row.copied_to
         assert copied_to < view.closed[-1].next_base
         assert bench.tierer.scheduler.plan(view.id).segments == ()
@@ -211,7 +213,7 @@ def test_a_held_partition_is_not_copied_and_what_was_under_way_is_known(tmp_path
     drive(tmp_path, work)
 
 
-def test_a_try_with_an_unknown_outcome_is_decided_before_a_partition_is_held(tmp_path: Path) -> None:
+def test_holding_a_partition_resolves_interrupted_uploads(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -227,7 +229,7 @@ def test_a_try_with_an_unknown_outcome_is_decided_before_a_partition_is_held(tmp
     drive(tmp_path, work)
 
 
-def test_a_partition_that_the_bucket_says_nothing_of_cannot_be_held(tmp_path: Path) -> None:
+def test_partition_cannot_be_held_before_the_bucket_is_claimed(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         with pytest.raises(RemoteUnavailable):
@@ -236,8 +238,8 @@ def test_a_partition_that_the_bucket_says_nothing_of_cannot_be_held(tmp_path: Pa
     drive(tmp_path, work)
 
 
-def test_copy_does_not_wait_for_what_closes_after_it_was_asked(tmp_path: Path) -> None:
-    """Else it would go on for as long as somebody produces fast enough."""
+def test_copy_does_not_wait_for_segments_closed_after_it_started(tmp_path: Path) -> None:
+    """Otherwise it would never finish under a fast enough producer."""
 
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
@@ -258,7 +260,7 @@ def test_copy_does_not_wait_for_what_closes_after_it_was_asked(tmp_path: Path) -
     drive(tmp_path, work)
 
 
-def test_copy_names_what_waits_for_its_cleaning(tmp_path: Path) -> None:
+def test_copy_reports_segments_that_wait_for_compaction(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0", replace(SETTINGS, cleanup_policy=frozenset({"compact"})))
         bench.local.views[view.id] = replace(view, cleaned_to=view.closed[0].next_base)
@@ -271,7 +273,7 @@ def test_copy_names_what_waits_for_its_cleaning(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_copy_waits_while_a_partition_is_cleaned(tmp_path: Path) -> None:
+def test_copy_waits_while_a_partition_is_being_compacted(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, cleaning=True)

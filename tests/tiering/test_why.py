@@ -1,4 +1,4 @@
-"""`tierd why`: one reason, the true one, with the fact behind it."""
+"""`tierd why` gives the one decisive reason, with its details."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -19,11 +19,15 @@ from tiering.test_plan import HELD, NOW_MS, settings, view
 ALL = [(0, 1000)]
 
 
-def local(made: PartitionView, committed: list[tuple[int, int]] = ALL, **facts: Waiting | None) -> Explanation | None:
-    return explain_local_segment(made, committed, now_ms=NOW_MS, **{"trouble": None, "waiting": None, **facts})
+def local(
+    partition: PartitionView, committed: list[tuple[int, int]] = ALL, **conditions: Waiting | None
+) -> Explanation | None:
+    return explain_local_segment(
+        partition, committed, now_ms=NOW_MS, **{"trouble": None, "waiting": None, **conditions}
+    )
 
 
-def test_why_it_is_still_on_the_disk() -> None:
+def test_explains_why_a_segment_is_not_evicted() -> None:
     day_old = view(100, 100, settings=settings(local_retention_ms=DAY_MS + 5000))
     kept = local(day_old)
     assert kept is not None
@@ -46,23 +50,23 @@ def test_why_it_is_still_on_the_disk() -> None:
     assert local(view(active_bytes=0)) is None
 
 
-def test_a_copy_that_hangs_is_told_from_one_that_goes_on() -> None:
-    made, copying = view(100, 100), replace(HELD, copying=0, copying_ms=94_000)
-    going_on, hung = why_waiting(made, copying), why_waiting(made, replace(copying, unresponsive_ms=93_500))
-    assert going_on == Waiting("copying", "segment 0 has been uploading for 94 s")
+def test_hung_upload_is_distinguished_from_a_slow_one() -> None:
+    partition, copying = view(100, 100), replace(HELD, copying=0, copying_ms=94_000)
+    slow, hung = why_waiting(partition, copying), why_waiting(partition, replace(copying, unresponsive_ms=93_500))
+    assert slow == Waiting("copying", "segment 0 has been uploading for 94 s")
     assert hung == Waiting("hung", "segment 0 has been uploading for 94 s; the bucket has not responded for 93 s")
-    asked = explain_upload(made, hung, made.closed)
-    assert asked is not None
-    assert (asked.reason, asked.start, asked.stop, asked.bytes) == ("hung", 0, 10, 100)
-    active = explain_upload(made, Waiting("active", "x"), ())
+    explanation = explain_upload(partition, hung, partition.closed)
+    assert explanation is not None
+    assert (explanation.reason, explanation.start, explanation.stop, explanation.bytes) == ("hung", 0, 10, 100)
+    active = explain_upload(partition, Waiting("active", "x"), ())
     assert active is not None
     assert (active.start, active.stop, active.bytes) == (20, 21, 1)
-    assert explain_upload(made, None, ()) is None
+    assert explain_upload(partition, None, ()) is None
     paused = explain_upload(view(active_bytes=0), Waiting("paused", "x"), ())
     assert paused == Explanation(reason="paused", detail="x"), "no offsets are named where there are none"
 
 
-def test_why_it_is_still_in_the_bucket(tmp_path: Path) -> None:
+def test_explains_why_a_remote_segment_is_not_deleted(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         part = bench.adopt("codec-none-0").id
 
@@ -93,15 +97,15 @@ def test_why_it_is_still_in_the_bucket(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_a_bucket_that_fails_is_named_with_the_times_that_it_did(tmp_path: Path) -> None:
+def test_failing_upload_is_explained_with_the_bucket_error(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         part = bench.adopt("codec-none-0").id
         await bench.open(who())
 
-        def away(operation: str, key: str) -> None:
+        def fail_request(operation: str, key: str) -> None:
             raise RemoteUnavailable("S3 503 SlowDown")
 
-        bench.store.before = away
+        bench.store.before = fail_request
         await bench.copy()
         copy, on_disk, _ = explain_partition(bench.tierer, part)
         assert copy is not None
@@ -118,6 +122,6 @@ def test_a_bucket_that_fails_is_named_with_the_times_that_it_did(tmp_path: Path)
 
 
 @pytest.mark.parametrize("claim", [ClaimState.PENDING, ClaimState.LOST])
-def test_who_has_the_bucket_comes_first(claim: ClaimState) -> None:
+def test_claim_state_takes_precedence_over_other_reasons(claim: ClaimState) -> None:
     waiting = why_waiting(view(100), replace(HELD, claim=claim, copying=0, unresponsive_ms=99_000))
     assert waiting == Waiting("claim", f"the claim on the bucket is {claim}")

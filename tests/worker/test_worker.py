@@ -1,4 +1,4 @@
-"""A real worker process cleans; it is killed, cancelled, given what is broken, and started again."""
+"""A real worker process: compaction, batch validation, cancellation, errors and restarts."""
 
 import asyncio
 import os
@@ -50,16 +50,16 @@ def job_of(log: Log, history: History, *, reserve_bytes: int = 0) -> CleanJob:
 
 def with_worker(work: Callable[[WorkerClient], Awaitable[None]]) -> None:
     async def run() -> None:
-        link = WorkerClient(SystemClock())
+        client = WorkerClient(SystemClock())
         try:
-            await asyncio.wait_for(work(link), 60)
+            await asyncio.wait_for(work(client), 60)
         finally:
-            await link.close()
+            await client.close()
 
     asyncio.run(run())
 
 
-def test_groups_come_in_order_and_before_the_report(written: tuple[LogDirectory, Log, History]) -> None:
+def test_cleaned_groups_arrive_in_order_before_the_report(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
     before = len(records(log.directory))
     taken: list[int] = []
@@ -68,8 +68,8 @@ def test_groups_come_in_order_and_before_the_report(written: tuple[LogDirectory,
         taken.append(group.base)
         return log.compaction.swap_in(group)
 
-    async def work(link: WorkerClient) -> None:
-        report = await link.clean(job_of(log, history), take)
+    async def work(client: WorkerClient) -> None:
+        report = await client.clean(job_of(log, history), take)
         assert len(taken) > 1
         assert taken == sorted(taken)
         log.compaction.finished(report)
@@ -79,14 +79,14 @@ def test_groups_come_in_order_and_before_the_report(written: tuple[LogDirectory,
     assert plan(log, history.clock_ms) is None
 
 
-def test_one_worker_does_many_jobs(written: tuple[LogDirectory, Log, History]) -> None:
+def test_worker_starts_on_first_use_and_is_reused(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
 
-    async def work(link: WorkerClient) -> None:
-        assert link.pid is None  # none without work
+    async def work(client: WorkerClient) -> None:
+        assert client.pid is None
         for _ in range(3):
-            await link.clean(job_of(log, history), lambda _: True)
-        assert link.starts == 1
+            await client.clean(job_of(log, history), lambda _: True)
+        assert client.starts == 1
 
     with_worker(work)
 
@@ -96,28 +96,28 @@ def test_a_killed_worker_fails_its_job_and_the_next_job_starts_another(
 ) -> None:
     _, log, history = written
 
-    async def work(link: WorkerClient) -> None:
+    async def work(client: WorkerClient) -> None:
         def kill(_: CleanedGroup) -> bool:
-            assert link.pid is not None
-            os.kill(link.pid, signal.SIGKILL)
+            assert client.pid is not None
+            os.kill(client.pid, signal.SIGKILL)
             return True
 
         async def until_it_dies() -> None:
             while True:  # a job may be done before the signal arrives
-                await link.clean(replace(job, segment_bytes=1), kill)
+                await client.clean(replace(job, segment_bytes=1), kill)
 
         job = job_of(log, history)
         with pytest.raises(WorkerGone):
             await until_it_dies()
         assert list(log.directory.glob("*.cleaned"))
-        await link.clean(job, log.compaction.swap_in)
-        assert link.starts >= 2
+        await client.clean(job, log.compaction.swap_in)
+        assert client.starts >= 2
 
     with_worker(work)
     assert not list(log.directory.glob("*.cleaned"))
 
 
-def test_a_job_that_is_given_up_stops(written: tuple[LogDirectory, Log, History]) -> None:
+def test_abandoned_or_cancelled_job_leaves_the_worker_usable(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
     taken: list[CleanedGroup] = []
 
@@ -125,39 +125,39 @@ def test_a_job_that_is_given_up_stops(written: tuple[LogDirectory, Log, History]
         taken.append(group)
         return False
 
-    async def work(link: WorkerClient) -> None:
+    async def work(client: WorkerClient) -> None:
         job = job_of(log, history)
-        await asyncio.gather(link.clean(job, refuse), return_exceptions=True)
+        await asyncio.gather(client.clean(job, refuse), return_exceptions=True)
         assert len(taken) == 1
-        task = asyncio.ensure_future(link.clean(job, lambda _: True))
+        task = asyncio.ensure_future(client.clean(job, lambda _: True))
         await asyncio.sleep(0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        await link.clean(job, lambda _: True)
+        await client.clean(job, lambda _: True)
 
     with_worker(work)
 
 
-def test_errors_come_across(written: tuple[LogDirectory, Log, History]) -> None:
+def test_job_errors_are_raised_in_the_broker(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
 
-    async def work(link: WorkerClient) -> None:
+    async def work(client: WorkerClient) -> None:
         with pytest.raises(DiskFull, match="reserve"):
-            await link.clean(job_of(log, history, reserve_bytes=1 << 60), lambda _: True)
+            await client.clean(job_of(log, history, reserve_bytes=1 << 60), lambda _: True)
         job = job_of(log, history)
         path = log.directory / f"{job.sources[0].base:020d}.log"
         raw = bytearray(path.read_bytes())
         raw[70] ^= 1
         path.write_bytes(raw)
         with pytest.raises(CorruptFile, match="CRC"):
-            await link.clean(job, lambda _: True)
+            await client.clean(job, lambda _: True)
         raw[70] ^= 1
         path.write_bytes(raw)
 
     with_worker(work)
 
 
-def test_messages_survive_the_way(written: tuple[LogDirectory, Log, History]) -> None:
+def test_clean_request_survives_a_round_trip(written: tuple[LogDirectory, Log, History]) -> None:
     _, log, history = written
     message = m.Clean(job_of(log, history))
     assert message.job.aborted
@@ -166,25 +166,25 @@ def test_messages_survive_the_way(written: tuple[LogDirectory, Log, History]) ->
 
 
 @pytest.mark.parametrize("memfd", [True, False])
-def test_a_batch_is_looked_at_there_as_here(memfd: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validation_in_the_worker_matches_local_validation(memfd: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not memfd:
         monkeypatch.delattr(os, "memfd_create")
     keyless = [Record(n, n, None if n == 7 else b"k", b"v" * 100) for n in range(3000)]
     good, bad = (bytes(encode_batch(rows, codec=Codec.ZSTD)) for rows in (keyless[:7], keyless))
     broken = good[:-5] + bytes(5)
-    looks = [
+    checks = [
         RecordChecks("t-0", decode=True, keys=True),
         RecordChecks("t-0", (3, 5)),
         RecordChecks("t-0", (0, 9000), decode=True),
     ]
 
-    async def work(link: WorkerClient) -> None:
-        asked = [(memoryview(raw), look) for raw in (good, bad, broken) for look in looks]
-        found = await asyncio.gather(*(link.look(*one) for one in asked))
-        assert list(found) == [validate_batch_bytes(*one) for one in asked]
+    async def work(client: WorkerClient) -> None:
+        requests = [(memoryview(raw), look) for raw in (good, bad, broken) for look in checks]
+        found = await asyncio.gather(*(client.look(*request) for request in requests))
+        assert list(found) == [validate_batch_bytes(*request) for request in requests]
         assert len({verdict.keyless for verdict in found}) == 2
         assert any(verdict.out_of_range for verdict in found)
         assert any(verdict.broken for verdict in found)
-        assert link.starts == 1
+        assert client.starts == 1
 
     with_worker(work)

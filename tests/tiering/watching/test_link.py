@@ -1,4 +1,4 @@
-"""What the broker hears of Kafka's files: ends alone now and then, and after a tierer's end all of them once more."""
+"""How the broker applies replica updates and end offset changes, also after a tierer restart."""
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -25,15 +25,15 @@ class Tails:
     tell: Callable[[tuple[PartitionId, ...]], None]
 
 
-class Shown:
-    """What clients would see."""
+class FakeReplicaSink:
+    """Records the high watermarks that clients would see."""
 
     def __init__(self) -> None:
         self.tails = Tails()
         self.ends: dict[int, int] = {}
 
     def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
-        raise AssertionError("nothing is said of the bucket")
+        raise AssertionError("no topic changes are expected")
 
     def follow(self, partitions: Iterable[FollowedPartition], gone: Iterable[PartitionId]) -> None:
         for part in gone:
@@ -56,8 +56,8 @@ def replica(number: int, end: int = 10) -> FollowedPartition:
 
 
 @pytest.fixture
-def shown() -> Shown:
-    return Shown()
+def sink() -> FakeReplicaSink:
+    return FakeReplicaSink()
 
 
 @pytest.fixture
@@ -69,19 +69,21 @@ def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TiererClient:
     )
 
 
-def test_end_offset_updates_apply_to_known_replicas_only(client: TiererClient, shown: Shown) -> None:
-    WatchSession(client, shown)._apply_replicas(ReplicaChanges((replica(0), replica(1)), ()))
+def test_end_offset_updates_apply_to_known_replicas_only(client: TiererClient, sink: FakeReplicaSink) -> None:
+    WatchSession(client, sink)._apply_replicas(ReplicaChanges((replica(0), replica(1)), ()))
     ends = EndOffsets(high_watermark=17, last_stable=16, leader_epoch=0)
     change = EndOffsetsChanged({PartitionId(TOPIC_ID, 1): ends, PartitionId(TOPIC_ID, 5): ends})
     client.rpc.receive(pack("EndOffsetsChanged", 0, encode(EndOffsetsChanged, change)), [])
-    assert shown.ends == {0: 10, 1: 17}
+    assert sink.ends == {0: 10, 1: 17}
 
 
-def test_replicas_that_a_restarted_tierer_does_not_report_are_removed(client: TiererClient, shown: Shown) -> None:
-    session = WatchSession(client, shown)
+def test_replicas_that_a_restarted_tierer_does_not_report_are_removed(
+    client: TiererClient, sink: FakeReplicaSink
+) -> None:
+    session = WatchSession(client, sink)
     session._apply_replicas(ReplicaChanges((replica(0), replica(1), replica(2)), ()))
     session._unconfirmed = set(session._replicas)
     session._apply_replicas(ReplicaChanges((replica(0, 20),), (), complete=False))
-    assert shown.ends == {0: 20, 1: 10, 2: 10}
+    assert sink.ends == {0: 20, 1: 10, 2: 10}
     session._apply_replicas(ReplicaChanges((replica(2),), (), complete=True))
-    assert shown.ends == {0: 20, 2: 10}
+    assert sink.ends == {0: 20, 2: 10}

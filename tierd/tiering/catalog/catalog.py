@@ -109,12 +109,9 @@ class Catalog:
         if self.get(_PREFIX) == keys.prefix:
             return
         moved = []
-        for topic, topic_id, partition, base, segment_id, stem in self._rows(
-            "SELECT topic, topic_id, partition, base, segment_id, stem FROM segments"
-        ):
-            name = SegmentName(
-                topic=topic, topic_id=Uuid(topic_id), partition=partition, base=base, segment_id=Uuid(segment_id)
-            )
+        rows = self._rows("SELECT topic, topic_id, partition, base, segment_id, stem FROM segments")
+        for topic, topic_id, partition, base, segment_id, stem in rows:
+            name = SegmentName(topic, Uuid(topic_id), partition, base, Uuid(segment_id))
             if (expected := keys.stem(name)) != stem:
                 moved.append((expected, topic_id, partition, base, segment_id))
         try:
@@ -127,10 +124,8 @@ class Catalog:
 
     # --- lookups for readers (SegmentSource) -------------------------------------------------------------------------
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        found = self._segments(
-            _OF + _READABLE + "AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1",
-            (*_key(part), offset, offset),
-        )
+        where = _OF + _READABLE + "AND base <= ? AND next_base > ? ORDER BY base DESC LIMIT 1"
+        found = self._segments(where, (*_key(part), offset, offset))
         return found[0].remote if found else None
 
     def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol, TypeVar, runtime_checkable
 
 from tierd.base.errors import DiskFull, RemoteUnavailable
@@ -74,13 +75,13 @@ def find_difference(store: ObjectStore, recorded: RecordedObject, info: ObjectIn
 def _compute_crc(store: ObjectStore, info: ObjectInfo) -> int:
     crc = 0
     for start in range(0, info.size, _RANGE_BYTES):
+        crc = store.pieces(info.key, start, min(start + _RANGE_BYTES, info.size), partial(_extend_crc, crc))
+    return crc
 
-        def extend(pieces: Iterator[bytes], value: int = crc) -> int:
-            for piece in pieces:
-                value = crc32c(piece, value)
-            return value
 
-        crc = store.pieces(info.key, start, min(start + _RANGE_BYTES, info.size), extend)
+def _extend_crc(crc: int, pieces: Iterator[bytes]) -> int:
+    for piece in pieces:
+        crc = crc32c(piece, crc)
     return crc
 
 

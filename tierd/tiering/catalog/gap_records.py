@@ -1,8 +1,6 @@
 """Catalog records of gaps, which are offset ranges that are permanently lost and that consumers skip.
 
 A gap is either accepted by an operator (`tierd gaps accept`) or dropped before upload because a disk was full.
-
-Catalog records of offsets that were dropped before upload.
 """
 
 import json
@@ -63,9 +61,6 @@ class DroppedOffsets:
         self._gaps: GapsByPartition = {}
         self.load(stored_json or "{}")
 
-    def __bool__(self) -> bool:
-        return bool(self._gaps)
-
     def load(self, stored_json: str) -> None:
         self._gaps = {part: tuple(Gap(**gap) for gap in gaps) for part, gaps in json.loads(stored_json).items()}
 
@@ -89,8 +84,5 @@ def _to_json(gaps: GapsByPartition) -> str:
 
 def subtract_committed(gaps: Iterable[Gap], committed: Sequence[tuple[int, int]]) -> tuple[Gap, ...]:
     """Return *gaps* without the *committed* ranges. An upload that seemed to fail may have been committed anyway."""
-    return tuple(
-        replace(gap, start=start, stop=stop)
-        for gap in gaps
-        for start, stop in uncovered(committed, gap.start, gap.stop)
-    )
+    missing = ((gap, span) for gap in gaps for span in uncovered(committed, gap.start, gap.stop))
+    return tuple(replace(gap, start=start, stop=stop) for gap, (start, stop) in missing)

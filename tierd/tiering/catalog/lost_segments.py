@@ -41,18 +41,17 @@ class LostSegments:
             Uuid.parse(segment_id): why for segment_id, why in json.loads(catalog.get(_DAMAGED) or "{}").items()
         }
         """Segments whose content failed a check. A listing with correct sizes does not clear them."""
-        self._load(json.loads(catalog.get(_KEY) or "{}"))
-
-    def _load(self, stored: Mapping[str, str]) -> None:
-        rows = self._catalog.in_state(CopyState.COPY_FINISHED) if stored else []
-        for row in rows:
-            why = stored.get(str(row.remote.segment_id))
-            if why is not None:
+        stored = json.loads(catalog.get(_KEY) or "{}")
+        for row in catalog.in_state(CopyState.COPY_FINISHED) if stored else ():
+            if (why := stored.get(str(row.remote.segment_id))) is not None:
                 self._add(row, why)
 
     def of(self, part: PartitionId) -> list[LostSegment]:
         """Return the partition's lost segments in offset order."""
         return sorted(self._lost.get(part, {}).values(), key=lambda loss: loss.base)
+
+    def ids(self, part: PartitionId) -> set[Uuid]:
+        return set(self._lost.get(part, ()))
 
     def ranges(self, part: PartitionId) -> tuple[tuple[int, int], ...]:
         return tuple((loss.base, loss.next_base) for loss in self.of(part))
@@ -71,18 +70,13 @@ class LostSegments:
                 self._drop(part, row.remote.segment_id)
                 continue
             self._add(row, why)
-            times = self._log_throttle.failed(row.remote.segment_id)
-            if times is not None:
+            if (times := self._log_throttle.failed(row.remote.segment_id)) is not None:
                 fields = {"partition": name, "base": row.remote.base, "next_base": row.remote.next_base, "looks": times}
                 log.error("a remote segment is missing or corrupt: %s", why, extra=fields)
-        changed = before != self.of(part)
-        if changed:
-            self._save()
-        return changed
+        return self._save_if_changed(part, before)
 
     def record_content_check(self, part: PartitionId, name: str, row: CatalogSegment, why: str | None) -> bool:
-        """Record the result of reading a whole segment; *why* is None if it is intact. Return whether anything
-        changed."""
+        """Record the fault that a full read found, or None. Return whether anything changed."""
         if why is None:
             self._corrupt.pop(row.remote.segment_id, None)
         else:
@@ -97,10 +91,7 @@ class LostSegments:
         before = self.of(part)
         for row in rows:
             self._drop(part, row.remote.segment_id)
-        if before == self.of(part):
-            return False
-        self._save()
-        return True
+        return self._save_if_changed(part, before)
 
     def _add(self, row: CatalogSegment, why: str) -> None:
         remote = row.remote
@@ -112,10 +103,13 @@ class LostSegments:
         self._corrupt.pop(segment_id, None)
         self._lost.get(part, {}).pop(segment_id, None)
 
-    def _save(self) -> None:
+    def _save_if_changed(self, part: PartitionId, before: list[LostSegment]) -> bool:
+        if before == self.of(part):
+            return False
         losses = (loss for by_id in self._lost.values() for loss in by_id.values())
         self._catalog.put(_DAMAGED, json.dumps({str(segment_id): why for segment_id, why in self._corrupt.items()}))
         self._catalog.put(_KEY, json.dumps({str(loss.segment_id): loss.why for loss in losses}))
+        return True
 
 
 def fetch_faults(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:

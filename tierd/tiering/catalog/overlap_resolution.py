@@ -1,8 +1,7 @@
 """Decides which segments are authoritative when the bucket has several for the same offsets.
 
-Every reader of the bucket applies the same rules (remote/LAYOUT.md, "One writer"). Segments that a later run has
-superseded are excluded. Among the rest, the higher epoch wins, then an intact segment, then one that the head lists,
-and then the smaller id.
+Every reader applies the same rules (remote/LAYOUT.md, "Overlapping segments"). Segments that a later run superseded are
+excluded. Then the higher epoch wins, then an intact segment, then one in the head, and then the smaller id.
 """
 
 from bisect import bisect_left, insort
@@ -38,13 +37,9 @@ class OverlapCriteria:
     def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "OverlapCriteria":
         if head is None:
             return cls(runs=runs, faulty=frozenset(faulty))
-        listed_ids = frozenset(entry.segment_id for entry in head.entries)
+        in_head, is_watch_mode = frozenset(entry.segment_id for entry in head.entries), head.node is not None
         return cls(
-            runs=runs,
-            head_epoch=head.epoch,
-            in_head=listed_ids,
-            faulty=frozenset(faulty),
-            prefer_head=head.node is not None,
+            runs=runs, head_epoch=head.epoch, in_head=in_head, faulty=frozenset(faulty), prefer_head=is_watch_mode
         )
 
 
@@ -55,11 +50,11 @@ class OverlapResolution:
     superseded: tuple[CatalogSegment, ...]
 
 
-def resolve_overlaps(segments: Iterable[CatalogSegment], lineage: OverlapCriteria) -> OverlapResolution:
+def resolve_overlaps(segments: Iterable[CatalogSegment], criteria: OverlapCriteria) -> OverlapResolution:
     winners: list[CatalogSegment] = []  # ascending, without overlap
     superseded: list[CatalogSegment] = []
-    for segment in sorted(segments, key=lambda candidate: _rank(candidate, lineage)):
-        if _is_in_current_history(segment, lineage) and _fits_between(winners, segment):
+    for segment in sorted(segments, key=lambda candidate: _rank(candidate, criteria)):
+        if _is_in_current_history(segment, criteria) and _fits_between(winners, segment):
             insort(winners, segment, key=_base)
         else:
             superseded.append(segment)
@@ -71,14 +66,9 @@ def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> boo
     return not any(_overlap(segment, neighbour) for neighbour in winners[max(0, index - 1) : index + 1])
 
 
-def _rank(segment: CatalogSegment, lineage: OverlapCriteria) -> tuple[int, bool, bool, Uuid]:
-    segment_id = segment.remote.segment_id
-    return (
-        0 if lineage.prefer_head else -_last_epoch(segment),
-        segment_id in lineage.faulty,
-        segment_id not in lineage.in_head,
-        segment_id,
-    )
+def _rank(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[int, bool, bool, Uuid]:
+    segment_id, epoch = segment.remote.segment_id, 0 if criteria.prefer_head else _last_epoch(segment)
+    return -epoch, segment_id in criteria.faulty, segment_id not in criteria.in_head, segment_id
 
 
 def _last_epoch(segment: CatalogSegment) -> int:
@@ -93,13 +83,12 @@ def _overlap(first: CatalogSegment, second: CatalogSegment) -> bool:
     return first.remote.base < second.remote.next_base and second.remote.base < first.remote.next_base
 
 
-def _is_in_current_history(segment: CatalogSegment, lineage: OverlapCriteria) -> bool:
-    """Return False if a later run reused the segment's offsets, or if an earlier owner wrote it and the head omits
-    it."""
+def _is_in_current_history(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
+    """Return False if a later run reused the offsets, or an earlier owner wrote the segment and the head omits it."""
     remote = segment.remote
-    for run in lineage.runs:
+    for run in criteria.runs:
         if remote.epochs and _last_epoch(segment) < run.epoch and remote.next_base > run.first_append:
             return False
-    if lineage.head_epoch is None or segment.owner_epoch is None or remote.segment_id in lineage.in_head:
+    if criteria.head_epoch is None or segment.owner_epoch is None or remote.segment_id in criteria.in_head:
         return True
-    return segment.owner_epoch >= lineage.head_epoch
+    return segment.owner_epoch >= criteria.head_epoch

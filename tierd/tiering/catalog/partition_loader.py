@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import Head
@@ -74,9 +75,7 @@ class PartitionLoader:
         if head is not None:
             self._apply_head_offsets(part, head)
         needed = [row for row in resolution.authoritative if head is None or row.remote.next_base > head.log_start]
-        faulty = [
-            FaultySegment(row, faults[row.remote.segment_id]) for row in needed if row.remote.segment_id in faults
-        ]
+        faulty = [FaultySegment(row, why) for row in needed if (why := faults.get(row.remote.segment_id)) is not None]
         # A corrupt head may have listed the apparent losers, so delete only those that this catalog already had.
         superseded = [row for row in resolution.superseded if not rotten or row.remote.segment_id in rows]
         return LoadedPartition(resolution.authoritative, tuple(superseded), tuple(faulty))
@@ -100,12 +99,9 @@ class PartitionLoader:
 
         The rows reserve their offsets, because the data may still be on local disk or be restored to the bucket.
         """
+        name = partial(SegmentName, head.topic, head.topic_id, head.partition)
         return [
-            row_from_head(
-                self.bucket.keys,
-                SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id),
-                entry,
-            )
+            row_from_head(self.bucket.keys, name(entry.base, entry.segment_id), entry)
             for entry in head.entries
             if entry.segment_id not in known and (entry.size_bytes == 0 or entry.next_base > head.log_start)
         ]

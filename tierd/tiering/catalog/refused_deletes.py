@@ -23,7 +23,7 @@ class RefusedDelete:
     """The refused deletes of one partition or of the sweep."""
 
     where: str
-    """"topic-partition", or "the sweep"."""
+    """The partition, as in "orders-0", or the text "the sweep"."""
     objects: str
     """A description such as "3 segments"."""
     bytes: int
@@ -64,16 +64,16 @@ class RefusedDeletes:
     def record_batch(self, part: PartitionId, refusal: BatchRefusal | None, due_ms: int) -> None:
         """Record the result of one batch of deletes. *refusal* is None if all succeeded."""
         with self._lock:
-            known = self._parts.get(_name(part))
+            known = self._parts.get(str(part))
             if refusal is None and known is None:
                 return
             if refusal is not None:
                 due = [] if known is None else known["due"]
-                self._parts[_name(part)] = {"due": [*due, due_ms], "why": refusal.why, "until_ms": refusal.until_ms}
+                self._parts[str(part)] = {"due": [*due, due_ms], "why": refusal.why, "until_ms": refusal.until_ms}
                 pending = {row.due_ms for row in self._refused_rows(part)}
-                self._parts[_name(part)]["due"] = sorted(pending | {due_ms})
+                self._parts[str(part)]["due"] = sorted(pending | {due_ms})
             elif not self._refused_rows(part):
-                del self._parts[_name(part)]
+                del self._parts[str(part)]
             self._save()
 
     def record_sweep(self, swept: RefusedDelete | None) -> None:
@@ -84,13 +84,13 @@ class RefusedDeletes:
 
     def current(self) -> list[RefusedDelete]:
         with self._lock:
-            found = [self._summarize(part) for part in map(_part, sorted(self._parts))]
+            found = [self._summarize(part) for part in map(_parse_partition_id, sorted(self._parts))]
             return [refused for refused in (*found, self._sweep) if refused is not None]
 
     def failures(self) -> list[Failure]:
         with self._lock:
             found = [] if self._sweep is None else [_failure(self._sweep, None, None)]
-            for part in map(_part, sorted(self._parts)):
+            for part in map(_parse_partition_id, sorted(self._parts)):
                 if (refused := self._summarize(part)) is not None:
                     found.append(_failure(refused, refused.where.rpartition("-")[0], part.partition))
             return found
@@ -98,11 +98,11 @@ class RefusedDeletes:
     def retry(self) -> None:
         """Make all refused segments due now."""
         with self._lock:
-            for part in map(_part, self._parts):
+            for part in map(_parse_partition_id, self._parts):
                 self._catalog.mark_delete_started(*self._refused_rows(part))
 
     def _summarize(self, part: PartitionId) -> RefusedDelete | None:
-        record, rows = self._parts[_name(part)], self._refused_rows(part)
+        record, rows = self._parts[str(part)], self._refused_rows(part)
         if not rows:
             return None
         return RefusedDelete(
@@ -116,7 +116,7 @@ class RefusedDeletes:
 
     def _refused_rows(self, part: PartitionId) -> Sequence[CatalogSegment]:
         """Return the refused segments. Superseded segments are also DELETE_STARTED, but have other due times."""
-        due = set(self._parts[_name(part)]["due"])
+        due = set(self._parts[str(part)]["due"])
         return [row for row in self._catalog.segments(part, CopyState.DELETE_STARTED) if row.due_ms in due]
 
     def _save(self) -> None:
@@ -130,9 +130,5 @@ def _failure(refused: RefusedDelete, topic: str | None, partition: int | None) -
     return Failure(operation=Operation.REFUSED_DELETE, error=error, topic=topic, partition=partition)
 
 
-def _name(part: PartitionId) -> str:
-    return f"{part.topic_id}-{part.partition}"
-
-
-def _part(name: str) -> PartitionId:
+def _parse_partition_id(name: str) -> PartitionId:
     return PartitionId(Uuid.parse(name[:ID_CHARS]), int(name[ID_CHARS + 1 :]))

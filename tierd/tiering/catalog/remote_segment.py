@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.object_keys import SegmentName
 from tierd.remote.segment.index_bundle import IndexLayout
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.view import LogSlice, SegmentView, TimestampOffset
@@ -42,12 +43,15 @@ class RemoteSegment:
     stored_bytes: int | None = None
     """The size of the `.log` object if it is compressed or encrypted. None if it is identical to the local file."""
     key_id: str | None = None
-    """The id of the encryption key."""
 
     @property
     def log_bytes(self) -> int:
         """The size of the `.log` object."""
         return self.size_bytes if self.stored_bytes is None else self.stored_bytes
+
+    @property
+    def name(self) -> SegmentName:
+        return SegmentName(self.topic, self.part.topic_id, self.part.partition, self.base, self.segment_id)
 
     @property
     def view(self) -> SegmentView:
@@ -91,8 +95,7 @@ class SegmentSource(Protocol):
 class RemoteReads(Protocol):
     """The tierer's interface to `RemoteReader`, with the semantics of the broker's `RemoteTier`. Event loop only.
 
-    A returned LogSlice refers to cache files. They stay open and cached until the broker has sent them and the slice is
-    released.
+    A returned LogSlice refers to cache files, which stay open until the broker has sent and released it.
     """
 
     async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice: ...

@@ -58,12 +58,9 @@ COLUMNS = (
     " append_ms, epochs, records, owner_epoch, released_ms, due_ms, stored_bytes, key_id"
 )
 
+_EMPTY = ByteRange(0, 0)
 NO_LAYOUT = IndexLayout(
-    offset=ByteRange(0, 0),
-    timestamp=ByteRange(0, 0),
-    producer_snapshot=ByteRange(0, 0),
-    leader_epoch=ByteRange(0, 0),
-    transaction=None,
+    offset=_EMPTY, timestamp=_EMPTY, producer_snapshot=_EMPTY, leader_epoch=_EMPTY, transaction=None
 )
 
 
@@ -178,11 +175,15 @@ def dump_layout(layout: IndexLayout) -> str:
 
 
 def parse_layout(text: str) -> IndexLayout:
-    offset, timestamp, snapshot, epochs, transaction = json.loads(text)
+    return layout_from_ranges([ByteRange(*pair) for pair in json.loads(text) if pair is not None])
+
+
+def layout_from_ranges(ranges: list[ByteRange]) -> IndexLayout:
+    """Build the layout of `.indexes` from its four or five byte ranges. An empty segment has none."""
+    if not ranges:
+        return NO_LAYOUT
+    offset, timestamp, snapshot, epochs = ranges[:4]
+    transaction = ranges[4] if len(ranges) > 4 else None
     return IndexLayout(
-        offset=ByteRange(*offset),
-        timestamp=ByteRange(*timestamp),
-        producer_snapshot=ByteRange(*snapshot),
-        leader_epoch=ByteRange(*epochs),
-        transaction=None if transaction is None else ByteRange(*transaction),
+        offset=offset, timestamp=timestamp, producer_snapshot=snapshot, leader_epoch=epochs, transaction=transaction
     )

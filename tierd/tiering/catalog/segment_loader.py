@@ -1,7 +1,7 @@
 """Builds catalog rows for remote segments from object listings, manifests and head entries. Blocking."""
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
 
@@ -12,12 +12,11 @@ from tierd.remote.errors import NotFound
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, SegmentObject
-from tierd.remote.segment.index_bundle import IndexLayout
 from tierd.remote.segment.manifest import Manifest, parse_manifest
-from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
+from tierd.remote.segment.user_metadata import from_metadata
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.catalog.schema import NO_LAYOUT, CatalogSegment
+from tierd.tiering.catalog.schema import CatalogSegment, layout_from_ranges
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 
 log = logging.getLogger(__name__)
@@ -25,8 +24,6 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class ListedSegment:
-    """The listed objects of one segment."""
-
     name: SegmentName
     objects: dict[ObjectKind, ObjectInfo] = field(default_factory=dict)
 
@@ -41,8 +38,7 @@ class ListedSegment:
 
 
 def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str | None = None) -> list[ListedSegment]:
-    """List the segments under a topic or partition *folder*, including incomplete ones, by partition and base
-    offset."""
+    """List the segments under a topic or partition *folder* in offset order, including incomplete ones."""
     found: dict[SegmentName, ListedSegment] = {}
     for info in store.list(folder, start_after=start_after):
         key = keys.parse(info.key)
@@ -96,7 +92,7 @@ def _from_manifest(
     def read() -> tuple[ObjectInfo, bytes, Manifest]:
         info, raw = store.get_with_info(key)
         manifest = parse_manifest(raw, key)
-        if not _fits(manifest, name, log_info, indexes):
+        if not _matches_objects(manifest, name, log_info, indexes):
             raise CorruptFile(key, 0, "the manifest does not match the segment's objects")
         return info, raw, manifest
 
@@ -116,7 +112,8 @@ def _from_manifest(
         index_sizes=tuple(part.length for part in manifest.layout.parts()),
         largest_timestamp_ms=manifest.largest_timestamp_ms,
         largest_timestamp_offset=extras.largest_timestamp_offset,
-        append_ms=_append_ms(extras, manifest),
+        # The upload time is later than the last append, so this fallback never expires data early.
+        append_ms=manifest.written_ms if extras.append_ms is None else extras.append_ms,
         records=extras.records,
         log_crc=_first_known(extras.log_crc, log_info.crc32c),
         indexes_crc=_first_known(extras.indexes_crc, indexes.crc32c),
@@ -128,15 +125,10 @@ def _from_manifest(
     return replace(row, owner_epoch=extras.epoch, remote=replace(row.remote, layout=manifest.layout))
 
 
-def _fits(manifest: Manifest, name: SegmentName, log_info: ObjectInfo, indexes: ObjectInfo) -> bool:
+def _matches_objects(manifest: Manifest, name: SegmentName, log_info: ObjectInfo, indexes: ObjectInfo) -> bool:
     same_segment = (manifest.segment_id, manifest.base) == (name.segment_id, name.base)
     log_bytes = manifest.size_bytes if manifest.stored_bytes is None else manifest.stored_bytes
     return same_segment and (log_bytes, manifest.layout.size_bytes) == (log_info.size, indexes.size)
-
-
-def _append_ms(extras: SegmentExtras, manifest: Manifest) -> int:
-    """Return the append time if recorded, or else the upload time, which is later and so never expires data early."""
-    return manifest.written_ms if extras.append_ms is None else extras.append_ms
 
 
 def _first_known(*values: int | None) -> int | None:
@@ -160,7 +152,9 @@ def _from_entry(
             indexes_etag=indexes.etag or None,
             log_crc=entry.log_crc,
             indexes_crc=entry.indexes_crc,
-            layout=layout_of(entry.index_sizes),
+            layout=layout_from_ranges(
+                [ByteRange(*span) for span in pairwise(accumulate(entry.index_sizes, initial=0))]
+            ),
             largest_timestamp_ms=entry.largest_timestamp_ms,
             largest_timestamp_offset=entry.largest_timestamp_offset,
             append_ms=_first_known(entry.append_ms, log_info.modified_ms) or 0,
@@ -171,20 +165,6 @@ def _from_entry(
         state=CopyState.COPY_FINISHED,
         manifest_bytes=manifest_bytes,
         records=entry.records,
-    )
-
-
-def layout_of(sizes: Iterable[int]) -> IndexLayout:
-    """Compute the byte ranges in `.indexes` from the four or five index sizes. An empty segment has no sizes."""
-    ranges = [ByteRange(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
-    if not ranges:
-        return NO_LAYOUT
-    return IndexLayout(
-        offset=ranges[0],
-        timestamp=ranges[1],
-        producer_snapshot=ranges[2],
-        leader_epoch=ranges[3],
-        transaction=ranges[4] if len(ranges) > 4 else None,
     )
 
 

@@ -1,2 +1,1 @@
-"""What all components of the tierer share: the context, fencing, the upload and retention policy, and failure
-reporting."""
+"""What the tierer's components share: the context, fencing, the upload and retention policy, and failure reports."""

@@ -52,12 +52,10 @@ class UsageRow:
 
 @dataclass(frozen=True, slots=True)
 class StoredRow:
-    """A topic's current size in the bucket."""
-
     topic: str
     segments: int
     bytes: int
-    """The size of all segment objects that are not deleted yet. Metadata objects are negligible."""
+    """The size of the topic's segment objects that are not deleted yet. Metadata objects are negligible."""
 
 
 def month_of(now_ms: int) -> str:
@@ -175,7 +173,5 @@ def _open(path: Path) -> UsageDatabase:
 
 def _subtract(now: RequestUsage, before: RequestUsage) -> RequestUsage:
     return RequestUsage(
-        now.requests - before.requests,
-        now.sent_bytes - before.sent_bytes,
-        now.received_bytes - before.received_bytes,
+        now.requests - before.requests, now.sent_bytes - before.sent_bytes, now.received_bytes - before.received_bytes
     )

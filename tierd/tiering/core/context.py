@@ -13,6 +13,7 @@ from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.interrupted_uploads import server_time_ms
 from tierd.tiering.catalog.lost_segments import LostSegments
 from tierd.tiering.catalog.refused_deletes import RefusedDeletes
 from tierd.tiering.core.clock_guard import ClockGuard
@@ -80,9 +81,7 @@ class TiererContext:
         return self.claim_status.claim.state is ClaimState.HELD
 
     def now_ms(self) -> int:
-        """Return the bucket server's time, for object ages, or the local time before its first response."""
-        server_ms = self.bucket.store.now_ms()
-        return self.clock.now_ms() if server_ms is None else server_ms
+        return server_time_ms(self.bucket.store, self.clock)
 
     def partition_failed(self, operation: Operation, error: BaseException, part: PartitionId) -> None:
         """Record a failed attempt under the key *part*."""

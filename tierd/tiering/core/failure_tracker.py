@@ -14,7 +14,6 @@ FailureSource = Callable[[], Iterable[Failure]]
 @dataclass(frozen=True, slots=True)
 class _Entry:
     failure: Failure
-    attempts: int
     reported: bool
 
 
@@ -40,11 +39,11 @@ class FailureTracker:
     ) -> None:
         """Record a failed attempt. *key* distinguishes the subjects of one operation, such as partition ids."""
         previous = self._entries[operation].get(key)
-        attempts = 1 if previous is None else previous.attempts + 1
+        attempts = 1 if previous is None else (previous.failure.attempts or 0) + 1
         failure = Failure(
             operation=operation, error=error_text(error), topic=topic, partition=partition, attempts=attempts
         )
-        self._entries[operation][key] = _Entry(failure, attempts, is_reportable(error, attempts))
+        self._entries[operation][key] = _Entry(failure, is_reportable(error, attempts))
 
     def succeeded(self, operation: Operation, key: Hashable = None) -> None:
         self._entries[operation].pop(key, None)
@@ -58,7 +57,6 @@ class FailureTracker:
         self._sources.append(source)
 
     def current(self) -> list[Failure]:
-        """All failures to report now."""
         recorded = [entry.failure for by_key in self._entries.values() for entry in by_key.values() if entry.reported]
         return [*(failure for source in self._sources for failure in source()), *recorded]
 

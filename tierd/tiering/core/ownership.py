@@ -70,7 +70,7 @@ class ClaimStatus:
     @property
     def why_not_owned(self) -> str:
         """Why `Ownership.verify` has just returned False."""
-        return self.claim.detail or self.verify_error or "the bucket does not answer"
+        return self.claim.detail or self.verify_error or "the bucket is unreachable"
 
     def update(self, claim: Claim) -> None:
         if claim.state is not ClaimState.PENDING:

@@ -119,9 +119,8 @@ def why_waiting(view: PartitionView, inputs: UploadInputs) -> Waiting | None:
     if inputs.copying is not None:
         progress = f"segment {inputs.copying} has been uploading for {inputs.copying_ms // 1000} s"
         if inputs.unresponsive_ms >= HUNG_MS:
-            return Waiting(
-                WaitReason.HUNG, f"{progress}; the bucket has not responded for {inputs.unresponsive_ms // 1000} s"
-            )
+            unresponsive_s = inputs.unresponsive_ms // 1000
+            return Waiting(WaitReason.HUNG, f"{progress}; the bucket has not responded for {unresponsive_s} s")
         if inputs.quota is not None:
             return Waiting(WaitReason.QUOTA, f"{progress}, throttled by {inputs.quota}")
         return Waiting(WaitReason.COPYING, progress)
@@ -180,9 +179,8 @@ def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Wai
     age_ms, lag_ms = now_ms - segment.append_ms, view.settings.tierd_copy_lag_ms
     if not 0 <= age_ms < lag_ms:
         return None
-    return Waiting(
-        WaitReason.LAG, f"tierd.copy.lag.ms delays segment {segment.base} for another {(lag_ms - age_ms) // 1000} s"
-    )
+    left_s = (lag_ms - age_ms) // 1000
+    return Waiting(WaitReason.LAG, f"tierd.copy.lag.ms delays segment {segment.base} for another {left_s} s")
 
 
 def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView]) -> Waiting | None:

@@ -18,9 +18,8 @@ class Pause:
     """The operator's reason, which may be empty."""
 
     def __str__(self) -> str:
-        return f"uploads are paused by `tierd pause` since {format_utc(self.since_ms)}" + (
-            f": {self.why}" if self.why else ""
-        )
+        reason = f": {self.why}" if self.why else ""
+        return f"uploads are paused by `tierd pause` since {format_utc(self.since_ms)}{reason}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,9 +45,7 @@ def read_pause(path: Path) -> Pause | None:
         found = json.loads(raw)
         return Pause(since_ms=int(found["since_ms"]), why=str(found["why"]))
     except (ValueError, KeyError, TypeError) as error:
-        log.error(
-            "the pause file is corrupt; uploads stay paused until `tierd resume`: %s", error, extra={"path": str(path)}
-        )
+        log.error("corrupt pause file; uploads stay paused until `tierd resume`: %s", error, extra={"path": str(path)})
         return Pause(since_ms=0, why=f"{path} cannot be read")
 
 

@@ -1,2 +1,1 @@
-"""Garbage collection of the bucket (`tierd sweep`): orphaned objects, abandoned multipart uploads and old object
-versions."""
+"""Garbage collection of the bucket (`tierd sweep`): orphans, abandoned multipart uploads and old object versions."""

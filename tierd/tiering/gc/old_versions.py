@@ -2,22 +2,25 @@
 
 Versions that tierd itself deleted or replaced are purged on request. Versions that another client deleted are kept,
 because they may be the only copy of their offsets.
-
-Lists object versions in batches.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-from tierd.base.ids import PartitionId
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.versioning import ObjectVersion, VersionedStore, as_versioned_store
-from tierd.remote.object_keys import HeadKey, Key, Keys, NumberedKey, ObjectKind, PageKey, SegmentObject
+from tierd.remote.object_keys import HeadKey, Keys, NumberedKey, ObjectKind, PageKey, SegmentObject
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.gc.orphans import UNKNOWN_PARTITION, AgeGuard, PartitionInventory, is_probe
+from tierd.tiering.gc.orphans import AgeGuard, Inventories, inventory_of, is_probe
+
+log = logging.getLogger(__name__)
+
+_BATCH_VERSIONS = 5_000
+"""The approximate number of versions per batch. A bucket may have far more versions than objects."""
+_BATCH_KEYS = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,105 +36,68 @@ class OldVersions:
     deletable: bool
 
 
-@dataclass(frozen=True, slots=True)
-class _Verdict:
-    goes: bool
-    why: str
-
-
 def classify_versions(
-    keys: Keys,
-    groups: Iterable[Sequence[ObjectVersion]],
-    holdings: Mapping[PartitionId, PartitionInventory],
-    guard: AgeGuard,
+    keys: Keys, groups: Iterable[Sequence[ObjectVersion]], inventories: Inventories, guard: AgeGuard
 ) -> list[OldVersions]:
-    """Classify each key's versions, given newest first. *holdings* must cover all partitions of these keys."""
+    """Classify each key's versions, given newest first. *inventories* must cover all partitions of these keys."""
     found = []
     for versions in groups:
-        key, current = keys.parse(versions[0].key), versions[0]
-        is_deleted = current.marker
-        old = [
-            version
-            for index, version in enumerate(versions)
-            if (index or is_deleted) and _is_old(versions, index, guard)
-        ]
+        name, is_deleted = versions[0].key, versions[0].marker
+        # A version became noncurrent when its successor was written. A current delete marker counts by its own time.
+        aged = zip(versions, (versions[0], *versions[:-1]), strict=True)
+        noncurrent = list(aged)[0 if is_deleted else 1 :]
+        old = [version for version, successor in noncurrent if guard.is_old(successor.modified_ms)]
         if not old:
             continue
-        verdict = (
-            _classify_deleted(keys, current.key, key, holdings)
-            if is_deleted
-            else _classify_replaced(keys, current.key, key)
-        )
+        deletable, why = _classify_deleted(keys, name, inventories) if is_deleted else _classify_replaced(keys, name)
         data = [version for version in old if not version.marker]
         found.append(
             OldVersions(
-                key=current.key,
+                key=name,
                 versions=tuple(version.version_id for version in data),
                 markers=tuple(version.version_id for version in old if version.marker),
                 bytes=sum(version.size for version in data),
-                why=verdict.why,
-                deletable=verdict.goes,
+                why=why,
+                deletable=deletable,
             )
         )
     return found
 
 
-def _is_old(versions: Sequence[ObjectVersion], index: int, guard: AgeGuard) -> bool:
-    """Return whether the version has been noncurrent for longer than the age guard."""
-    return guard.is_old(versions[max(index - 1, 0)].modified_ms)
-
-
-def _classify_replaced(keys: Keys, name: str, key: Key | None) -> _Verdict:
+def _classify_replaced(keys: Keys, name: str) -> tuple[bool, str]:
+    key = keys.parse(name)
     if key is None and not is_probe(keys, name):
-        return _Verdict(False, "not a key that tierd or Aiven's plugin creates")
+        return False, "not a key that tierd or Aiven's plugin creates"
     if isinstance(key, SegmentObject) and key.kind is not ObjectKind.MANIFEST:
-        return _Verdict(False, "a segment object that was overwritten; either version may be corrupt")
-    return _Verdict(True, "replaced by a newer version")
+        return False, "a segment object that was overwritten; either version may be corrupt"
+    return True, "replaced by a newer version"
 
 
-def _classify_deleted(
-    keys: Keys, name: str, key: Key | None, holdings: Mapping[PartitionId, PartitionInventory]
-) -> _Verdict:
-    ours = _Verdict(True, "deleted by tierd")
+def _classify_deleted(keys: Keys, name: str, inventories: Inventories) -> tuple[bool, str]:
+    key = keys.parse(name)
     if isinstance(key, PageKey | NumberedKey) or is_probe(keys, name):
-        return ours
+        return True, "deleted by tierd"
+    if not isinstance(key, HeadKey | SegmentObject):
+        return False, "deleted by another client"
+    inventory = inventory_of(inventories, key if isinstance(key, HeadKey) else key.name)
+    if isinstance(key, SegmentObject) and key.name.segment_id in inventory.rows:
+        return False, "another client deleted this object of a live segment; restore this version"
+    if inventory.deleted and not inventory.live:
+        return True, "its topic is deleted"
     if isinstance(key, HeadKey):
-        known = holdings.get(PartitionId(key.topic_id, key.partition), UNKNOWN_PARTITION)
-        if known.deleted and not known.live:
-            return _Verdict(True, "its topic is deleted")
-        return _Verdict(False, "a head that another client deleted")
-    if not isinstance(key, SegmentObject):
-        return _Verdict(False, "deleted by another client")
-    return _classify_deleted_segment(
-        key, holdings.get(PartitionId(key.name.topic_id, key.name.partition), UNKNOWN_PARTITION)
-    )
+        return False, "a head that another client deleted"
+    if inventory.is_redundant(key.name.base):
+        return True, "deleted by tierd"
+    return False, "may be the only copy of its offsets"
 
 
-def _classify_deleted_segment(key: SegmentObject, known: PartitionInventory) -> _Verdict:
-    if key.name.segment_id in known.rows:
-        return _Verdict(False, "another client deleted this object of a live segment; restore this version")
-    if known.deleted and not known.live:
-        return _Verdict(True, "its topic is deleted")
-    if known.is_redundant(key.name.base):
-        return _Verdict(True, "deleted by tierd")
-    return _Verdict(False, "may be the only copy of its offsets")
-
-
-def purge(store: VersionedStore, batch: Sequence[OldVersions]) -> dict[str, DeleteOutcome]:
-    """Permanently delete the deletable versions and return the refusals by key. Idempotent. Raises
-    RemoteUnavailable."""
+def purge_versions(store: VersionedStore, batch: Sequence[OldVersions]) -> dict[str, DeleteOutcome]:
+    """Permanently delete the deletable versions and return the refusals by key. Safe to repeat after an error."""
     deletable = [old for old in batch if old.deletable]
     outcomes = store.delete_versions([(old.key, version) for old in deletable for version in old.versions])
     refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
     markers = [(old.key, marker) for old in deletable if old.key not in refused for marker in old.markers]
     return refused | {outcome.key: outcome for outcome in store.delete_versions(markers) if outcome.refused is not None}
-
-
-log = logging.getLogger(__name__)
-
-_BATCH_VERSIONS = 5_000
-"""The approximate number of versions per batch. A bucket may have far more versions than objects."""
-_BATCH_KEYS = 1_000
 
 
 def versioned_store(bucket: Bucket) -> VersionedStore | None:
@@ -149,17 +115,15 @@ def versioned_store(bucket: Bucket) -> VersionedStore | None:
 def iter_version_batches(
     store: VersionedStore,
     bucket: Bucket,
-    holdings: Callable[[Iterable[str]], Mapping[PartitionId, PartitionInventory]],
+    load_inventories: Callable[[Iterable[str]], Inventories],
     guard: AgeGuard,
     ours: Callable[[str], bool] = lambda key: True,
 ) -> Iterator[list[OldVersions]]:
-    """Yield the noncurrent versions of the keys that are *ours*. Stop if listing is denied. Raises
-    RemoteUnavailable."""
+    """Yield the noncurrent versions of the keys that are *ours*. Stop if the listing is denied."""
     try:
         for group in _groups(listed for listed in store.list_versions(bucket.keys.prefix) if ours(listed[0].key)):
-            known = holdings(versions[0].key for versions in group)
-            found = classify_versions(bucket.keys, group, known, guard)
-            if found:
+            inventories = load_inventories(versions[0].key for versions in group)
+            if found := classify_versions(bucket.keys, group, inventories, guard):
                 yield found
     except (AccessRefused, RequestRefused) as error:
         if isinstance(error, AccessRefused) and not error.denied:

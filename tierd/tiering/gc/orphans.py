@@ -5,7 +5,7 @@ start offset or still on local disk, or its topic is deleted. Anything else is k
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 
 from tierd.base.ids import PartitionId, Uuid
@@ -28,6 +28,7 @@ class LeftoverKind(StrEnum):
 
 
 DELETABLE = frozenset({LeftoverKind.ORPHAN, LeftoverKind.UPLOAD, LeftoverKind.DELETED})
+_IN_GAP = "remains of a segment in an accepted gap"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,14 +74,12 @@ class PartitionInventory:
             return True
         return self.local is not None and self.local[0] <= base < self.local[1]
 
-    def is_accepted_gap(self, base: int) -> bool:
-        return any(start <= base < stop for start, stop in self.accepted)
+
+Inventories = Mapping[PartitionId, PartitionInventory]
 
 
-@dataclass(slots=True)
-class _SegmentObjects:
-    name: SegmentName
-    objects: dict[ObjectKind, ObjectInfo] = field(default_factory=dict)
+def inventory_of(inventories: Inventories, key: SegmentName | HeadKey | PageKey) -> PartitionInventory:
+    return inventories.get(PartitionId(key.topic_id, key.partition)) or PartitionInventory(live=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,34 +94,28 @@ class AgeGuard:
 
 
 def find_leftovers(
-    keys: Keys, listed: Iterable[ObjectInfo], holdings: Mapping[PartitionId, PartitionInventory], guard: AgeGuard
+    keys: Keys, listed: Iterable[ObjectInfo], inventories: Inventories, guard: AgeGuard
 ) -> list[Leftover]:
-    """Return the unused objects among *listed*. *holdings* must cover all of their partitions."""
-    stems: dict[SegmentName, _SegmentObjects] = {}
+    """Return the unused objects among *listed*. *inventories* must cover all of their partitions."""
+    segments: dict[SegmentName, dict[ObjectKind, ObjectInfo]] = {}
     found: list[Leftover] = []
     for info in listed:
         key = keys.parse(info.key)
         if isinstance(key, SegmentObject):
-            stems.setdefault(key.name, _SegmentObjects(key.name)).objects[key.kind] = info
+            segments.setdefault(key.name, {})[key.kind] = info
         elif is_probe(keys, info.key):
-            old = guard.is_old(info.modified_ms)
-            found.append(
-                _leftover(
-                    LeftoverKind.ORPHAN if old else LeftoverKind.YOUNG, [info], "left by the startup capability probe"
-                )
-            )
+            found.append(_leftover([info], LeftoverKind.ORPHAN, "left by the startup capability probe", guard))
         elif key is None:
-            found.append(_leftover(LeftoverKind.UNEXPLAINED, [info], "not a key that tierd or Aiven's plugin creates"))
-        elif isinstance(key, HeadKey | PageKey):
-            known = holdings.get(PartitionId(key.topic_id, key.partition), UNKNOWN_PARTITION)
-            found += _classify_head(info, key, known, guard)
-    for name in sorted(stems):
-        known = holdings.get(PartitionId(name.topic_id, name.partition), UNKNOWN_PARTITION)
-        found += _segment_leftovers(stems[name], known, guard)
+            why = "not a key that tierd or Aiven's plugin creates"
+            found.append(_leftover([info], LeftoverKind.UNEXPLAINED, why, guard))
+        elif isinstance(key, HeadKey | PageKey) and (verdict := _classify_head(key, inventory_of(inventories, key))):
+            found.append(_leftover([info], *verdict, guard))
+    for name in sorted(segments):
+        inventory, by_kind = inventory_of(inventories, name), segments[name]
+        if name.segment_id not in inventory.rows:
+            objects = [by_kind[kind] for kind in reversed(ObjectKind) if kind in by_kind]  # the manifest first
+            found.append(_leftover(objects, *_classify_segment(name, ObjectKind.MANIFEST in by_kind, inventory), guard))
     return found
-
-
-UNKNOWN_PARTITION = PartitionInventory(live=False)
 
 
 def is_probe(keys: Keys, key: str) -> bool:
@@ -130,63 +123,41 @@ def is_probe(keys: Keys, key: str) -> bool:
     return key.startswith(f"{keys.own_folder}{PROBE_PREFIX}")
 
 
-_IN_GAP = "remains of a segment in an accepted gap"
-_ONLY_COPY = "no manifest, and possibly the only copy of its offsets"
-
-
-def _classify_head(
-    info: ObjectInfo, key: HeadKey | PageKey, known: PartitionInventory, guard: AgeGuard
-) -> list[Leftover]:
-    if known.deleted and not known.live and not known.in_catalog:
-        kind, why = LeftoverKind.DELETED, "its topic is deleted"
-    elif isinstance(key, PageKey) and known.live and known.in_head and key.page_id not in known.in_head:
-        kind, why = LeftoverKind.ORPHAN, "a page that its head no longer lists"
-    else:
-        return []
-    return [_leftover(kind if guard.is_old(info.modified_ms) else LeftoverKind.YOUNG, [info], why)]
-
-
-def _segment_leftovers(stem: _SegmentObjects, known: PartitionInventory, guard: AgeGuard) -> list[Leftover]:
-    if stem.name.segment_id in known.rows:
-        return []
-    objects = [stem.objects[kind] for kind in reversed(ObjectKind) if kind in stem.objects]  # the manifest first
-    kind, why = _classify_segment(stem, known)
-    if kind in DELETABLE and not guard.is_old(max(info.modified_ms for info in objects)):
-        kind = LeftoverKind.YOUNG
-    return [_leftover(kind, objects, why)]
-
-
-def _classify_segment(stem: _SegmentObjects, known: PartitionInventory) -> tuple[LeftoverKind, str]:
-    if known.deleted and not known.live:
+def _classify_head(key: HeadKey | PageKey, inventory: PartitionInventory) -> tuple[LeftoverKind, str] | None:
+    if inventory.deleted and not inventory.live and not inventory.in_catalog:
         return LeftoverKind.DELETED, "its topic is deleted"
-    in_gap = known.is_accepted_gap(stem.name.base)
-    if ObjectKind.MANIFEST in stem.objects:
-        if in_gap:
-            return LeftoverKind.UNEXPLAINED, _IN_GAP
-        return (
-            LeftoverKind.UNEXPLAINED,
-            "a committed segment that is not in the catalog; it is evaluated at the next startup",
-        )
-    if known.in_head is None:
+    if isinstance(key, PageKey) and inventory.live and inventory.in_head and key.page_id not in inventory.in_head:
+        return LeftoverKind.ORPHAN, "a page that its head no longer lists"
+    return None
+
+
+def _classify_segment(name: SegmentName, has_manifest: bool, inventory: PartitionInventory) -> tuple[LeftoverKind, str]:
+    if inventory.deleted and not inventory.live:
+        return LeftoverKind.DELETED, "its topic is deleted"
+    in_gap = any(start <= name.base < stop for start, stop in inventory.accepted)
+    if has_manifest:
+        why = "a committed segment that is not in the catalog; it is evaluated at the next startup"
+        return LeftoverKind.UNEXPLAINED, _IN_GAP if in_gap else why
+    if inventory.in_head is None:
         return LeftoverKind.UNEXPLAINED, "no manifest, and the partition's head is unreadable"
-    if stem.name.segment_id in known.in_head:
+    if name.segment_id in inventory.in_head:
         return LeftoverKind.UNEXPLAINED, "listed in the head, but its manifest is missing"
-    if not known.is_redundant(stem.name.base):
-        return LeftoverKind.UNEXPLAINED, _IN_GAP if in_gap else _ONLY_COPY
+    if not inventory.is_redundant(name.base):
+        return LeftoverKind.UNEXPLAINED, _IN_GAP if in_gap else "no manifest, and possibly the only copy of its offsets"
     return LeftoverKind.ORPHAN, "an upload that was never committed"
 
 
 def find_abandoned_uploads(
-    keys: Keys, uploads: Iterable[UploadInfo], holdings: Mapping[PartitionId, PartitionInventory], guard: AgeGuard
+    keys: Keys, uploads: Iterable[UploadInfo], inventories: Inventories, guard: AgeGuard
 ) -> list[Leftover]:
-    """Return the abandoned multipart uploads. *holdings* must cover all of their partitions."""
+    """Return the abandoned multipart uploads. *inventories* must cover all of their partitions."""
     found = []
     for upload in uploads:
         key = keys.parse(upload.key)
         kind, why = LeftoverKind.UPLOAD, "a multipart upload that was neither completed nor aborted"
         if isinstance(key, SegmentObject):
-            known = holdings.get(PartitionId(key.name.topic_id, key.name.partition), UNKNOWN_PARTITION)
-            if key.name.segment_id in known.rows and key.name.segment_id not in known.committed:
+            inventory = inventory_of(inventories, key.name)
+            if key.name.segment_id in inventory.rows and key.name.segment_id not in inventory.committed:
                 continue
         elif not is_probe(keys, upload.key):
             kind, why = LeftoverKind.UNEXPLAINED, "a multipart upload whose key is not a segment key"
@@ -196,6 +167,8 @@ def find_abandoned_uploads(
     return found
 
 
-def _leftover(kind: LeftoverKind, objects: Sequence[ObjectInfo], why: str) -> Leftover:
+def _leftover(objects: Sequence[ObjectInfo], kind: LeftoverKind, why: str, guard: AgeGuard) -> Leftover:
+    if kind in DELETABLE and not guard.is_old(max(info.modified_ms for info in objects)):
+        kind = LeftoverKind.YOUNG
     keys = tuple(info.key for info in objects)
     return Leftover(kind=kind, keys=keys, bytes=sum(info.size for info in objects), why=why)

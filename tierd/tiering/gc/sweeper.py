@@ -21,12 +21,11 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.refused_deletes import REFUSED_RETRY_MS, RefusedDelete
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.gc import old_versions
-from tierd.tiering.gc.old_versions import OldVersions
-from tierd.tiering.gc.old_versions import purge as purge_versions
+from tierd.tiering.gc.old_versions import OldVersions, iter_version_batches, purge_versions, versioned_store
 from tierd.tiering.gc.orphans import (
     DELETABLE,
     AgeGuard,
+    Inventories,
     Leftover,
     LeftoverKind,
     PartitionInventory,
@@ -58,13 +57,6 @@ class SweptRow:
     """Why the bucket refused to delete it."""
     until_ms: int | None = None
     """The end of the object lock, if the server reported it."""
-
-
-@dataclass(slots=True)
-class VersionTotals:
-    versions: int | None = None
-    """None if versioning is disabled or unknown."""
-    bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,7 +109,6 @@ class Sweeper:
     async def _run(self, *, dry: bool, purge: bool) -> SweepResult:
         context, views = self._context, dict(self._context.views)
         rows: list[SweptRow] = []
-        totals = VersionTotals()
         try:
             found = await context.blocking(lambda: self._find_leftovers(views))
             for start in range(0, len(found), _BATCH):
@@ -128,7 +119,7 @@ class Sweeper:
                     rows += await context.blocking(partial(self._delete, batch))
                 else:
                     raise ClaimLost(context.claim.detail)
-            await self._sweep_versions(views, rows, totals, dry=dry, purge=purge)
+            versions, version_bytes = await self._sweep_versions(views, rows, dry=dry, purge=purge)
         except ClaimLost:
             return self._not_owned(_result(rows))
         except BUCKET_ERRORS as error:
@@ -136,47 +127,40 @@ class Sweeper:
                 context.failures.failed(Operation.SWEEP, error)
             outcome = Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
             return replace(_result(rows), outcome=outcome, detail=printable(str(error)))
-        return self._finish(_result(rows), rows, totals, dry=dry)
+        result = replace(_result(rows), versions=versions, version_bytes=version_bytes)
+        if not dry:
+            self._record_sweep(result, rows)
+        return replace(result, refused=tuple(context.refusals.current()))
 
     async def _sweep_versions(
-        self,
-        views: Mapping[PartitionId, PartitionView],
-        rows: list[SweptRow],
-        totals: "VersionTotals",
-        *,
-        dry: bool,
-        purge: bool,
-    ) -> None:
-        """Count noncurrent versions in *totals*. With *purge*, delete them and add a row per key. Raises ClaimLost."""
+        self, views: Mapping[PartitionId, PartitionView], rows: list[SweptRow], *, dry: bool, purge: bool
+    ) -> tuple[int | None, int]:
+        """Return the number and size of noncurrent versions. With *purge*, delete them and add to *rows*."""
         context = self._context
-        store = await context.blocking(lambda: old_versions.versioned_store(context.bucket))
+        store = await context.blocking(lambda: versioned_store(context.bucket))
         if store is None:
-            return
-        totals.versions = 0
-        known = partial(self._inventories, views=views, ask=False)
-        batches = old_versions.iter_version_batches(store, context.bucket, known, self._guard(), self._is_ours)
+            return None, 0
+        versions = size_bytes = 0
+        load_inventories = partial(self._inventories, views=views, read_heads=False)
+        batches = iter_version_batches(store, context.bucket, load_inventories, self._guard(), self._is_ours)
         while (batch := await context.blocking(partial(self._next_batch, batches))) is not None:
-            totals.versions += sum(len(entry.versions) + len(entry.markers) for entry in batch)
-            totals.bytes += sum(entry.bytes for entry in batch)
+            versions += sum(len(entry.versions) + len(entry.markers) for entry in batch)
+            size_bytes += sum(entry.bytes for entry in batch)
             if not purge:
                 continue
             if not dry and not await context.ownership.verify():
                 raise ClaimLost(context.claim.detail)
             rows += await context.blocking(partial(self._purge, store, batch, dry=dry))
+        return versions, size_bytes
 
-    def _finish(
-        self, result: SweepResult, rows: Sequence[SweptRow], totals: "VersionTotals", *, dry: bool
-    ) -> SweepResult:
+    def _record_sweep(self, result: SweepResult, rows: Sequence[SweptRow]) -> None:
         context = self._context
-        result = replace(result, versions=totals.versions, version_bytes=totals.bytes)
-        if not dry:
-            context.failures.succeeded(Operation.SWEEP)
-            context.refusals.record_sweep(_summarize_refusals(rows, context.now_ms()))
-            context.catalog.put(_SWEPT_MS, str(context.now_ms()))
-            if result.gone or result.unexplained:
-                fields = {"gone": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
-                log.info("sweep completed", extra=fields)
-        return replace(result, refused=tuple(context.refusals.current()))
+        context.failures.succeeded(Operation.SWEEP)
+        context.refusals.record_sweep(_summarize_refusals(rows, context.now_ms()))
+        context.catalog.put(_SWEPT_MS, str(context.now_ms()))
+        if result.gone or result.unexplained:
+            fields = {"gone": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
+            log.info("sweep completed", extra=fields)
 
     def _not_owned(self, result: SweepResult) -> SweepResult:
         outcome = Outcome.LOST if self._context.claim.state is ClaimState.LOST else Outcome.UNAVAILABLE
@@ -185,14 +169,12 @@ class Sweeper:
     # --- in a thread -------------------------------------------------------------------------------------------------
     @request_priority(RequestPriority.LATER)
     def _find_leftovers(self, views: Mapping[PartitionId, PartitionView]) -> list[Leftover]:
-        context = self._context
-        keys, store = context.bucket.keys, context.bucket.store
+        keys, store = self._context.bucket.keys, self._context.bucket.store
         found: list[Leftover] = []
         for _, folder in groupby(store.list(keys.prefix), lambda info: info.key.rpartition("/")[0]):
             listed = [info for info in folder if self._is_ours(info.key)]
-            found += find_leftovers(
-                keys, listed, self._inventories((info.key for info in listed), views), self._guard()
-            )
+            inventories = self._inventories((info.key for info in listed), views)
+            found += find_leftovers(keys, listed, inventories, self._guard())
         uploads = [upload for upload in store.list_uploads(keys.prefix) if self._is_ours(upload.key)]
         known = self._inventories((upload.key for upload in uploads), views)
         return found + find_abandoned_uploads(keys, uploads, known, self._guard())
@@ -219,9 +201,9 @@ class Sweeper:
         return AgeGuard(self._context.now_ms(), self._context.options.age_guard_ms)
 
     def _inventories(
-        self, listed: Iterable[str], views: Mapping[PartitionId, PartitionView], *, ask: bool = True
-    ) -> dict[PartitionId, PartitionInventory]:
-        """Describe the partitions of the *listed* keys. With *ask*, read their heads where necessary.
+        self, listed: Iterable[str], views: Mapping[PartitionId, PartitionView], *, read_heads: bool = True
+    ) -> Inventories:
+        """Describe the partitions of the *listed* keys. With *read_heads*, read their heads where necessary.
 
         The catalog must be read after the listing: an upload creates its row before it sends any data.
         """
@@ -231,12 +213,12 @@ class Sweeper:
             if isinstance(key, SegmentObject):
                 part = PartitionId(key.name.topic_id, key.name.partition)
                 topics[part] = key.name.topic
-                if ask:
+                if read_heads:
                     segments.setdefault(part, set()).add(key.name.segment_id)
             elif isinstance(key, HeadKey | PageKey):
                 part = PartitionId(key.topic_id, key.partition)
                 topics[part] = key.topic
-                if ask and isinstance(key, PageKey):
+                if read_heads and isinstance(key, PageKey):
                     segments.setdefault(part, set()).add(key.page_id)
         return {
             part: self._inventory(part, topic, segments.get(part, set()), views.get(part))
@@ -248,7 +230,7 @@ class Sweeper:
     ) -> PartitionInventory:
         context = self._context
         row, rows = context.catalog.partition(part), context.catalog.segments(part)
-        lost = {loss.segment_id for loss in context.losses.of(part)}
+        lost = context.losses.ids(part)
         known = context.catalog.topic(part.topic_id)
         ids = frozenset(segment.remote.segment_id for segment in rows)
         committed = [segment.remote for segment in rows if segment.state is CopyState.COPY_FINISHED]
@@ -274,14 +256,12 @@ class Sweeper:
             return None
         if stored is None:
             return frozenset()
-        return frozenset(
-            [*(entry.segment_id for entry in stored.head.entries), *(entry.page_id for entry in stored.head.pages)]
-        )
+        head = stored.head
+        return frozenset(entry.segment_id for entry in head.entries) | {page.page_id for page in head.pages}
 
     @request_priority(RequestPriority.LATER)
     def _delete(self, batch: Sequence[Leftover]) -> list[SweptRow]:
-        """Delete the manifests first, in a separate request, so that a reader never finds a manifest without its
-        data."""
+        """Delete the manifests first, in a separate request, so that no reader finds a manifest without its data."""
         store = self._context.bucket.store
         deletable = [leftover for leftover in batch if leftover.kind in DELETABLE]
         for leftover in deletable:
@@ -299,7 +279,6 @@ class Sweeper:
 
 
 def _summarize_refusals(rows: Sequence[SweptRow], now_ms: int) -> RefusedDelete | None:
-    """Summarize the sweep's refused deletes, if there are any."""
     refused = [row for row in rows if row.refused is not None]
     if not refused:
         return None
@@ -322,36 +301,30 @@ def _refused(outcomes: Iterable[DeleteOutcome]) -> dict[str, DeleteOutcome]:
 
 
 def _swept_row(leftover: Leftover, refused: DeleteOutcome | None) -> SweptRow:
-    gone = leftover.kind in DELETABLE and refused is None
+    row = SweptRow(leftover.kind.value, leftover.keys, leftover.bytes, leftover.why, leftover.kind in DELETABLE)
     if refused is not None:
         log.error("the bucket refused a delete", extra={"key": leftover.keys[0], "reason": refused.refused})
-        return SweptRow(
-            leftover.kind.value, leftover.keys, leftover.bytes, leftover.why, False, refused.refused, refused.until_ms
-        )
-    return SweptRow(leftover.kind.value, leftover.keys, leftover.bytes, leftover.why, gone)
+    return _with_refusal(row, refused)
 
 
 def _purged_row(versions: OldVersions, refused: DeleteOutcome | None) -> SweptRow:
-    row = SweptRow(
-        LeftoverKind.VERSION.value,
-        (versions.key,),
-        versions.bytes,
-        versions.why,
-        versions.deletable and refused is None,
-    )
-    return row if refused is None else replace(row, refused=refused.refused, until_ms=refused.until_ms)
+    row = SweptRow(LeftoverKind.VERSION.value, (versions.key,), versions.bytes, versions.why, versions.deletable)
+    return _with_refusal(row, refused)
+
+
+def _with_refusal(row: SweptRow, refused: DeleteOutcome | None) -> SweptRow:
+    return row if refused is None else replace(row, gone=False, refused=refused.refused, until_ms=refused.until_ms)
 
 
 def _result(rows: Sequence[SweptRow]) -> SweepResult:
     """List unexplained objects first, and refused deletes before successful ones."""
     gone = [row for row in rows if row.gone]
     refused = [row for row in rows if row.refused is not None]
+    ordered = sorted(rows, key=lambda row: (row.kind != LeftoverKind.UNEXPLAINED, row.refused is None))
     return SweepResult(
         outcome=Outcome.FAILED if refused else Outcome.DONE,
         detail=f"the bucket refused {len(refused)} deletes: {refused[0].refused}" if refused else "",
-        rows=tuple(sorted(rows, key=lambda row: (row.kind != LeftoverKind.UNEXPLAINED, row.refused is None)))[
-            :MAX_ROWS
-        ],
+        rows=tuple(ordered[:MAX_ROWS]),
         found=len(rows),
         gone=len(gone),
         bytes=sum(row.bytes for row in gone),

@@ -2,8 +2,6 @@
 
 A check costs one LIST request. A missing manifest is rewritten from the catalog where possible. Any other fault is
 recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
-
-Rewrites a missing manifest from the catalog.
 """
 
 import logging
@@ -140,10 +138,7 @@ def rewrite_manifest(context: TiererContext, row: CatalogSegment) -> None:
     )
     epoch = context.ownership.leader_epoch(remote.part)
     owner = WriterIdentity(epoch=epoch, incarnation=None if run is None else run.incarnation)
-    raw = encode_manifest(manifest)
+    raw, metadata = encode_manifest(manifest), build_object_metadata(row, owner)
     context.ownership.require_can_commit(remote.part, epoch)
-    store = context.bucket.store
-    store.put(
-        remote.manifest_key, raw, crc32c=crc32c(raw), metadata=build_object_metadata(row, owner), if_none_match=True
-    )
+    context.bucket.store.put(remote.manifest_key, raw, crc32c=crc32c(raw), metadata=metadata, if_none_match=True)
     context.catalog.mark_copy_finished(replace(row, manifest_bytes=len(raw)))

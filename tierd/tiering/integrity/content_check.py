@@ -8,7 +8,7 @@ from functools import partial
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import NotFound, ObjectArchived
-from tierd.remote.object_keys import ObjectKind, SegmentName
+from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.etag_check import DATA_KINDS, RecordedObject, find_difference, record_etag
@@ -35,8 +35,7 @@ class ContentChecker:
 
     def add_range(self, part: PartitionId, start: int, stop: int) -> int:
         """Suspect every segment that overlaps [start, stop), and return their number."""
-        rows = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
-        found = [row.remote for row in rows if row.remote.base < stop and row.remote.next_base > start]
+        found = self._context.catalog.in_range(part, start, stop)
         for remote in found:
             self.add(part, remote.log_key)
             self._verified_ms.pop(remote.segment_id, None)
@@ -50,7 +49,7 @@ class ContentChecker:
         """Read the partition's suspected segments, and its known corrupt ones again. Raises RemoteUnavailable."""
         context, now_ms = self._context, self._context.clock.monotonic_ms()
         stems = self._stems.get(part, set())
-        missing = {loss.segment_id for loss in context.losses.of(part)}
+        missing = context.losses.ids(part)
         if not stems and not missing:
             return
         for row in context.catalog.segments(part, CopyState.COPY_FINISHED):
@@ -111,11 +110,10 @@ def find_corruption(bucket: Bucket, row: CatalogSegment) -> str | None:
     Data that appears corrupt is read twice, to rule out a transfer error.
     """
     remote = row.remote
-    name = SegmentName(remote.topic, remote.part.topic_id, remote.part.partition, remote.base, remote.segment_id)
     try:
         objects = {kind: bucket.store.head(remote.stem + kind) for kind in ObjectKind}
     except NotFound as error:
         return str(error)
-    seen = SegmentToVerify(name=name, stem=remote.stem, row=row, objects=objects, entry=to_head_entry(row))
-    findings = check_segment(bucket, seen, deep=True, crc_expected=False)
+    segment = SegmentToVerify(name=remote.name, stem=remote.stem, row=row, objects=objects, entry=to_head_entry(row))
+    findings = check_segment(bucket, segment, deep=True, crc_expected=False)
     return next((finding.reason for finding in findings if finding.verdict is Verdict.FAILURE), None)

@@ -88,23 +88,21 @@ class GapManager:
         Raises RemoteUnavailable, unless offsets were dropped: during such an outage the catalog's records are returned.
         """
         rows: list[GapRow] = []
-        live, dropped_of = self._live(), self._context.catalog.dropped.of
+        live, dropped_of = self._live_partitions(), self._context.catalog.dropped.of
         has_dropped = any(dropped_of(row.part) for row in live)
         unreachable = False
         for row in live:
             accepted: tuple[Gap, ...] = ()
             try:
-                accepted = () if unreachable else await self._accepted(row)
+                accepted = () if unreachable else await self._read_accepted(row)
             except RemoteUnavailable:
                 if not has_dropped:
                     raise
                 unreachable = True
             accepted = merge_gaps(accepted or self._publisher.known_gaps(row.part), dropped_of(row.part))
             rows += [accepted_row(row.topic, row.part.partition, gap) for gap in accepted]
-            rows += [
-                open_row(row.topic, row.part.partition, lost)
-                for lost in subtract_accepted(self._missing(row), accepted)
-            ]
+            unaccepted = subtract_accepted(self._missing(row), accepted)
+            rows += [open_row(row.topic, row.part.partition, lost) for lost in unaccepted]
         return tuple(rows)
 
     async def accept(
@@ -114,22 +112,19 @@ class GapManager:
 
         Raise UsageError if the range is not lost or can be uploaded again. Raises RemoteUnavailable.
         """
-        row = self._find(topic, partition)
+        row = self._find_partition(topic, partition)
         name = f"{topic}-{partition}"
         found = select_ranges(self._missing(row) + self._inside_segments(row, start, stop), start, stop, name)
-        repairable = next((lost for lost in found if self._comes_back(row.part, lost)), None)
-        if repairable is not None:
-            raise UsageError(
-                f"{name}: offsets {repairable.start} to {repairable.stop - 1} will be uploaded again from local disk"
-            )
+        if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
+            raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
         now_ms = self._context.clock.now_ms()
         gaps = tuple(Gap(start=lost.start, stop=lost.stop, reason=why, who=who, accepted_ms=now_ms) for lost in found)
         if not dry:
-            await self._keep(row, gaps)
+            await self._write_gaps(row, gaps)
         return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in gaps)
 
-    async def _keep(self, row: CatalogPartition, gaps: Sequence[Gap]) -> None:
-        """Write the gaps to the head. `apply_accepted` follows, after a crash with the next run's first head write."""
+    async def _write_gaps(self, row: CatalogPartition, gaps: Sequence[Gap]) -> None:
+        """Write the gaps to the head. Every head write calls `apply_accepted`, so a crash in between loses nothing."""
         context = self._context
         if not await context.ownership.verify() or not await self._publisher.write_gaps(row.part, gaps):
             why = context.claim.detail or "the bucket is unreachable"
@@ -182,33 +177,30 @@ class GapManager:
                 return []
         return [MissingRange(start, stop, "no record has these offsets")] if covers(spans, start, stop) else []
 
-    def _comes_back(self, part: PartitionId, lost: MissingRange) -> bool:
+    def _is_repairable(self, part: PartitionId, lost: MissingRange) -> bool:
         repairs = self._scheduler.repairs(part) if part in self._context.views else ()
         return any((segment.base, segment.next_base) == (lost.start, lost.stop) for segment in repairs)
 
-    def _live(self) -> list[CatalogPartition]:
+    def _live_partitions(self) -> list[CatalogPartition]:
         deleted = {topic.topic_id for topic in self._context.catalog.topics() if topic.deleted_ms is not None}
         return [row for row in self._context.catalog.partitions() if row.part.topic_id not in deleted]
 
-    def _find(self, topic: str, partition: int) -> CatalogPartition:
-        found = [row for row in self._live() if (row.topic, row.part.partition) == (topic, partition)]
+    def _find_partition(self, topic: str, partition: int) -> CatalogPartition:
+        found = [row for row in self._live_partitions() if (row.topic, row.part.partition) == (topic, partition)]
         if len(found) > 1:
             found = [row for row in found if row.part in self._context.views]
         if not found:
             raise UsageError(f"{topic}-{partition}: no such partition in the bucket")
         return found[0]
 
-    async def _accepted(self, row: CatalogPartition) -> tuple[Gap, ...]:
+    async def _read_accepted(self, row: CatalogPartition) -> tuple[Gap, ...]:
         bucket = self._context.bucket
-
-        def read() -> tuple[Gap, ...]:
-            try:
-                head = read_head(bucket.store, bucket.keys, row.topic, row.part.topic_id, row.part.partition)
-            except CorruptFile:
-                return ()
-            return head.head.gaps if head is not None else ()
-
-        return await self._context.blocking(read)
+        place = row.topic, row.part.topic_id, row.part.partition
+        try:
+            stored = await self._context.blocking(lambda: read_head(bucket.store, bucket.keys, *place))
+        except CorruptFile:
+            return ()
+        return () if stored is None else stored.head.gaps
 
 
 def _is_in(loss: LostSegment, gaps: Iterable[Gap]) -> bool:

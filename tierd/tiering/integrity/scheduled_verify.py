@@ -5,6 +5,7 @@ Corrupt ranges are passed to the `IntegrityChecker`, which confirms them and has
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
@@ -12,8 +13,7 @@ from tierd.base.ids import PartitionId
 from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.config.verify_schedule import DayWindow, VerifySchedule, parse_window
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.verify import checkpoint as standing
-from tierd.tiering.verify.checkpoint import VerifyCheckpoint
+from tierd.tiering.verify.checkpoint import VerifyCheckpoint, load_checkpoint, save_checkpoint, starting_checkpoint
 from tierd.tiering.verify.findings import Verdict
 from tierd.tiering.verify.local_state import read_local_state
 from tierd.tiering.verify.request_budget import Budget
@@ -60,13 +60,10 @@ class ScheduledVerifier:
     def _verify(self, settings: VerifySchedule, window: DayWindow) -> VerifyReport:
         context = self._context
         fresh = VerifyCheckpoint(url=context.bucket.url, deep=settings.deep, percent=settings.sample_percent)
-        checkpoint = standing.starting_checkpoint(standing.load_checkpoint(self._file), fresh, anew=False)
+        checkpoint = starting_checkpoint(load_checkpoint(self._file), fresh, anew=False)
 
         def is_open() -> bool:
             return not context.stopping and window.left_ms(context.clock.now_ms()) > 0
-
-        def save(current: VerifyCheckpoint) -> None:
-            standing.save_checkpoint(self._disk, self._file, current)
 
         budget = Budget(settings.requests, settings.bytes, is_open)
         return Verifier(
@@ -75,7 +72,7 @@ class ScheduledVerifier:
             checkpoint,
             budget=budget,
             threads=_THREADS,
-            keep=save,
+            keep=partial(save_checkpoint, self._disk, self._file),
             report=lambda progress: None,
             local=read_local_state(context.catalog, is_owner=context.node is None),
         ).run()
@@ -88,13 +85,9 @@ class ScheduledVerifier:
             if found.verdict is Verdict.FAILURE
         ]
         for part, found in corrupt:
-            log.error(
-                "offsets %d to %d are corrupt in the bucket: %s",
-                found.start,
-                found.stop - 1,
-                "; ".join(found.reasons),
-                extra={"partition": self._context.views.name_of(part)},
-            )
+            reasons, fields = "; ".join(found.reasons), {"partition": self._context.views.name_of(part)}
+            message = "offsets %d to %d are corrupt in the bucket: %s"
+            log.error(message, found.start, found.stop - 1, reasons, extra=fields)
             self._suspect(part, found.start, found.stop)
         for problem in report.problems:
             log.error("unreadable metadata object in the bucket: %s", problem)
@@ -107,14 +100,12 @@ class ScheduledVerifier:
         context.catalog.put(_DONE_MS, str(context.clock.now_ms()))
         context.catalog.put(_FOUND, str(failures))
         spent = {"requests": checkpoint.requests, "bytes": checkpoint.bytes}
-        fields = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
-        log.info("scheduled verification completed", extra=fields)
+        summary = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
+        log.info("scheduled verification completed", extra=summary)
 
     def status_note(self) -> str | None:
         """Return a line for `tierd status` if the last complete run found problems."""
         found = self._context.catalog.get(_FOUND)
         if found in (None, "0"):
             return None
-        return (
-            f"scheduled verification found {found} corrupt ranges or metadata objects; run `tierd verify` for details"
-        )
+        return f"scheduled verification found {found} corrupt ranges or metadata objects; `tierd verify` lists them"

@@ -81,18 +81,15 @@ def _read_once(bucket: Bucket, last: RemoteSegment) -> LogSeed:
     snapshot, epochs = last.layout.producer_snapshot, last.layout.leader_epoch
     raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
     if len(raw) != epochs.stop - snapshot.start:
-        raise CorruptFile(
-            last.indexes_key, snapshot.start + len(raw), f"object is truncated; expected at least {epochs.stop} bytes"
-        )
+        reason = f"object is truncated; expected at least {epochs.stop} bytes"
+        raise CorruptFile(last.indexes_key, snapshot.start + len(raw), reason)
     found = LogSeed(snapshot=raw[: snapshot.length], leader_epochs=raw[epochs.start - snapshot.start :])
     if last.key_id is not None:
-        key = last.manifest_key
-        unseal = create_chunk_decoder(
-            parse_manifest(bucket.store.get(key), key), bucket.ring, key
-        ).transform.restore_index
+        manifest = parse_manifest(bucket.store.get(last.manifest_key), last.manifest_key)
+        decrypt = create_chunk_decoder(manifest, bucket.ring, last.manifest_key).transform.restore_index
         found = LogSeed(
-            snapshot=unseal(found.snapshot, last.indexes_key, snapshot.start),
-            leader_epochs=unseal(found.leader_epochs, last.indexes_key, epochs.start),
+            snapshot=decrypt(found.snapshot, last.indexes_key, snapshot.start),
+            leader_epochs=decrypt(found.leader_epochs, last.indexes_key, epochs.start),
         )
     parse_snapshot(found.snapshot, last.indexes_key)
     parse_epochs(found.leader_epochs, last.indexes_key)

@@ -86,11 +86,8 @@ class BackupWriter:
         keys = [self._bucket.keys.numbered(self._series, file.epoch, file.sequence) for file in obsolete]
         refused = [outcome for outcome in self._bucket.store.delete(keys) if outcome.refused is not None]
         if refused:
-            log.warning(
-                "the bucket refused to delete old backups: %s",
-                refused[0].refused,
-                extra={"of": self._series, "files": len(refused)},
-            )
+            fields = {"of": self._series, "files": len(refused)}
+            log.warning("the bucket refused to delete old backups: %s", refused[0].refused, extra=fields)
         self._known = [file for file in self._known or () if file not in obsolete]
 
 

@@ -1,7 +1,4 @@
-"""Writes catalog changes to the bucket's partition heads (batched, with compare-and-swap) and topic files.
-
-Computes the two head fields that let `verify` tell lost records from compacted ones.
-"""
+"""Writes catalog changes to the bucket's partition heads (batched, with compare-and-swap) and topic files."""
 
 import asyncio
 import logging
@@ -42,10 +39,9 @@ _UNKNOWN_REASON = "accepted; the reason was lost because the head was corrupt"
 class MetadataPublisher:
     """Writes dirty heads and topic files. One that fails stays dirty and is retried at the next tick."""
 
-    def __init__(self, context: TiererContext, set_aside: Quarantine, on_tombstone: Callable[[Uuid], None]) -> None:
-        """*set_aside* quarantines the content of a corrupt object before it is overwritten."""
+    def __init__(self, context: TiererContext, quarantine: Quarantine, on_tombstone: Callable[[Uuid], None]) -> None:
         self._context = context
-        self._set_aside = set_aside
+        self._quarantine = quarantine
         self._on_tombstone = on_tombstone
         self._writing = asyncio.Lock()
         """Serializes writes and deletes, so that a write in flight cannot re-create a deleted head."""
@@ -58,8 +54,7 @@ class MetadataPublisher:
         self.last_error: TierdError | OSError | None = None
         """The error of the most recent failed write. Any successful write clears BucketFull."""
         self.on_gaps: Callable[[PartitionId, Sequence[Gap]], None] = lambda part, gaps: None
-        """Receives the gaps of each written head, including those that an earlier run accepted just before it
-        crashed."""
+        """Receives the gaps of each written head, including those that an earlier run accepted before it crashed."""
 
     async def tick(self) -> None:
         await self.catch_up()
@@ -188,8 +183,20 @@ class MetadataPublisher:
 
     # --- in a thread -------------------------------------------------------------------------------------------------
     def _write_topic(self, topic: TopicState) -> None:
+        bucket = self._context.bucket
+        file = TopicFile(
+            topic=topic.topic,
+            topic_id=topic.topic_id,
+            partitions=topic.partitions,
+            config=topic.config,
+            created_ms=topic.created_ms,
+            deleted_ms=topic.deleted_ms,
+            epoch=self._context.ownership.leader_epoch(PartitionId(topic.topic_id, 0)),
+            adopted=topic.adopted,
+        )
+        on_corrupt = partial(self._quarantine_once, TopicPartition(topic.topic, 0), "topic.json")
         try:
-            self._put_topic(topic)
+            put_topic(bucket.store, bucket.keys, file, on_corrupt)
         except RequestRefused as error:
             if not self._is_obsolete(topic.topic_id, error):
                 raise
@@ -200,24 +207,6 @@ class MetadataPublisher:
         row = self._context.catalog.topic(topic_id)
         is_deleted = row is not None and row[0].deleted_ms is not None
         return is_deleted and isinstance(error, RequestRefused) and is_limit_error(error.key, error.code)
-
-    def _put_topic(self, topic: TopicState) -> None:
-        bucket = self._context.bucket
-        put_topic(
-            bucket.store,
-            bucket.keys,
-            TopicFile(
-                topic=topic.topic,
-                topic_id=topic.topic_id,
-                partitions=topic.partitions,
-                config=topic.config,
-                created_ms=topic.created_ms,
-                deleted_ms=topic.deleted_ms,
-                epoch=self._context.ownership.leader_epoch(PartitionId(topic.topic_id, 0)),
-                adopted=topic.adopted,
-            ),
-            partial(self._quarantine, TopicPartition(topic.topic, 0), "topic.json"),
-        )
 
     def _write_head(self, part: PartitionId) -> None:
         catalog, bucket = self._context.catalog, self._context.bucket
@@ -248,35 +237,31 @@ class MetadataPublisher:
 
     def _dropped_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
         """Return the dropped ranges, except for uploads that were committed after all. Raises RemoteUnavailable."""
-        context, gaps = self._context, self._context.catalog.dropped.of(part)
-        for row in context.catalog.segments(part, CopyState.COPY_STARTED) if gaps else ():
+        context, catalog = self._context, self._context.catalog
+        if not (gaps := catalog.dropped.of(part)):
+            return ()
+        for row in catalog.segments(part, CopyState.COPY_STARTED):
             if row.remote.next_base <= gaps[-1].stop:  # not in progress: uploads continue after the gap
-                resolve_interrupted_upload(
-                    context.bucket, context.catalog, context.clock, row, context.options.settle_ms
-                )
-        return subtract_committed(
-            gaps, [(segment.base, segment.next_base) for segment in context.catalog.views(part)] if gaps else ()
-        )
+                resolve_interrupted_upload(context.bucket, catalog, context.clock, row, context.options.settle_ms)
+        return subtract_committed(gaps, [(segment.base, segment.next_base) for segment in catalog.views(part)])
 
     def _on_corrupt_head(self, name: TopicPartition, part: PartitionId, raw: bytes, why: str) -> None:
         """The replacement head takes its log start offset and gaps from the catalog."""
         self._context.corrupt_heads[part] = why
-        self._quarantine(name, "head.json", raw, why)
+        self._quarantine_once(name, "head.json", raw, why)
 
-    def _quarantine(self, name: TopicPartition, file: str, raw: bytes, why: str) -> None:
+    def _quarantine_once(self, name: TopicPartition, file: str, raw: bytes, why: str) -> None:
         """Quarantine a corrupt object before it is overwritten, only once even if the write is retried."""
         if self._quarantined.get((name, file)) != raw:
-            kept = self._set_aside.keep(name, file, raw)
+            kept = self._quarantine.keep(name, file, raw)
             self._quarantined[name, file] = raw
             fields = {"of": str(name), "kept": kept}
             log.error("quarantined a corrupt metadata object and will rewrite it: %s", why, extra=fields)
 
     def known_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
         """Return the accepted gaps from the catalog, which does not record who accepted them or why."""
-        return tuple(
-            Gap(start=start, stop=stop, reason=_UNKNOWN_REASON)
-            for start, stop in self._context.catalog.gaps.spans(part)
-        )
+        spans = self._context.catalog.gaps.spans(part)
+        return tuple(Gap(start=start, stop=stop, reason=_UNKNOWN_REASON) for start, stop in spans)
 
     def _build_head(self, part: PartitionId, topic: str, old: Head | None, dropped: Sequence[Gap]) -> Head:
         """Build the head from the catalog. Existing gaps and a higher log start offset in the bucket are preserved."""
@@ -317,7 +302,7 @@ def merge_gaps(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:
 def compute_lost(
     old: Head | None, view: PartitionView | None, log_start: int, rows: Iterable[CatalogSegment] = ()
 ) -> tuple[Span, ...]:
-    """The next value of `Head.lost`, for a head that lists *rows*. Blocking.
+    """Return the next `Head.lost`, which lets `verify` tell lost records from compacted ones. Blocking.
 
     A loss stays on record until the log start offset passes it.
     """

@@ -57,7 +57,7 @@ class TiererOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunIdentity:
-    """Identifies this run in its claim (remote/LAYOUT.md, "One writer")."""
+    """Identifies this run in its claim (remote/LAYOUT.md, "Claims and fencing")."""
 
     holder: ClaimHolder
     host: str

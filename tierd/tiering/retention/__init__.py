@@ -1,2 +1,1 @@
-"""Retention: evicts uploaded segments from local disk, advances the log start offset and deletes expired segments from
-the bucket."""
+"""Retention: evicts uploaded segments from disk, advances the log start offset and deletes expired remote segments."""

@@ -1,10 +1,7 @@
 """Deletes segments that were never uploaded when a disk is nearly full. Enabled only by `tierd.disk.drop.bytes`.
 
 Uploaded segments are evicted first, even if the bucket is unreachable. Before any other segment is deleted, one catalog
-transaction records its offsets as a gap and moves the upload position past them. After a crash at that point, the next
-run deletes the files.
-
-Tracks files that await deletion.
+transaction records it as a gap and advances the remote end offset. After a crash, the next run deletes the files.
 """
 
 import logging
@@ -27,6 +24,8 @@ log = logging.getLogger(__name__)
 DROP_SETTING = "tierd.disk.drop.bytes"
 _HEADROOM_DIVISOR = 8
 """Free one eighth more than the limit, which is the same hysteresis as for the disk reserve."""
+_GRACE_MS = 5_000
+"""The broker deletes files slightly after they are due."""
 
 
 def select_oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_bytes: int) -> dict[PartitionId, int]:
@@ -104,11 +103,8 @@ class EmergencyDropper:
         except OSError as error:
             log.warning("cannot determine free disk space: %s", error, extra={"directory": str(directory)})
             return 0
-        return (
-            self.limit_bytes + self.limit_bytes // _HEADROOM_DIVISOR - free_bytes
-            if free_bytes < self.limit_bytes
-            else 0
-        )
+        target_bytes = self.limit_bytes + self.limit_bytes // _HEADROOM_DIVISOR
+        return target_bytes - free_bytes if free_bytes < self.limit_bytes else 0
 
     def _tiered(self, directory: Path) -> list[PartitionView]:
         views = self._context.views.values()
@@ -141,9 +137,7 @@ class EmergencyDropper:
         except TierdError as error:
             log.warning("cannot delete local segments of %s: %s", view.name, error)  # the next tick tries again
             return
-        log.info(
-            "deleted local segments to free space", extra={"partition": str(view.name), "local_start": local_start}
-        )
+        log.info("deleted local segments for space", extra={"partition": str(view.name), "local_start": local_start})
 
 
 def describe_all_dropped(context: TiererContext) -> list[str]:
@@ -160,10 +154,6 @@ def describe_dropped(context: TiererContext, part: PartitionId) -> str | None:
     return f"offsets {spans} were dropped before upload because of {DROP_SETTING}" if gaps else None
 
 
-_GRACE_MS = 5_000
-"""The broker deletes files slightly after they are due."""
-
-
 class PendingFileDeletes:
     """The bytes in each data directory that belong to deleted segments and wait for `file.delete.delay.ms`."""
 
@@ -178,9 +168,8 @@ class PendingFileDeletes:
         if after is None:
             self._add(before, sum(segment.size_bytes for segment in before.closed) + before.active_bytes)
         elif after.local_start > before.local_start and after.directory == before.directory:
-            self._add(
-                before, sum(segment.size_bytes for segment in before.closed if segment.next_base <= after.local_start)
-            )
+            evicted = (segment for segment in before.closed if segment.next_base <= after.local_start)
+            self._add(before, sum(segment.size_bytes for segment in evicted))
 
     def _add(self, view: PartitionView, size_bytes: int) -> None:
         due_ms = self._clock.monotonic_ms() + view.settings.file_delete_delay_ms + _GRACE_MS

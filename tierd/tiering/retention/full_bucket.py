@@ -1,6 +1,6 @@
 """Lets retention free space in a bucket that rejects all writes because it is full.
 
-Normally a partition's head records the new log start before any segment is deleted, and a start claims the bucket
+Normally a partition's head records the new log start before any segment is deleted, and startup claims the bucket
 before it deletes anything. Both need a write. While the bucket is full, segments are deleted without them if
 
 - the log start on disk has passed the segment and `tierd.delete.delay.ms` has elapsed,

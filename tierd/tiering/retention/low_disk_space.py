@@ -1,10 +1,7 @@
-"""Low disk space detection.
-
-When free space in a data directory falls below `tierd.disk.evict.bytes`, uploaded segments are evicted without waiting
-for local retention.
-"""
+"""Detects data directories below `tierd.disk.evict.bytes`, from which uploaded segments are evicted early."""
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +20,7 @@ _POLL_MS = 1000
 class _Measurement:
     measured_ms: int
     free_bytes: int
-    scarce: bool
+    is_low: bool
 
 
 class DiskSpaceMonitor:
@@ -41,8 +38,8 @@ class DiskSpaceMonitor:
             return False
         last, now_ms = self._measurements.get(directory), self._clock.monotonic_ms()
         if last is not None and now_ms < last.measured_ms + _POLL_MS:
-            return last.scarce
-        was_low = last is not None and last.scarce
+            return last.is_low
+        was_low = last is not None and last.is_low
         try:
             free_bytes = self._free_bytes(directory)
         except OSError as error:
@@ -59,9 +56,9 @@ class DiskSpaceMonitor:
         """Return a status line if *directory* is low on space. *backlog* has its segments that await upload."""
         if not self.is_low(directory):
             return None
-        by_name: dict[str, int] = {}
+        by_name: Counter[str] = Counter()
         for name, segment in backlog:
-            by_name[name] = by_name.get(name, 0) + segment.size_bytes
+            by_name[name] += segment.size_bytes
         free_space = f"{_mib(self._measurements[directory].free_bytes)} free, below tierd.disk.evict.bytes"
         text = f"{directory}: {free_space}; evicting uploaded segments early"
         if not by_name:

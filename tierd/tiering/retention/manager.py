@@ -23,8 +23,13 @@ from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.core.tiering_policy import local_start_target, log_start_target, truncated_segments_end
 from tierd.tiering.integrity.checker import IntegrityChecker
 from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.retention import preview as ahead
-from tierd.tiering.retention.preview import MAX_TOTAL_ROWS, RetentionPreview
+from tierd.tiering.retention.preview import (
+    MAX_TOTAL_ROWS,
+    RetentionPreview,
+    intact_copies,
+    preview_partition,
+    preview_released,
+)
 from tierd.tiering.retention.remote_deleter import RemoteDeleter
 
 log = logging.getLogger(__name__)
@@ -72,9 +77,8 @@ class RetentionManager:
             await asyncio.sleep(0)  # most partitions never await, and there may be thousands
 
     async def _may_delete(self) -> bool:
-        trouble = self.blocking_reason()
-        if trouble is not None:
-            log.info("evictions and deletes are suspended: %s", trouble)
+        if (reason := self.blocking_reason()) is not None:
+            log.info("evictions and deletes are suspended: %s", reason)
             return False
         return await self._context.ownership.verify()
 
@@ -134,7 +138,7 @@ class RetentionManager:
         await require_ranged_reads(self._context)
         rows = self._context.catalog.committed(part, start, stop)
         await self._integrity.check_segments(view, rows)
-        lost = {loss.segment_id for loss in self._context.losses.of(part)}
+        lost = self._context.losses.ids(part)
         ranges = [(row.remote.base, row.remote.next_base) for row in rows if row.remote.segment_id not in lost]
         return covers(ranges, start, stop)
 
@@ -149,11 +153,11 @@ class RetentionManager:
         rows = context.catalog.segments(part, CopyState.COPY_FINISHED)
         found = await self._integrity.find_faults(part, rows)
         target = self._local_target(view, everything=True, lost=found.keys())
+        evictable = [segment for segment in view.closed if segment.next_base <= target]
         broken = next((row.remote for row in rows if row.remote.segment_id in found and row.released_ms is None), None)
-        fault = (
-            None if broken is None else f"offsets {broken.base} to {broken.next_base - 1}: {found[broken.segment_id]}"
-        )
-        return [segment for segment in view.closed if segment.next_base <= target], fault
+        if broken is None:
+            return evictable, None
+        return evictable, f"offsets {broken.base} to {broken.next_base - 1}: {found[broken.segment_id]}"
 
     async def move_log_start(self, view: PartitionView) -> None:
         """Advance the log start past the segments that total retention releases."""
@@ -161,9 +165,8 @@ class RetentionManager:
         if settings.retention_ms is None and settings.retention_bytes is None:
             return
         remote_bytes = 0 if settings.retention_bytes is None else catalog.bytes_above(view.id, view.log_start)
-        if not may_have_expired_segments(
-            view, catalog.oldest_above(view.id, view.log_start), remote_bytes, now_ms=now_ms
-        ):
+        oldest = catalog.oldest_above(view.id, view.log_start)
+        if not may_have_expired_segments(view, oldest, remote_bytes, now_ms=now_ms):
             return  # the common case, which avoids reading all rows
         target = log_start_target(view, catalog.views(view.id), now_ms=now_ms)
         if target > view.log_start:
@@ -182,14 +185,10 @@ class RetentionManager:
 
     def _local_target(self, view: PartitionView, *, everything: bool, lost: Collection[Uuid] | None = None) -> int:
         """Return the offset below which local segments may be evicted. *lost* overrides the recorded losses."""
-        copies = self._intact_copies(view) if lost is None else ahead.intact_copies(self._context.catalog, view, lost)
-        return local_start_target(
-            view,
-            [(copy.base, copy.next_base) for copy in copies],
-            now_ms=self._context.clock.now_ms(),
-            everything=everything,
-            given_up=self._truncated_end(view, copies),
-        )
+        copies = self._intact_copies(view) if lost is None else intact_copies(self._context.catalog, view, lost)
+        ranges = [(copy.base, copy.next_base) for copy in copies]
+        now_ms, truncated_end = self._context.clock.now_ms(), self._truncated_end(view, copies)
+        return local_start_target(view, ranges, now_ms=now_ms, everything=everything, given_up=truncated_end)
 
     def evictable_unchecked(self, view: PartitionView) -> list[SegmentView]:
         """Return the segments that have an intact remote copy according to the catalog, without asking the bucket."""
@@ -197,20 +196,15 @@ class RetentionManager:
         return [segment for segment in view.closed if segment.next_base <= target]
 
     def _intact_copies(self, view: PartitionView) -> list[SegmentView]:
-        return ahead.intact_copies(
-            self._context.catalog, view, {loss.segment_id for loss in self._context.losses.of(view.id)}
-        )
+        return intact_copies(self._context.catalog, view, self._context.losses.ids(view.id))
 
     def _truncated_end(self, view: PartitionView, copies: Sequence[SegmentView]) -> int:
         """Return the end of the local segments that lost records after upload. They are evicted regardless of age.
 
         Sizes are compared only once the log is reconciled, because a diverged log must be quarantined instead.
         """
-        return (
-            truncated_segments_end(view, copies)
-            if self._context.ownership.is_log_reconciled(view)
-            else view.local_start
-        )
+        is_reconciled = self._context.ownership.is_log_reconciled(view)
+        return truncated_segments_end(view, copies) if is_reconciled else view.local_start
 
     def detect_local_truncation(self, view: PartitionView) -> bool:
         """Return True, at most once per run, if local segments have lost records. The caller then calls `apply_now`."""
@@ -237,7 +231,7 @@ class RetentionManager:
                 continue
             view = views.get(row.part)
             if view is None or not view.settings.remote_storage_enable:
-                preview = ahead.preview_released(catalog, row, deleted=view is None)
+                preview = preview_released(catalog, row, deleted=view is None)
             else:
                 preview = self._preview_partition(view, within_ms)
             rows += len(preview.rows)
@@ -247,11 +241,9 @@ class RetentionManager:
         return tuple(found)
 
     def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
-        copies, now_ms = self._intact_copies(view), self._context.clock.now_ms()
+        catalog, copies, now_ms = self._context.catalog, self._intact_copies(view), self._context.clock.now_ms()
         truncated_end = self._truncated_end(view, copies)
-        return ahead.preview_partition(
-            self._context.catalog, view, copies, now_ms=now_ms, within_ms=within_ms, given_up=truncated_end
-        )
+        return preview_partition(catalog, view, copies, now_ms=now_ms, within_ms=within_ms, given_up=truncated_end)
 
     async def _verified_evictable(self, view: PartitionView, *, everything: bool) -> list[SegmentView]:
         """Return the segments that the policy evicts and whose remote copies a new listing shows to be intact."""
@@ -273,8 +265,6 @@ class RetentionManager:
         local_start = await self._context.local.evict(view.id, confirmed[-1].next_base)
         evicted = [segment for segment in confirmed if segment.next_base <= local_start]
         size = sum(segment.size_bytes for segment in evicted)
-        log.info(
-            "local segments evicted",
-            extra={"partition": str(view.name), "local_start": local_start, "segments": len(evicted), "bytes": size},
-        )
+        fields = {"partition": str(view.name), "local_start": local_start, "segments": len(evicted), "bytes": size}
+        log.info("local segments evicted", extra=fields)
         return Evicted(len(evicted), size)

@@ -1,8 +1,6 @@
 """The retention preview of `tierd retention --dry-run`: which segments will be deleted from which tier, when and why.
 
 It uses the same functions as real retention, changes nothing, and works with or without a running daemon.
-
-Builds retention previews from the catalog, with or without a running daemon.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -30,6 +28,7 @@ FAILED_COPY = "failed copy"
 MAX_PARTITION_ROWS = 1_000
 """Limits the listed rows only. The totals include all rows."""
 MAX_TOTAL_ROWS = 20_000
+_END_OF_TIME_MS = 2**62
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,19 +126,17 @@ def build_preview(
     rows = [*(_local_row(deletion) for deletion in evicted), *_remote_rows(view.log_start, expiring, remote, delay_ms)]
     next_log_start = expiring[-1].segment.next_base if expiring else view.log_start
     future = _future_timestamps([*view.closed, *(row.remote.view for row in remote)], now_ms)
-    return _with_rows(
-        rows,
-        RetentionPreview(
-            part=view.id,
-            topic=view.name.topic,
-            log_start=view.log_start,
-            log_start_then=next_log_start,
-            log_bytes=sum(deletion.segment.size_bytes for deletion in expiring),
-            staying=staying,
-            future_segments=len(future),
-            future_ms=max(future.values(), default=None),
-        ),
+    preview = RetentionPreview(
+        part=view.id,
+        topic=view.name.topic,
+        log_start=view.log_start,
+        log_start_then=next_log_start,
+        log_bytes=sum(deletion.segment.size_bytes for deletion in expiring),
+        staying=staying,
+        future_segments=len(future),
+        future_ms=max(future.values(), default=None),
     )
+    return _with_rows(rows, preview)
 
 
 def _future_timestamps(segments: Iterable[SegmentView], now_ms: int) -> dict[int, int]:
@@ -154,13 +151,6 @@ def preview_untiered(
     """Preview a partition that is not tiered, so that local retention settings do not apply."""
     local, _ = plan_local_retention(view, (), now_ms=now_ms, until_ms=now_ms + within_ms, leaving=expiring)
     return build_preview(view, expiring, (local, None), (), delay_ms=0, now_ms=now_ms)
-
-
-def build_released_preview(
-    part: PartitionId, topic: str, remote: Iterable[CatalogSegment], *, delay_ms: int, deleted: bool
-) -> RetentionPreview:
-    rows = list(_remote_rows(0, (), remote, delay_ms, released=DELETED_TOPIC if deleted else RetentionRule.LOG_START))
-    return _with_rows(rows, RetentionPreview(part=part, topic=topic, log_start=None, log_start_then=None, log_bytes=0))
 
 
 def _with_rows(rows: Sequence[PreviewRow], preview: RetentionPreview) -> RetentionPreview:
@@ -223,9 +213,6 @@ def _remote_row(row: CatalogSegment, rule: str, at_ms: int | None) -> PreviewRow
     )
 
 
-_END_OF_TIME_MS = 2**62
-
-
 def intact_copies(catalog: Catalog, view: PartitionView, lost: Collection[Uuid]) -> list[SegmentView]:
     """Return the committed copies of the local closed segments, except the *lost* ones."""
     if not view.closed:
@@ -249,23 +236,18 @@ def preview_partition(
     rows = catalog.segments(view.id) if limited else _pending_deletion(catalog, view.id)
     committed = [row.remote.view for row in rows if row.state is CopyState.COPY_FINISHED]
     expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=until_ms)
-    local = plan_local_retention(
-        view,
-        [(segment.base, segment.next_base) for segment in copied],
-        now_ms=now_ms,
-        until_ms=until_ms,
-        given_up=given_up,
-        leaving=expiring,
-    )
-    return build_preview(
-        view, expiring, local, rows, delay_ms=delete_delay_ms(catalog.partition(view.id)), now_ms=now_ms
-    )
+    ranges = [(segment.base, segment.next_base) for segment in copied]
+    local = plan_local_retention(view, ranges, now_ms=now_ms, until_ms=until_ms, given_up=given_up, leaving=expiring)
+    delay_ms = delete_delay_ms(catalog.partition(view.id))
+    return build_preview(view, expiring, local, rows, delay_ms=delay_ms, now_ms=now_ms)
 
 
 def preview_released(catalog: Catalog, row: CatalogPartition, *, deleted: bool) -> RetentionPreview:
     """Preview a partition whose topic is *deleted* or no longer tiered: only its released segments are pending."""
-    rows = _pending_deletion(catalog, row.part)
-    return build_released_preview(row.part, row.topic, rows, delay_ms=delete_delay_ms(row), deleted=deleted)
+    rule = DELETED_TOPIC if deleted else RetentionRule.LOG_START
+    rows = list(_remote_rows(0, (), _pending_deletion(catalog, row.part), delete_delay_ms(row), released=rule))
+    preview = RetentionPreview(part=row.part, topic=row.topic, log_start=None, log_start_then=None, log_bytes=0)
+    return _with_rows(rows, preview)
 
 
 def delete_delay_ms(row: CatalogPartition | None) -> int:

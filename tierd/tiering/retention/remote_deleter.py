@@ -1,10 +1,7 @@
 """Deletes released segments from the bucket once `tierd.delete.delay.ms` has elapsed (remote/LAYOUT.md, "Deleting").
 
-A segment is released when the log start offset passes it or its topic is deleted. The steps can be resumed after a
-crash at any point: record DELETE_STARTED, delete the manifest in a separate request, delete the other objects, and
-remove the row.
-
-Deletes the objects of segments.
+A segment is released when the log start offset passes it or its topic is deleted. The steps survive a crash at any
+point: record DELETE_STARTED, delete the manifest in a separate request, delete the other objects, remove the row.
 """
 
 import logging
@@ -29,6 +26,8 @@ from tierd.tiering.retention import preview
 log = logging.getLogger(__name__)
 
 _MAX_OFFSET = 2**62
+BATCH = 300
+"""Segments per batch. With three objects each, a request stays below the S3 limit of 1,000 keys."""
 
 
 class RemoteDeleter:
@@ -57,9 +56,8 @@ class RemoteDeleter:
         for part, group in groupby(started, key=lambda row: row.remote.part):  # in the order of partitions
             steps.append((part, partial(self._delete, part, list(group), now_ms)))
         if await self._run(steps):
-            await self._run(
-                [(row.part, partial(self._publisher.delete_partition, row)) for row in self._emptied_partitions()]
-            )
+            emptied = self._emptied_partitions()
+            await self._run([(row.part, partial(self._publisher.delete_partition, row)) for row in emptied])
 
     async def _run(self, steps: Sequence[tuple[PartitionId, Callable[[], Awaitable[None]]]]) -> bool:
         """Run each partition's step and record the result. Returns False early if the bucket is unreachable."""
@@ -70,11 +68,8 @@ class RemoteDeleter:
             try:
                 await step()
             except TierdError as error:
-                log.warning(
-                    "remote delete failed and will be retried: %s",
-                    error,
-                    extra={"partition": self._context.views.name_of(part)},
-                )
+                name = self._context.views.name_of(part)
+                log.warning("remote delete failed and will be retried: %s", error, extra={"partition": name})
                 self._context.partition_failed(Operation.DELETE, error, part)
                 failed.add(part)
                 if not is_permanent(error):
@@ -129,10 +124,6 @@ class RemoteDeleter:
         ]
 
 
-BATCH = 300
-"""Segments per batch. With three objects each, a request stays below the S3 limit of 1,000 keys."""
-
-
 def delete_segments(
     bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, segments: Sequence[CatalogSegment], *, now_ms: int
 ) -> int:
@@ -171,19 +162,14 @@ def _delete_batch(
         catalog.mark_delete_started(*refused_rows, due_ms=now_ms + REFUSED_RETRY_MS)
     done = [row for row in batch if row not in refused_rows]
     catalog.mark_delete_finished(*done)
-    _record_refusal(refusals, batch, BatchRefusal.of(outcomes), len(refused_rows), now_ms)
-    return len(done)
-
-
-def _record_refusal(
-    refusals: RefusedDeletes, batch: Sequence[CatalogSegment], refusal: BatchRefusal | None, segments: int, now_ms: int
-) -> None:
+    refusal = BatchRefusal.of(outcomes)
     if refusal is not None:  # log once per batch
-        fields = {"segments": segments, "key": refusal.key, "reason": refusal.why, "locked_until_ms": refusal.until_ms}
-        log.error("the bucket refused a delete; retrying in one day", extra=fields)
+        fields = {"key": refusal.key, "reason": refusal.why, "locked_until_ms": refusal.until_ms}
+        log.error("the bucket refused a delete; retrying in one day", extra={"segments": len(refused_rows), **fields})
+    is_refused = refusal is not None and any(refusal.key in _keys(row) for row in batch)
     for part in {row.remote.part for row in batch}:
-        batch_refusal = refusal if refusal is not None and any(refusal.key in _keys(row) for row in batch) else None
-        refusals.record_batch(part, batch_refusal, now_ms + REFUSED_RETRY_MS)
+        refusals.record_batch(part, refusal if is_refused else None, now_ms + REFUSED_RETRY_MS)
+    return len(done)
 
 
 def _keys(row: CatalogSegment) -> set[str]:

@@ -1,9 +1,7 @@
-"""Reconciles the catalog with the bucket at startup, before the claim is written (remote/LAYOUT.md, "One writer").
+"""Reconciles the catalog with the bucket at startup, before the claim is written.
 
 The steps are: check the archive id, read the claims, list every partition's folder, and resolve interrupted uploads.
 Everything here blocks; `ClaimAcquirer` runs it in a thread and handles an unreachable bucket.
-
-Recovers the topic list from the bucket.
 """
 
 import heapq
@@ -12,22 +10,22 @@ import os
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import WrongBucket
-from tierd.remote.metadata import claims as owner
 from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
-from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_claimed_epochs, read_claim
 from tierd.remote.metadata.heads import Head, list_heads, read_head
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import HeadKey, TopicFileKey
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, Catalog
-from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
+from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
 from tierd.tiering.catalog.lost_segments import LostSegments
 from tierd.tiering.catalog.overlap_resolution import RunStart
 from tierd.tiering.catalog.partition_loader import NOTHING_NEW, FaultySegment, LoadedPartition, PartitionLoader
@@ -54,15 +52,12 @@ class ArchiveMissing(WrongBucket):
     """The bucket holds no archive although it should, for example because a file system is not mounted yet."""
 
 
-@dataclass(slots=True)
 class ResponseTimer:
     """Measures the time since the bucket last responded. Threads reset it and the event loop reads it."""
 
-    clock: Clock
-    responded_ms: int = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.responded_ms = self.clock.monotonic_ms()
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
+        self.reset()
 
     def reset(self) -> None:
         self.responded_ms = self.clock.monotonic_ms()
@@ -79,8 +74,7 @@ class Reconciliation:
     diverged: tuple[PartitionId, ...] = ()
     """Partitions whose local log diverges from the bucket. A takeover discards the local records."""
     newer_topics: tuple[TopicState, ...] = ()
-    """Topics whose settings are newer in the bucket than in the registry, which is new or was restored from a
-    backup."""
+    """Topics whose settings are newer in the bucket than in the registry, which is new or restored from a backup."""
     faulty: tuple[FaultySegment, ...] = ()
     corrupt_heads: Mapping[PartitionId, str] = field(default_factory=dict)
     """The parse error of each corrupt head. These partitions were loaded from their manifests alone."""
@@ -161,7 +155,7 @@ class BucketReconciler:
             log.warning("quarantining local records that diverge from the bucket", extra={"partition": name})
         return tuple(found)
 
-    # --- archive and claims-------------------------------------------------------------------------------------------
+    # --- archive and claims ------------------------------------------------------------------------------------------
     def _load_archive_id(self, found: Archive | None, request: OpenRequest) -> None:
         """For a new catalog: adopt the bucket's archive id, or create one."""
         offered = self.catalog.get(_OFFERED)
@@ -176,17 +170,16 @@ class BucketReconciler:
         """Save the id before writing it, so that the archive is still recognized as ours after a crash in between."""
         offer = Uuid(os.urandom(16)) if offered is None else Uuid.parse(offered)
         self.catalog.put(_OFFERED, str(offer))
-        return create_archive(
-            self.bucket.store, self.bucket.keys, Archive(archive_id=offer, created_ms=self.clock.now_ms())
-        )
+        archive = Archive(archive_id=offer, created_ms=self.clock.now_ms())
+        return create_archive(self.bucket.store, self.bucket.keys, archive)
 
     def _read_claims(self) -> list[OwnerClaim]:
-        epochs = owner.list_claimed_epochs(self.bucket.store, self.bucket.keys)
+        epochs = list_claimed_epochs(self.bucket.store, self.bucket.keys)
         self.timer.reset()
-        claims = self._map_parallel(lambda epoch: owner.read_claim(self.bucket.store, self.bucket.keys, epoch), epochs)
+        claims = self._map_parallel(lambda epoch: read_claim(self.bucket.store, self.bucket.keys, epoch), epochs)
         return [claim for claim in claims if claim is not None]
 
-    # --- topics and segments-----------------------------------------------------------------------------------------
+    # --- topics and segments -----------------------------------------------------------------------------------------
     def _load_partitions(self, request: OpenRequest, claims: list[OwnerClaim]) -> list[LoadedPartition]:
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
         if self._is_last_writer(claims, request):
@@ -204,7 +197,7 @@ class BucketReconciler:
         held, newest = self.catalog.get(HELD_EPOCH), claims[-1] if claims else None
         if held is None or newest is None or newest.epoch != int(held):
             return False
-        if owner.is_foreign(newest, request.identity.holder):
+        if is_foreign(newest, request.identity.holder):
             return False
         heads = self.bucket.store.list(self.bucket.keys.partitions_folder)
         latest = heapq.nlargest(_LATEST_HEADS, heads, key=lambda info: info.modified_ms)
@@ -259,8 +252,7 @@ class BucketReconciler:
             return None
 
     def _is_newer(self, remote: TopicState, epoch: int, local: TopicState, registry_epoch: int | None) -> bool:
-        """Return whether *remote* differs and is from a later run than the registry's, or no local change is
-        pending."""
+        """Return whether *remote* differs, and is either from a later run or has no local change pending."""
         known = self.catalog.topic(local.topic_id)
         readopted = registry_epoch is None and (local.adopted, remote.adopted) == (True, False)  # registry was lost
         same = remote.config == local.config and not readopted
@@ -272,8 +264,7 @@ class BucketReconciler:
         return registry_epoch is None or epoch > registry_epoch or not dirty
 
     def _load_new_segments(self, claims: list[OwnerClaim], tiered: Mapping[PartitionId, str]) -> list[LoadedPartition]:
-        """Load incrementally. This catalog was the last writer, so each partition is listed from its last segment
-        on."""
+        """Load incrementally: this catalog was the last writer, so list each partition from its last segment on."""
         parts = {**tiered, **{row.part: row.topic for row in self.catalog.partitions()}}
         lost = LostSegments(self.catalog)
         interrupted = {row.remote.part for row in self.catalog.in_state(CopyState.COPY_STARTED)}
@@ -304,17 +295,12 @@ class BucketReconciler:
         by_part: dict[PartitionId, list[ListedSegment]] = {part: [] for part in heads}
         for found in (item for folder in folders for item in folder):
             by_part.setdefault(found.part, []).append(found)
-        return self._map_parallel(
-            lambda item: self._loader.load(
-                item[0],
-                item[1],
-                heads.get(item[0]),
-                _run_starts(claims, item[0]),
-                rotten=item[0] in self._corrupt_heads,
-            ),
-            by_part.items(),
-            lambda done: self.on_progress(done, len(by_part)),
-        )
+
+        def load(part: PartitionId) -> LoadedPartition:
+            runs, is_corrupt = _run_starts(claims, part), part in self._corrupt_heads
+            return self._loader.load(part, by_part[part], heads.get(part), runs, rotten=is_corrupt)
+
+        return self._map_parallel(load, by_part, lambda done: self.on_progress(done, len(by_part)))
 
     def _read_head(self, key: HeadKey) -> tuple[PartitionId, Head | None]:
         """Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data."""
@@ -334,27 +320,21 @@ class BucketReconciler:
         return PartitionLoader(self.bucket, self.catalog, self._server_ms)
 
     def _server_ms(self) -> int:
-        server_ms = self.bucket.store.now_ms()
-        return self.clock.now_ms() if server_ms is None else server_ms
+        return server_time_ms(self.bucket.store, self.clock)
 
     def _resolve_interrupted(self, superseded: Collection[Uuid]) -> None:
         """Resolve the uploads that a crash interrupted, except those known to be committed but *superseded*."""
         started = self.catalog.in_state(CopyState.COPY_STARTED)
         unresolved = [row for row in started if row.remote.segment_id not in superseded]
-        self._map_parallel(
-            lambda row: resolve_interrupted_upload(self.bucket, self.catalog, self.clock, row, self.settle_ms),
-            unresolved,
-        )
+        resolve = partial(resolve_interrupted_upload, self.bucket, self.catalog, self.clock, settle_ms=self.settle_ms)
+        self._map_parallel(resolve, unresolved)
 
     def _map_parallel(
-        self,
-        work: Callable[[Item], Result],
-        items: Iterable[Item],
-        on_done: Callable[[int], None] = lambda done: None,
+        self, work: Callable[[Item], Result], items: Iterable[Item], on_done: Callable[[int], None] = lambda done: None
     ) -> list[Result]:
         """Run *work* on all items in a thread pool. Each result resets the timer and is counted to *on_done*."""
         results: list[Result] = []
-        with ThreadPoolExecutor(_THREADS, "survey") as pool:
+        with ThreadPoolExecutor(_THREADS, "reconcile") as pool:
             for result in pool.map(work, items):
                 self.timer.reset()
                 results.append(result)

@@ -1,6 +1,7 @@
 """Rebuilds the catalog from the bucket (`tierd rebuild`) while the daemon is stopped. Blocking."""
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -51,26 +52,21 @@ def rebuild_catalog(
 ) -> RebuildResult:
     """Create the catalog *new* from the bucket and the local-only state in *old*, which must not be in use.
 
-    Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, DiskFull, and StartRefused for a newer
-    format.
+    Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, DiskFull, StartRefused (newer format).
     """
-    catalog = Catalog.open(new)
-    try:
-        BucketReconciler(bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_part).load_all(
-            archive_id
-        )
+    with closing(Catalog.open(new)) as catalog:
+        reconciler = BucketReconciler(bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_part)
+        reconciler.load_all(archive_id)
         old_catalog, old_state = _open_old(old)
-        if old_catalog is None:
-            return _summarize(catalog, old_state, ())
-        try:
-            differences = tuple(_differences(old_catalog, catalog))
-            _clear_unchecked_etags(old_catalog, catalog)
-            _carry_over(old_catalog, catalog)
-        finally:
-            old_catalog.close()
-        return _summarize(catalog, old_state, differences)
-    finally:
-        catalog.close()
+        differences: tuple[Difference, ...] = ()
+        if old_catalog is not None:
+            with closing(old_catalog):
+                differences = tuple(_differences(old_catalog, catalog))
+                _clear_unchecked_etags(old_catalog, catalog)
+                _carry_over(old_catalog, catalog)
+        rows = catalog.in_state(CopyState.COPY_FINISHED)
+        size_bytes = sum(row.remote.size_bytes for row in rows)
+        return RebuildResult(len(catalog.partitions()), len(rows), size_bytes, old_state, differences)
 
 
 def _open_old(old: Path) -> tuple[Catalog | None, str]:
@@ -80,12 +76,6 @@ def _open_old(old: Path) -> tuple[Catalog | None, str]:
         return Catalog.open(old), "used"
     except DatabaseDamaged:
         return None, "damaged"
-
-
-def _summarize(catalog: Catalog, old: str, differences: tuple[Difference, ...]) -> RebuildResult:
-    rows = catalog.in_state(CopyState.COPY_FINISHED)
-    size_bytes = sum(row.remote.size_bytes for row in rows)
-    return RebuildResult(len(catalog.partitions()), len(rows), size_bytes, old, differences)
 
 
 def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:

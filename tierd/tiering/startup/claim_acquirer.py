@@ -63,7 +63,7 @@ class ClaimAcquirer:
 
     def __init__(
         self,
-        survey: BucketReconciler,
+        reconciler: BucketReconciler,
         request: OpenRequest,
         *,
         silence_ms: int,
@@ -79,7 +79,7 @@ class ClaimAcquirer:
         self._permanent_since_ms: int | None = None
         self._blocked = False
         """Whether to start with a pending claim now, because waiting longer is pointless."""
-        self._reconciler = survey
+        self._reconciler = reconciler
         self._request = request
         self._silence_ms = silence_ms
         self._retry_ms = retry_ms
@@ -105,7 +105,7 @@ class ClaimAcquirer:
                 run = new_run(catalog, self._request, (), waiting=partitions_with_unknown_end(catalog, self._request))
                 return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
             reconciliation = reconciling.result()
-            run = new_run(catalog, self._request, reconciliation.claims, outside=reconciliation.diverged)
+            run = new_run(catalog, self._request, reconciliation.claims, diverged=reconciliation.diverged)
             put_task = self._spawn(self._put(run, reconciliation))
             if not await self._wait_for(put_task):
                 put_task.cancel()
@@ -116,9 +116,7 @@ class ClaimAcquirer:
                 log.warning("another tierd claimed the same epoch; retrying", extra={"detail": str(conflict)})
                 continue
             return self._record_held(run, reconciliation)
-        raise StartRefused(
-            f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it; stop them"
-        )
+        raise StartRefused(f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it")
 
     async def _resume(self, claimed: Claim) -> ClaimResult:
         """Resume after the tierer process was restarted within one run, with the same epoch and first appends."""
@@ -197,9 +195,8 @@ class ClaimAcquirer:
 
         def put() -> None:
             if self._error is not None:  # the reconciliation may be outdated by now
-                later = claims.list_claimed_epochs(
-                    bucket.store, bucket.keys, after=None if newest is None else newest.epoch
-                )
+                after = None if newest is None else newest.epoch
+                later = claims.list_claimed_epochs(bucket.store, bucket.keys, after=after)
                 if others := [epoch for epoch in later if epoch != run.epoch]:
                     raise EpochTaken(others[-1], "claimed while this run was waiting")
             claims.put_claim(bucket.store, bucket.keys, claim)

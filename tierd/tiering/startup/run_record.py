@@ -9,8 +9,7 @@ from dataclasses import dataclass, replace
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_precedence import is_internal
-from tierd.remote.metadata import claims as owner
-from tierd.remote.metadata.claims import OwnerClaim, TopicStart
+from tierd.remote.metadata.claims import OwnerClaim, TopicStart, is_foreign, next_epoch
 from tierd.remote.status.failures import error_text, printable
 from tierd.tiering.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.tiering.model.options import OpenRequest
@@ -24,7 +23,7 @@ _EPOCH_MARGIN = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """It stays the same when only the tierer process is restarted."""
+    """One lifetime of the daemon. A restart of the tierer process alone continues the same run."""
 
     epoch: int
     incarnation: Uuid
@@ -41,22 +40,20 @@ def new_run(
     claims: Iterable[OwnerClaim],
     *,
     waiting: Iterable[PartitionId] = (),
-    outside: Collection[PartitionId] = (),
+    diverged: Collection[PartitionId] = (),
 ) -> Run:
-    """Create and save a run whose epoch exceeds all known ones.
+    """Create and save a run whose epoch exceeds all known ones, by a wide margin if any partitions are *waiting*.
 
-    Each first append is the larger of the local and the remote end offset, or the remote one for the diverged
-    partitions in *outside*. If any partitions are *waiting*, the bucket may have unknown epochs, so a much higher epoch
-    is chosen.
+    Each first append is the larger of the local and the remote end offset, or the remote one if *diverged*.
     """
     waiting = tuple(waiting)
     last = catalog.get(_LAST)
     in_logs = [request.local_epoch, *(_copied_epochs(catalog) if request.lost_host else ())]
-    epoch = owner.next_epoch([claim.epoch for claim in claims], None if last is None else int(last), in_logs)
+    epoch = next_epoch([claim.epoch for claim in claims], None if last is None else int(last), in_logs)
     run = Run(
         epoch=epoch + (_EPOCH_MARGIN if waiting else 0),
         incarnation=request.identity.incarnation,
-        topics=_first_appends(catalog, request, outside),
+        topics=_first_appends(catalog, request, diverged),
         waiting=waiting,
     )
     save_run(catalog, run)
@@ -102,11 +99,7 @@ def remember_unclaimed(catalog: Catalog, incarnation: Uuid) -> None:
     if before is None or before.held or before.incarnation == incarnation:
         return
     recorded = {start.topic_id: start.first_append for start in before.topics}
-    firsts = {
-        PartitionId(topic_id, number): first
-        for topic_id, offsets in recorded.items()
-        for number, first in offsets.items()
-    }
+    firsts = {PartitionId(topic, number): first for topic in recorded for number, first in recorded[topic].items()}
     for row in catalog.partitions():
         if row.part.topic_id in recorded:
             firsts.setdefault(row.part, 0)  # an omitted first append is 0
@@ -118,7 +111,7 @@ NEVER = 2**63 - 1
 
 
 def _first_appends(
-    catalog: Catalog, request: OpenRequest, outside: Collection[PartitionId] = ()
+    catalog: Catalog, request: OpenRequest, diverged: Collection[PartitionId] = ()
 ) -> tuple[TopicStart, ...]:
     if request.is_import:
         return ()
@@ -131,7 +124,7 @@ def _first_appends(
         if is_internal(view.name.topic):
             continue
         topics[view.id.topic_id] = view.name.topic
-        if view.id not in outside:
+        if view.id not in diverged:
             firsts[view.id] = max(view.log_end, view.reserved_end, firsts.get(view.id, 0))
     firsts.update(dict.fromkeys(request.offline, NEVER))
     by_topic: dict[Uuid, dict[int, int]] = {topic_id: {} for topic_id in topics}
@@ -145,10 +138,7 @@ def _first_appends(
 
 
 def save_run(catalog: Catalog, run: Run) -> None:
-    starts = [
-        [start.topic, str(start.topic_id), sorted(start.first_append.items())]
-        for start in run.topics
-    ]  # fmt: skip
+    starts = [[start.topic, str(start.topic_id), sorted(start.first_append.items())] for start in run.topics]
     waiting = [[str(part.topic_id), part.partition] for part in run.waiting]
     body = {"epoch": run.epoch, "incarnation": str(run.incarnation), "held": run.held, "topics": starts}
     catalog.put(_RUN, json.dumps({**body, "waiting": waiting}))
@@ -196,7 +186,7 @@ def find_claim_conflict(run: Run, reconciliation: Reconciliation, catalog: Catal
     """Return why a run that started while the bucket was unreachable cannot claim it, or None if it can."""
     newest = reconciliation.newest
     if newest is not None and newest.incarnation != run.incarnation:
-        foreign = owner.is_foreign(newest, request.identity.holder)
+        foreign = is_foreign(newest, request.identity.holder)
         if newest.epoch >= run.epoch or (foreign and not request.recover):
             return f"the bucket is claimed by {newest.describe()}"
     if run.held:
@@ -205,10 +195,8 @@ def find_claim_conflict(run: Run, reconciliation: Reconciliation, catalog: Catal
     for row in catalog.partitions():
         first = claim.first_append(row.part)
         if first is not None and row.copied_to is not None and row.copied_to > first:
-            return (
-                f"{row.topic}-{row.part.partition}: the bucket has offsets up to {row.copied_to}, but this run "
-                f"started appending at {first}"
-            )
+            name = f"{row.topic}-{row.part.partition}"
+            return f"{name}: the bucket has offsets up to {row.copied_to}, but this run started appending at {first}"
     return None
 
 

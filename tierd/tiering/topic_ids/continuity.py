@@ -1,4 +1,4 @@
-"""Decides which recorded history of a topic name some partition logs continue. Pure.
+"""Decides which recorded history of a topic name some partition logs continue. Performs no I/O.
 
 Without Kafka's topic ids, a topic that was deleted and created again looks like the old one. Joining two topics mixes
 their offsets for good, whereas a needless new id only stores some records twice. A history is therefore continued only

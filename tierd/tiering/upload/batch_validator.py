@@ -111,11 +111,8 @@ class BatchValidator:
     def _count(self, base: int, delta: int, epoch: int, largest_ms: int, count: int) -> None:
         after = base + delta + 1
         if base < self._next or after > self._end or delta < 0:
-            raise CorruptFile(
-                self._where,
-                self._position,
-                f"batch offsets [{base}, {after}) are outside the expected range [{self._next}, {self._end})",
-            )
+            reason = f"batch offsets [{base}, {after}) are outside the expected range [{self._next}, {self._end})"
+            raise CorruptFile(self._where, self._position, reason)
         if epoch > (self.epochs[-1].epoch if self.epochs else -1):
             self.epochs.append(EpochStart(epoch, base))
         if self.largest_ms is None or largest_ms > self.largest_ms:

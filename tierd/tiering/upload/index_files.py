@@ -1,15 +1,12 @@
-"""Collects the index files for a segment's `.indexes` object, and rebuilds those that are missing or corrupt.
+"""Collects the index files and the producer snapshot for a segment's `.indexes` object.
 
-Local files are trimmed and checked against the segment. A rebuild follows storage/FORMAT.md, "Offset index".
-
-Provides the producer snapshot at the end of a segment, by replaying batches if its file is missing.
-
-A snapshot has each producer's last batch and open transaction (storage/FORMAT.md, "Producer snapshot").
+Local files are trimmed and checked. Missing or corrupt ones are rebuilt as storage/FORMAT.md describes.
 """
 
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
@@ -43,16 +40,14 @@ def load_indexes(view: PartitionView, segment: SegmentView, validator: BatchVali
     """Load the indexes of a closed segment that *validator* has read. Blocking. Raises CorruptFile, OSError."""
     offset, timestamp = _offset_and_time_indexes(view, segment, validator)
     entries = _leader_epochs(view.directory, segment, validator, view.log_start)
-    return SegmentIndexes(
-        IndexFiles(
-            offset=offset,
-            timestamp=timestamp,
-            producer_snapshot=snapshot_at(view.directory, view.closed, segment.next_base),
-            leader_epoch=encode_epochs(entries),
-            transaction=_transaction_index(view.directory, segment, validator),
-        ),
-        _clip(entries, segment),
+    files = IndexFiles(
+        offset=offset,
+        timestamp=timestamp,
+        producer_snapshot=snapshot_at(view.directory, view.closed, segment.next_base),
+        leader_epoch=encode_epochs(entries),
+        transaction=_transaction_index(view.directory, segment, validator),
     )
+    return SegmentIndexes(files, _clip(entries, segment))
 
 
 def _offset_and_time_indexes(
@@ -121,11 +116,9 @@ def rebuild_indexes(directory: Path, segment: SegmentView, interval_bytes: int) 
     """Build the offset and time indexes from the segment's batches."""
     path = directory / file_names.log_file(segment.base)
     builder = _IndexBuilder(segment.base, interval_bytes)
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        validate_file(fd, segment.size_bytes, BatchValidator(segment.base, segment.next_base, str(path), builder.add))
-    finally:
-        os.close(fd)
+    validator = BatchValidator(segment.base, segment.next_base, str(path), builder.add)
+    with path.open("rb", buffering=0) as file:
+        validate_file(file.fileno(), segment.size_bytes, validator)
     builder.close()
     return bytes(builder.offsets), bytes(builder.times)
 
@@ -160,36 +153,29 @@ def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] |
 def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: BatchValidator, known: set[int]) -> bool:
     """Return whether the segment has an abort marker that is not in *known*, possibly of an empty transaction."""
     path = directory / file_names.log_file(segment.base)
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with path.open("rb", buffering=0) as file:
         for offset, position in zip(validator.controls[::2], validator.controls[1::2], strict=True):
             if offset in known:
                 continue
-            header = parse_header(os.pread(fd, HEADER_BYTES, position), 0, str(path))
-            batch = os.pread(fd, header.size_bytes, position)
+            header = parse_header(os.pread(file.fileno(), HEADER_BYTES, position), 0, str(path))
+            batch = os.pread(file.fileno(), header.size_bytes, position)
             try:
                 kind, _ = parse_control(next(iter_records(batch, header, str(path))))
             except (CorruptFile, StopIteration):
                 continue  # an unparsable control batch is ignored, as in log recovery
             if kind == ControlType.ABORT:
                 return True
-        return False
-    finally:
-        os.close(fd)
+    return False
 
 
 def _leader_epochs(
     directory: Path, segment: SegmentView, validator: BatchValidator, log_start: int
 ) -> list[EpochEntry]:
-    """Return the checkpoint's epochs that start before the segment ends. Use the batches' epochs where it lacks
-    them."""
+    """Return the checkpoint's epochs that start before the segment ends, completed from the batches if necessary."""
+    path = directory / file_names.LEADER_EPOCH_CHECKPOINT
     try:
-        raw = (directory / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes()
-        entries = [
-            epoch
-            for epoch in parse_epochs(raw, file_names.LEADER_EPOCH_CHECKPOINT)
-            if epoch.start_offset < segment.next_base
-        ]
+        stored = parse_epochs(path.read_bytes(), path.name)
+        entries = [entry for entry in stored if entry.start_offset < segment.next_base]
     except (FileNotFoundError, CorruptFile):
         entries = []
     known = {entry.epoch: entry.start_offset for entry in entries}
@@ -213,8 +199,11 @@ def _clip(entries: list[EpochEntry], segment: SegmentView) -> tuple[EpochStart, 
 
 
 def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> bytes:
-    """Return the snapshot at *offset*, the end of a *closed* segment. Raise CorruptFile if a replay fails."""
-    stored = _read(directory, offset)
+    """Return the producer snapshot at *offset*, the end of a *closed* segment.
+
+    If its file is missing, replay the batches since the previous snapshot. Raise CorruptFile if that fails.
+    """
+    stored = _read_snapshot(directory, offset)
     if stored is not None:
         return stored
     below = [segment for segment in sorted(closed, key=lambda candidate: candidate.base) if segment.next_base <= offset]
@@ -222,7 +211,7 @@ def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> 
     producers = ProducerStateManager()
     while below:
         replayed.insert(0, below.pop())
-        before = _read(directory, replayed[0].base)
+        before = _read_snapshot(directory, replayed[0].base)
         if before is not None:
             producers = ProducerStateManager.from_entries(parse_snapshot(before), seen_ms=0)
             break
@@ -234,17 +223,13 @@ def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> 
 def replay(directory: Path, segment: SegmentView, producers: ProducerStateManager) -> None:
     """Apply the segment's batches to *producers*."""
     path = directory / file_names.log_file(segment.base)
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        walker = BatchValidator(
-            segment.base, segment.next_base, str(path), lambda batch: _advance(producers, batch, fd, str(path))
-        )
-        validate_file(fd, segment.size_bytes, walker)
-    finally:
-        os.close(fd)
+    with path.open("rb", buffering=0) as file:
+        on_batch = partial(_apply_batch, producers, file.fileno(), str(path))
+        validator = BatchValidator(segment.base, segment.next_base, str(path), on_batch)
+        validate_file(file.fileno(), segment.size_bytes, validator)
 
 
-def _read(directory: Path, offset: int) -> bytes | None:
+def _read_snapshot(directory: Path, offset: int) -> bytes | None:
     """Return the snapshot file's content, or None if it is missing or corrupt."""
     path = directory / file_names.snapshot_file(offset)
     try:
@@ -255,7 +240,7 @@ def _read(directory: Path, offset: int) -> bytes | None:
     return raw
 
 
-def _advance(producers: ProducerStateManager, batch: PositionedBatch, fd: int, where: str) -> None:
+def _apply_batch(producers: ProducerStateManager, fd: int, where: str, batch: PositionedBatch) -> None:
     header = batch.header
     if not header.has_producer:
         return

@@ -1,8 +1,6 @@
-"""Streams a segment file into its `.log` object, optionally compressed or encrypted (remote/LAYOUT.md, "Chunks").
+"""Streams a segment file into its `.log` object, optionally compressed or encrypted.
 
 Each part is read and validated while the previous two are in flight. Blocking.
-
-Streams a segment file into its `.log` object.
 """
 
 import os
@@ -25,6 +23,8 @@ from tierd.tiering.upload.multipart import ObjectUpload
 
 SAMPLES = 256
 """The number of batches to sample, spread evenly over the segment's bytes."""
+STEP_BYTES = 1024 * 1024
+"""Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +40,8 @@ def is_worth_compressing(directory: Path, segment: SegmentView) -> bool:
 
     Compressing batches that the producer has already compressed costs time and gains nothing.
     """
-    fd = os.open(directory / file_names.log_file(segment.base), os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        plain = [header.codec == 0 for header in _sample(fd, directory, segment)]
-    finally:
-        os.close(fd)
+    with (directory / file_names.log_file(segment.base)).open("rb", buffering=0) as file:
+        plain = [header.codec == 0 for header in _sample(file.fileno(), directory, segment)]
     return 2 * sum(plain) >= len(plain)
 
 
@@ -74,17 +71,13 @@ def _header(fd: int, position: int) -> BatchHeader | None:
         return None
 
 
-STEP_BYTES = 1024 * 1024
-"""Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
-
-
 @dataclass(slots=True)
 class ValidatingLogReader:
     """Reads a closed segment sequentially and validates its batches. Not thread-safe."""
 
     path: Path
     size_bytes: int
-    walker: BatchValidator
+    validator: BatchValidator
 
     def read(self, fd: int, into: memoryview, position: int) -> int:
         """Fill *into*, validate its batches and return its CRC-32C. Raises CorruptFile."""
@@ -94,7 +87,7 @@ class ValidatingLogReader:
             read_bytes = os.preadv(fd, [step], position + start)
             if read_bytes != len(step):
                 raise CorruptFile(str(self.path), position + start + read_bytes, "unexpected end of file")
-            self.walker.feed(step)
+            self.validator.feed(step)
             crc = crc32c(step, crc)
         return crc
 
@@ -115,7 +108,7 @@ def _send_plain(fd: int, reader: ValidatingLogReader, upload: ObjectUpload) -> C
         buffer = upload.buffers.acquire()
         length = min(part_bytes, reader.size_bytes - position)
         upload.add_part(buffer, length, reader.read(fd, buffer[:length], position))
-    reader.walker.finish()
+    reader.validator.finish()
     upload.close()
     return plain_chunks(reader.size_bytes)
 
@@ -133,7 +126,7 @@ def _send_chunks(fd: int, reader: ValidatingLogReader, upload: ObjectUpload, enc
         stored = encoding.transform.store(piece)
         sizes.append(len(stored))
         writer.add(memoryview(stored))
-    reader.walker.finish()
+    reader.validator.finish()
     writer.flush()
     upload.close()
     if encoding.transform.compressed:

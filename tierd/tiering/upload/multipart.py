@@ -1,7 +1,4 @@
-"""Uploads one object, with a single PUT if it fits into one part and as a multipart upload otherwise. Blocking.
-
-Uploads one object, with a single PUT if it fits into one part and as a multipart upload otherwise. Blocking.
-"""
+"""Uploads one object, with a single PUT if it fits into one part and as a multipart upload otherwise. Blocking."""
 
 import mmap
 import threading
@@ -105,7 +102,7 @@ class ObjectUpload:
             self._single_put = self.uploads.submit(self._put, self._first)
 
     def finish(self) -> ObjectInfo:
-        """Wait for the upload to complete. Raise Damaged if the server reports another size or checksum."""
+        """Wait for the upload to complete. Raise TransferCorrupted if the server reports another size or checksum."""
         if self._single_put is not None:
             info = self._single_put.result()
         else:
@@ -129,13 +126,8 @@ class ObjectUpload:
     @property
     def stored_nothing(self) -> bool:
         """After `abort`: whether it is certain that no request left data in the bucket."""
-        if self._multipart is not None:
-            return False
-        return (
-            self._single_put is None
-            or self._single_put.cancelled()
-            or is_definite_refusal(self._single_put.exception())
-        )
+        put = self._single_put
+        return self._multipart is None and (put is None or put.cancelled() or is_definite_refusal(put.exception()))
 
     def _put(self, part: _Part) -> ObjectInfo:
         info = self.store.put(self.key, part.buffer[: part.length], crc32c=part.crc, metadata=self.metadata)

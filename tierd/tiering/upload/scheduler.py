@@ -1,7 +1,4 @@
-"""Schedules segment uploads: round-robin over partitions, one segment per partition at a time, with retries.
-
-Detects segments that expire before they are uploaded.
-"""
+"""Schedules segment uploads: round-robin over partitions, one segment per partition at a time, with retries."""
 
 import asyncio
 import logging
@@ -164,9 +161,7 @@ class UploadScheduler:
         _, unrepairable = plan_repairs(view, inputs, self._lost_ranges(part))
         first = next((loss for loss in lost if (loss.base, loss.next_base) in unrepairable), lost[0])
         if unrepairable:
-            outcome = (
-                "there is no intact local segment to upload again, so these offsets cannot be read from the bucket"
-            )
+            outcome = "there is no intact local segment to upload, so these offsets cannot be read from the bucket"
         else:
             outcome = "the local segment will be uploaded again" + (f"; {inputs.retrying}" if inputs.retrying else "")
         return Waiting(WaitReason.LOST, f"offsets {first.base} to {first.next_base - 1}: {first.why}; {outcome}")
@@ -226,15 +221,14 @@ class UploadScheduler:
         row = self._context.catalog.partition(part)
         attempt = self._attempts.get(part, PartitionUploadState())
         store, limits = self._context.bucket.store, self._context.bucket.limits
+        calls = store.calls if isinstance(store, MonitoredStore) else None
         return UploadInputs(
             claim=self._context.claim.state,
             copied_to=row.copied_to if row else None,
             loaded=row is not None,
             copying=attempt.segment.base if attempt.segment else None,
             copying_ms=self._context.clock.monotonic_ms() - attempt.started_ms,
-            unresponsive_ms=store.calls.silent_ms
-            if isinstance(store, MonitoredStore) and store.calls.refusal is None
-            else 0,
+            unresponsive_ms=calls.silent_ms if calls is not None and calls.refusal is None else 0,
             quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _describe_retry(attempt),
             expired_below=expired_below(self._context, self._context.views[part], row.copied_to if row else None),
@@ -261,17 +255,12 @@ class UploadScheduler:
             task.add_done_callback(self._on_task_done)
 
     def _request_expiry(self, part: PartitionId, attempt: PartitionUploadState, waiting: Waiting | None) -> None:
-        """Run retention early, because an expired segment blocks the later ones until the log start offset passes
-        it."""
+        """Run retention early: an expired segment blocks the later ones until the log start offset passes it."""
         now_ms = self._context.clock.monotonic_ms()
-        if (
-            waiting is None
-            or waiting.reason is not WaitReason.EXPIRED
-            or now_ms < attempt.expiry_requested_ms + _EXPIRY_REQUEST_INTERVAL_MS
-        ):
-            return
-        attempt.expiry_requested_ms = now_ms
-        self._on_expired(part)
+        is_due = now_ms >= attempt.expiry_requested_ms + _EXPIRY_REQUEST_INTERVAL_MS
+        if is_due and waiting is not None and waiting.reason is WaitReason.EXPIRED:
+            attempt.expiry_requested_ms = now_ms
+            self._on_expired(part)
 
     def _schedule_recheck(self, part: PartitionId, waiting: Waiting | None) -> None:
         """Poll a partition whose wait can end through time alone, without a change that would wake it."""
@@ -308,7 +297,7 @@ class UploadScheduler:
         if not self._running:
             self.runner.buffers.trim()
 
-    # --- one upload--------------------------------------------------------------------------------------------------
+    # --- one upload --------------------------------------------------------------------------------------------------
     async def _upload(self, view: PartitionView, segment: SegmentView, attempt: PartitionUploadState) -> None:
         context, part = self._context, view.id
         loop = asyncio.get_running_loop()
@@ -319,13 +308,12 @@ class UploadScheduler:
                 raise RemoteUnavailable(
                     f"cannot record the empty range [{last.remote.base}, {last.remote.next_base}) in the head"
                 )
-            lost = {loss.segment_id for loss in context.losses.of(part)}
+            lost = context.losses.ids(part)
             replaced = await loop.run_in_executor(self._executor, lambda: self.runner.run(view, segment, lost))
         except UploadCancelled:
             attempt.segment = None
             self._queue[part] = None  # uploads may already have been resumed
-        # Fenced before the commit. The new owner decides what happens to the uploaded objects.
-        except ClaimLost as lost:
+        except ClaimLost as lost:  # fenced before the commit; the new owner cleans up the uploaded objects
             attempt.segment = None
             context.ownership.mark_fenced(part, str(lost))
         except (TierdError, OSError) as error:
@@ -340,13 +328,8 @@ class UploadScheduler:
             attempt.segment, attempt.failures, attempt.error = None, 0, None
             self.totals.segments += 1
             took_ms = context.clock.monotonic_ms() - started_ms
-            fields = {
-                "partition": str(view.name),
-                "base": segment.base,
-                "bytes": segment.size_bytes,
-                "took_ms": took_ms,
-            }
-            log.info("segment copied again" if replaced else "segment copied", extra=fields)
+            fields = {"partition": str(view.name), "base": segment.base, "bytes": segment.size_bytes}
+            log.info("segment copied again" if replaced else "segment copied", extra={**fields, "took_ms": took_ms})
             for row in replaced:
                 context.drop_cached(row.remote.segment_id)
             context.losses.clear(part, replaced)

@@ -5,8 +5,6 @@
 3. Check that this tierer has not been fenced.
 4. Write the `.rsm-manifest` object. This is the commit point.
 5. Record COPY_FINISHED.
-
-Runs upload attempts.
 """
 
 import os
@@ -35,7 +33,7 @@ from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.records import iter_records
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
+from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import NO_LAYOUT, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
@@ -107,10 +105,9 @@ class SegmentUploader:
         self._indexes_sent = False
         self._stored_nothing = False
         self._path = view.directory / file_names.log_file(segment.base)
-        self._name = SegmentName(
-            view.name.topic, view.id.topic_id, view.id.partition, segment.base, Uuid(os.urandom(16))
-        )
-        self._stem = resources.keys.stem(self._name)
+        self._segment_id = Uuid(os.urandom(16))
+        name = SegmentName(view.name.topic, view.id.topic_id, view.id.partition, segment.base, self._segment_id)
+        self._stem = resources.keys.stem(name)
 
     def run(self) -> CatalogSegment:
         """Return the committed row.
@@ -145,7 +142,7 @@ class SegmentUploader:
             topic=self._view.name.topic,
             base=segment.base,
             next_base=segment.next_base,
-            segment_id=self._name.segment_id,
+            segment_id=self._segment_id,
             stem=self._stem,
             size_bytes=segment.size_bytes,
             indexes_bytes=0,
@@ -163,12 +160,8 @@ class SegmentUploader:
 
     def _schedule_cleanup(self, row: CatalogSegment) -> None:
         """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
-        due_ms = self._now_ms() + self._resources.settle_ms
+        due_ms = server_time_ms(self._resources.store, self._resources.clock) + self._resources.settle_ms
         self._resources.catalog.mark_delete_started(row, due_ms=due_ms)
-
-    def _now_ms(self) -> int:
-        server_ms = self._resources.store.now_ms()
-        return self._resources.clock.now_ms() if server_ms is None else server_ms
 
     def _check_cancelled(self) -> None:
         if self._stopping():
@@ -183,10 +176,9 @@ class SegmentUploader:
         upload = self._create_log_upload()
         try:
             encoding = self._choose_encoding()
+            reader = ValidatingLogReader(self._path, row.remote.size_bytes, validator)
             with _open_log(self._path, self._segment.size_bytes) as fd:
-                chunks = send_log(
-                    fd, ValidatingLogReader(self._path, row.remote.size_bytes, validator), upload, encoding
-                )
+                chunks = send_log(fd, reader, upload, encoding)
                 largest_offset = _largest_timestamp_offset(validator, fd, str(self._path))
             row = _as_stored(row, upload, encoding)
             ready = self._send_indexes(row, validator, encoding, largest_offset)
@@ -195,21 +187,19 @@ class SegmentUploader:
             upload.abort()
             self._stored_nothing = is_definite_refusal(error) and not self._indexes_sent and upload.stored_nothing
             raise
-        ready = replace(
-            ready, remote=replace(ready.remote, log_etag=log_info.etag or self._fetch_etag(ready.remote.log_key))
-        )
+        log_etag = log_info.etag or self._fetch_etag(ready.remote.log_key)
+        ready = replace(ready, remote=replace(ready.remote, log_etag=log_etag))
         self._check_cancelled()
-        manifest = encode_manifest(
-            build_manifest(
-                ready.remote,
-                chunks,
-                node_id=self._resources.node_id,
-                written_ms=self._resources.clock.now_ms(),
-                compressed=encoding.transform.compressed,
-                encryption=encoding.encryption,
-            )
+        manifest = build_manifest(
+            ready.remote,
+            chunks,
+            node_id=self._resources.node_id,
+            written_ms=self._resources.clock.now_ms(),
+            compressed=encoding.transform.compressed,
+            encryption=encoding.encryption,
         )
-        return replace(ready, manifest_bytes=len(manifest)), manifest
+        raw = encode_manifest(manifest)
+        return replace(ready, manifest_bytes=len(raw)), raw
 
     def _choose_encoding(self) -> StorageEncoding:
         compress = self._resources.compress and is_worth_compressing(self._view.directory, self._segment)
@@ -245,9 +235,8 @@ class SegmentUploader:
         )
         ready = replace(row, remote=remote, records=validator.records)
         self._check_cancelled()
-        stored = self._resources.store.put(
-            remote.indexes_key, body, crc32c=crc, metadata=build_object_metadata(ready, self._owner)
-        )
+        metadata = build_object_metadata(ready, self._owner)
+        stored = self._resources.store.put(remote.indexes_key, body, crc32c=crc, metadata=metadata)
         self._indexes_sent = True
         check_response(stored, len(body), crc)
         return replace(ready, remote=replace(remote, indexes_etag=stored.etag or self._fetch_etag(remote.indexes_key)))
@@ -281,15 +270,13 @@ def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: StorageEncoding
 
 @contextmanager
 def _open_log(path: Path, size_bytes: int) -> Iterator[int]:
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with path.open("rb", buffering=0) as file:
+        fd = file.fileno()
         actual = os.fstat(fd).st_size
         # Kafka's preallocated files have zeros after the last batch; anything else there means that the file changed.
         if actual < size_bytes or any(os.pread(fd, HEADER_BYTES, size_bytes)):
             raise CorruptFile(str(path), min(actual, size_bytes), f"file has {actual} bytes, expected {size_bytes}")
         yield fd
-    finally:
-        os.close(fd)
 
 
 def _largest_ms(validator: BatchValidator) -> int | None:
@@ -304,9 +291,8 @@ def _largest_timestamp_offset(validator: BatchValidator, fd: int, where: str) ->
     header = parse_header(os.pread(fd, HEADER_BYTES, validator.largest_at), 0, where)
     raw = os.pread(fd, header.size_bytes, validator.largest_at)
     try:
-        return next(
-            (record.offset for record in iter_records(raw, header, where) if record.timestamp_ms == largest_ms), None
-        )
+        records = iter_records(raw, header, where)
+        return next((record.offset for record in records if record.timestamp_ms == largest_ms), None)
     except CorruptFile:
         return None
 
@@ -369,7 +355,9 @@ class UploadRunner:
         """
         resolved = self.resolve_interrupted(view.id)
         overlapping = self._context.catalog.committed(view.id, segment.base, segment.next_base)
-        same = [row for row in overlapping if _has_same_range(row, segment)]
+        same = [
+            row for row in overlapping if (row.remote.base, row.remote.next_base) == (segment.base, segment.next_base)
+        ]
         intact = [row for row in same if row.remote.segment_id not in lost]
         if segment.base not in resolved and not intact:
             self._upload(view, segment)
@@ -421,7 +409,3 @@ class UploadRunner:
 
     def close(self) -> None:
         self._uploads.shutdown(wait=False, cancel_futures=True)
-
-
-def _has_same_range(row: CatalogSegment, segment: SegmentView) -> bool:
-    return (row.remote.base, row.remote.next_base) == (segment.base, segment.next_base)

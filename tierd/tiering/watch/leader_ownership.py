@@ -1,7 +1,6 @@
-"""Fencing in watch mode: the tierd on a partition's leader owns that partition's objects.
+"""Fencing in watch mode: the tierd on a partition's leader owns its objects (remote/LAYOUT.md, "Watch mode").
 
-There is no claim on the whole bucket. Each head records the leader epoch of its writer, and the higher epoch wins. See
-the section on watch mode in remote/LAYOUT.md.
+There is no claim on the whole bucket. Each head records the leader epoch of its writer, and the higher epoch wins.
 """
 
 import logging
@@ -31,7 +30,6 @@ class Term:
 
     epoch: int
     epoch_history: tuple[EpochStart, ...]
-    """The leader epoch history of the leader's log."""
     loaded_head: HeadVersion
     """The head from which the catalog was loaded."""
     observed_head: HeadVersion = None

@@ -1,7 +1,4 @@
-"""Acquires the partitions that the watched broker leads, and releases them when leadership moves.
-
-Event loop thread only. See the section on watch mode in remote/LAYOUT.md.
-"""
+"""Acquires the partitions that the watched broker leads, and releases them when leadership moves. Event loop only."""
 
 import asyncio
 import logging
@@ -54,7 +51,7 @@ class LeadershipManager:
 
     context: TiererContext
     ownership: LeaderOwnership
-    known: BrokerState
+    broker: BrokerState
     ends: Mapping[PartitionId, EndOffsets]
     pins: PinStore
     is_checked: Callable[[PartitionId, EndOffsets], bool]
@@ -81,8 +78,8 @@ class LeadershipManager:
     def release_lost(self) -> None:
         """Release the partitions that the broker no longer leads or whose head another tierd has written."""
         for part in list(self._view_builders):
-            replica, term, ends = self.known.replicas.get(part), self.ownership.terms.get(part), self.ends.get(part)
-            if not (replica and term and ends and self.known.leads(replica) and ends.leader_epoch == term.epoch):
+            replica, term, ends = self.broker.replicas.get(part), self.ownership.terms.get(part), self.ends.get(part)
+            if not (replica and term and ends and self.broker.leads(replica) and ends.leader_epoch == term.epoch):
                 self._release(part)
         if self.blockers:
             led_ids = {led.id for led in self._led_replicas()}
@@ -94,13 +91,8 @@ class LeadershipManager:
             self.release_lost()
             if not self.context.held:
                 return
-            due = iter(
-                [
-                    replica
-                    for replica in self._led_replicas()
-                    if replica.id not in self._view_builders and self.is_confirmed(replica)
-                ]
-            )
+            new = (replica for replica in self._led_replicas() if replica.id not in self._view_builders)
+            due = iter([replica for replica in new if self.is_confirmed(replica)])
             await asyncio.gather(*(self._acquire_each(due) for _ in range(_CONCURRENCY)))
             for part in list(self._view_builders):
                 await self.refresh_view(part)
@@ -112,8 +104,8 @@ class LeadershipManager:
         context, builder, ends = self.context, self._view_builders.get(part), self.ends.get(part)
         if builder is None or ends is None or ends.leader_epoch != self.ownership.leader_epoch(part):
             return
-        replica = self.known.replicas.get(part, builder.replica)
-        topic = self.known.topics.get(replica.name.topic)
+        replica = self.broker.replicas.get(part, builder.replica)
+        topic = self.broker.topics.get(replica.name.topic)
         try:
             view = await builder.view(ends, replica.bases[0], compacted=topic is None or topic.compacted)
         except (TierdError, OSError) as error:
@@ -128,12 +120,9 @@ class LeadershipManager:
     def _led_replicas(self) -> Iterator[Replica]:
         """Yield the led replicas that have something to upload: a rolled segment or, for partition 0, the topic
         file."""
-        replicas = self.known.replicas.values()
-        return (
-            replica
-            for replica in replicas
-            if (replica.bases[-1] or not replica.id.partition) and self.known.leads(replica)
-        )
+        for replica in self.broker.replicas.values():
+            if (replica.bases[-1] or not replica.id.partition) and self.broker.leads(replica):
+                yield replica
 
     async def _acquire_each(self, due: Iterator[Replica]) -> None:
         for replica in due:
@@ -179,10 +168,9 @@ class LeadershipManager:
 
     def _first_offset(self, replica: Replica) -> int:
         """Return the log start offset for a partition that has no head yet."""
-        stock = self.pins.segments(replica.id)
-        segments = self.context.catalog.views(replica.id) or (
-            () if stock is None else uploadable_prefix(stock, 0).closed
-        )
+        pinned = self.pins.segments(replica.id)
+        remote = self.context.catalog.views(replica.id)
+        segments = remote or (() if pinned is None else uploadable_prefix(pinned, 0).closed)
         return segments[0].base if segments else replica.bases[0]
 
     def _release(self, part: PartitionId) -> None:
@@ -194,10 +182,10 @@ class LeadershipManager:
 
     def _update_topic(self, part: PartitionId) -> None:
         """Update the topic file if this broker leads partition 0."""
-        first = None if part.partition else self.known.replicas.get(part)
-        if first is None or not self.known.leads(first):
+        first = None if part.partition else self.broker.replicas.get(part)
+        if first is None or not self.broker.leads(first):
             return
-        topic, known = self.known.topics[first.name.topic], self.context.catalog.topic(part.topic_id)
+        topic, known = self.broker.topics[first.name.topic], self.context.catalog.topic(part.topic_id)
         current = TopicState(
             topic=first.name.topic,
             topic_id=part.topic_id,

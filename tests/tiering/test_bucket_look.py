@@ -1,4 +1,4 @@
-"""What is set on the bucket while tierd runs is found out, too, and said once in the log."""
+"""Harmful bucket configuration is detected while tierd runs and is logged once."""
 
 import asyncio
 import logging
@@ -16,24 +16,24 @@ RULE = LifecycleRule(
 HARMLESS = replace(RULE, expires=False)
 
 
-def test_a_rule_that_comes_later_is_warned_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_lifecycle_rule_added_later_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def work(bench: Bench) -> None:
-        rules, looks, loop, again = [HARMLESS], [], asyncio.get_running_loop(), asyncio.Event()
+        rules, checks, loop, checked = [HARMLESS], [], asyncio.get_running_loop(), asyncio.Event()
 
         def facts() -> BucketConfig:
-            looks.append(len(looks))
-            loop.call_soon_threadsafe(again.set)
+            checks.append(len(checks))
+            loop.call_soon_threadsafe(checked.set)
             return BucketConfig(versioning="", lock="", rules=tuple(rules))
 
         async def warned() -> bool:
-            """What status says once a look that begins now is over."""
-            wanted = len(looks) + 2
-            while len(looks) < wanted:
-                again.clear()
-                await again.wait()
+            """Return whether the status shows the warning after the next complete check."""
+            wanted = len(checks) + 2
+            while len(checks) < wanted:
+                checked.clear()
+                await checked.wait()
             return any("'tidy'" in line for line in bench.tierer.notes())
 
-        bench.store.facts = facts  # type: ignore[attr-defined]  # as a bucket of S3 has them
+        bench.store.facts = facts  # type: ignore[attr-defined]  # only the S3 store has this method
         await bench.open(who())
         bench.tierer.context.options = replace(bench.options, bucket_config_poll_ms=100)
         bench.tierer.schedule()
@@ -41,7 +41,7 @@ def test_a_rule_that_comes_later_is_warned_of(tmp_path: Path, caplog: pytest.Log
         rules[:] = [RULE]
         assert await warned()
         assert await warned()
-        assert caplog.text.count("'tidy' (prefix '') deletes objects of this archive by age") == 1
+        assert caplog.text.count("'tidy' (prefix '') expires objects of this archive") == 1
         rules[:] = [HARMLESS]
         assert not await warned()
 

@@ -1,4 +1,4 @@
-"""The catalog: states, look-ups, what survives closing, and what it refuses."""
+"""The catalog's segment states, lookups, persistence and schema check."""
 
 import sqlite3
 from dataclasses import replace
@@ -62,7 +62,7 @@ def catalog(tmp_path: Path):
     opened.close()
 
 
-def test_the_table_of_states_is_kafkas() -> None:
+def test_state_transitions_match_kafka() -> None:
     allowed = {(old, new) for old in CopyState for new in CopyState if is_valid_transition(old, new)}
     assert allowed - {(state, state) for state in CopyState} == {
         (CopyState.COPY_STARTED, CopyState.COPY_FINISHED),
@@ -72,23 +72,23 @@ def test_the_table_of_states_is_kafkas() -> None:
     }
 
 
-def test_a_row_comes_back_as_it_went_in(tmp_path: Path) -> None:
-    with_all = replace(segment(0), released_ms=None, due_ms=None)
+def test_row_survives_reopening(tmp_path: Path) -> None:
+    row = replace(segment(0), released_ms=None, due_ms=None)
     catalog = Catalog.open(tmp_path / "c")
-    catalog.mark_copy_started(with_all)
+    catalog.mark_copy_started(row)
     catalog.close()
     again = Catalog.open(tmp_path / "c")
-    assert again.segments(PART) == [with_all]
-    assert again.in_state(CopyState.COPY_STARTED) == [with_all]
+    assert again.segments(PART) == [row]
+    assert again.in_state(CopyState.COPY_STARTED) == [row]
     assert again.remote_partition(PART).copied_to is None
-    again.mark_copy_finished(with_all)
+    again.mark_copy_finished(row)
     remote = again.remote_partition(PART)
     assert (remote.start, remote.copied_to, remote.size_bytes, remote.leader_epoch) == (0, 10, 100, 1)
     assert again.dirty_heads() == [PART]
     again.close()
 
 
-def test_only_finished_segments_are_found(catalog: Catalog) -> None:
+def test_lookups_return_only_committed_segments(catalog: Catalog) -> None:
     for base in (0, 10, 30):
         catalog.mark_copy_finished(segment(base))
     catalog.mark_copy_started(segment(40))
@@ -104,33 +104,33 @@ def test_only_finished_segments_are_found(catalog: Catalog) -> None:
     assert after is not None
     assert after.base == 30
     assert catalog.next_after(PART, 31) is None
-    assert [one.base for one in catalog.in_range(PART, 9, 31)] == [0, 10, 30]
-    assert [one.base for one in catalog.in_range(PART, 10, 30)] == [10]
+    assert [segment.base for segment in catalog.in_range(PART, 9, 31)] == [0, 10, 30]
+    assert [segment.base for segment in catalog.in_range(PART, 10, 30)] == [10]
     catalog.mark_delete_started(replace(segment(0), state=CopyState.COPY_FINISHED))
     assert catalog.covering(PART, 0) is None
 
 
-def test_the_newer_of_two_that_overlap_is_preferred(catalog: Catalog) -> None:
+def test_lookup_prefers_the_higher_base_offset(catalog: Catalog) -> None:
     catalog.mark_copy_finished(segment(0, 30), segment(20, 40))
     found = catalog.covering(PART, 25)
     assert found is not None
     assert found.base == 20
 
 
-def test_illegal_steps_change_nothing(catalog: Catalog) -> None:
+def test_illegal_transition_leaves_the_row_unchanged(catalog: Catalog) -> None:
     row = segment(0)
     catalog.mark_copy_finished(row)
     catalog.mark_delete_started(row)
     with pytest.raises(IllegalTransition, match="from DELETE_STARTED to COPY_FINISHED"):
         catalog.mark_copy_finished(row)
-    assert [one.state for one in catalog.segments(PART)] == [CopyState.DELETE_STARTED]
+    assert [row.state for row in catalog.segments(PART)] == [CopyState.DELETE_STARTED]
     catalog.mark_delete_finished(row)
     catalog.mark_delete_finished(row)
     assert catalog.segments(PART) == []
     assert catalog.remote_partition(PART).copied_to == 10  # stays when every segment is gone
 
 
-def test_released_segments_count_as_going(catalog: Catalog) -> None:
+def test_released_segments_count_as_deleting(catalog: Catalog) -> None:
     for base in (0, 10, 20):
         catalog.mark_copy_finished(segment(base))
     assert catalog.set_log_start(PART, 15)
@@ -141,10 +141,10 @@ def test_released_segments_count_as_going(catalog: Catalog) -> None:
     assert (remote.start, remote.size_bytes, remote.deleting_bytes, remote.log_start) == (10, 200, 100, 15)
     assert catalog.released_partitions() == [PART]
     assert catalog.released_before(PART, 999) == []
-    assert [one.remote.base for one in catalog.released_before(PART, 1000)] == [0]
+    assert [row.remote.base for row in catalog.released_before(PART, 1000)] == [0]
 
 
-def test_topics_are_written_once_and_stay_deleted(catalog: Catalog) -> None:
+def test_topic_is_dirty_until_written_and_tombstone_is_final(catalog: Catalog) -> None:
     alive = TopicState(topic="t", topic_id=PART.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
     assert catalog.set_topic(alive)
     assert catalog.topics(dirty=True) == [alive]
@@ -161,7 +161,7 @@ def test_topics_are_written_once_and_stay_deleted(catalog: Catalog) -> None:
     assert catalog.topics() == [deleted]
 
 
-def test_a_newer_schema_is_refused(tmp_path: Path) -> None:
+def test_newer_schema_is_refused(tmp_path: Path) -> None:
     Catalog.open(tmp_path / "c").close()
     db = sqlite3.connect(tmp_path / "c")
     db.execute("PRAGMA user_version = 99")

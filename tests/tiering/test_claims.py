@@ -1,4 +1,4 @@
-"""Whose the bucket is: epochs, foreign owners, a lost catalog, a bucket of somebody else."""
+"""Claiming the bucket: epochs, other owners, fencing, a lost catalog and the wrong bucket."""
 
 import asyncio
 import shutil
@@ -36,7 +36,7 @@ from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.model.options import OpenRequest, TiererOptions
 
 
-def test_epochs_rise_and_first_appends_are_claimed(tmp_path: Path) -> None:
+def test_each_run_claims_a_higher_epoch_with_its_first_appends(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -61,7 +61,7 @@ def test_epochs_rise_and_first_appends_are_claimed(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_a_rebuilt_catalog_is_the_same_as_the_lost_one(tmp_path: Path) -> None:
+def test_lost_catalog_is_rebuilt_identically(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -80,8 +80,8 @@ def test_a_rebuilt_catalog_is_the_same_as_the_lost_one(tmp_path: Path) -> None:
         report = await again.open(who())
         assert [report.remotes[view.id] for view in views] == remotes
         after = [row.remote for view in views for row in again.catalog.segments(view.id)]
-        assert [replace(one, log_etag=None, indexes_etag=None) for one in after] == [
-            replace(one, log_etag=None, indexes_etag=None) for one in before
+        assert [replace(segment, log_etag=None, indexes_etag=None) for segment in after] == [
+            replace(segment, log_etag=None, indexes_etag=None) for segment in before
         ]
         assert (await again.copy()).segments == 0
         await again.close()
@@ -89,7 +89,7 @@ def test_a_rebuilt_catalog_is_the_same_as_the_lost_one(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_the_wrong_bucket_is_refused(tmp_path: Path) -> None:
+def test_wrong_bucket_is_refused(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         first = Bench(tmp_path, MemoryStore(clock), clock)
@@ -97,9 +97,9 @@ def test_the_wrong_bucket_is_refused(tmp_path: Path) -> None:
         await first.open(who())
         await first.close()
         empty, foreign = MemoryStore(clock), MemoryStore(clock)
-        stranger = Bench(tmp_path, foreign, clock, "stranger")
-        await stranger.open(who("x"))
-        await stranger.close()
+        other_owner = Bench(tmp_path, foreign, clock, "stranger")
+        await other_owner.open(who("x"))
+        await other_owner.close()
         for store in (empty, foreign):
             other = Bench(tmp_path, store, clock)
             other.local.views[view.id] = view
@@ -111,7 +111,7 @@ def test_the_wrong_bucket_is_refused(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_a_pending_run_is_lost_when_another_claimed_meanwhile(tmp_path: Path) -> None:
+def test_pending_claim_is_lost_if_another_run_claims_first(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -120,19 +120,19 @@ def test_a_pending_run_is_lost_when_another_claimed_meanwhile(tmp_path: Path) ->
 
         opening = True
 
-        def away(operation: str, key: str) -> None:
-            if opening:  # to the other one the bucket is not silent because this one asks it again and again
+        def unavailable(operation: str, key: str) -> None:
+            if opening:  # later retries must not advance the clock that the other tierer uses
                 clock.advance(100)
             raise RemoteUnavailable("away")
 
-        store.before = away
+        store.before = unavailable
         report = await first.open(who())
         opening = False
         assert (report.claim.state, report.claim.epoch) == (ClaimState.PENDING, 1_005)
         assert report.topics == ()
         assert report.waiting == (view.id,)
 
-        reachable = MemoryStore(clock)  # the same objects by a way that works
+        reachable = MemoryStore(clock)  # the same objects through a working connection
         reachable._objects = store._objects
         other = Bench(tmp_path, reachable, clock, "other")
         other.local.views[view.id] = view
@@ -148,26 +148,26 @@ def test_a_pending_run_is_lost_when_another_claimed_meanwhile(tmp_path: Path) ->
     asyncio.run(run())
 
 
-def test_a_later_claim_stops_the_loser_before_its_next_head(tmp_path: Path) -> None:
+def test_fenced_owner_writes_no_head(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
         first, view = await copied(tmp_path, store, clock)
-        taker = Bench(tmp_path, store, clock, "taker")
+        new_owner = Bench(tmp_path, store, clock, "taker")
         with pytest.raises(StartRefused, match="host-a"):
-            await taker.open(who("x"))
-        assert (await taker.open(who("x"), recover=True)).claim.epoch == 6
+            await new_owner.open(who("x"))
+        assert (await new_owner.open(who("x"), recover=True)).claim.epoch == 6
         await first.tierer.publisher.tick()
         assert first.local.claims[-1].state is ClaimState.LOST
         assert read_head(store, KEYS, "codec-none", view.id.topic_id, 0) is None
         assert (await first.tierer.status())[0].waiting is not None
         await first.close()
-        await taker.close()
+        await new_owner.close()
 
     asyncio.run(run())
 
 
-def test_a_bucket_that_aivens_plugin_wrote_is_taken_in(tmp_path: Path) -> None:
+def test_bucket_written_by_aivens_plugin_is_loaded(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         source = golden("aiven") / "bucket-txn" / "tier"
@@ -186,7 +186,7 @@ def test_a_bucket_that_aivens_plugin_wrote_is_taken_in(tmp_path: Path) -> None:
         rows = catalog.segments(remote.id)
         assert len(rows) == len(manifests) > 1
         assert [row.remote.base for row in rows] == [int(path.name[:20]) for path in manifests]
-        assert all(one.remote.next_base == two.remote.base for one, two in pairwise(rows))
+        assert all(row.remote.next_base == two.remote.base for row, two in pairwise(rows))
         assert remote.copied_to == rows[-1].remote.next_base
         assert any(row.remote.layout.transaction for row in rows)
         seed = await tierer.seed(remote.id)
@@ -197,7 +197,7 @@ def test_a_bucket_that_aivens_plugin_wrote_is_taken_in(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_a_segment_that_was_on_its_way_when_another_run_claimed_is_not_committed(tmp_path: Path) -> None:
+def test_upload_in_flight_is_not_committed_after_a_takeover(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -206,26 +206,28 @@ def test_a_segment_that_was_on_its_way_when_another_run_claimed_is_not_committed
         old.local.views[view.id] = replace(view, closed=())
         await old.open(who())
         clock.advance(COMMIT_WITHIN_MS)
-        begun = asyncio.Event()
+        started = asyncio.Event()
         loop, claimed = asyncio.get_running_loop(), threading.Event()
 
         def hold(operation: str, key: str) -> None:
             if operation == "put" and key.endswith(".indexes"):
-                loop.call_soon_threadsafe(begun.set)
+                loop.call_soon_threadsafe(started.set)
                 assert claimed.wait(60)
 
         store.before = hold
         old.local.set(view.id, closed=view.closed)
-        await asyncio.wait_for(begun.wait(), 60)
+        await asyncio.wait_for(started.wait(), 60)
         await new.open(who("elsewhere"), recover=True)
         claimed.set()
         await old.local.until(lambda: old.tierer.context.claim.state is ClaimState.LOST)
         assert not [key for key in old.objects() if key.endswith("manifest")]
-        (given_up,) = old.catalog.in_state(CopyState.DELETE_STARTED)
-        assert old.objects() == {given_up.remote.log_key, given_up.remote.indexes_key}, "named, and left"
+        (aborted,) = old.catalog.in_state(CopyState.DELETE_STARTED)
+        assert old.objects() == {aborted.remote.log_key, aborted.remote.indexes_key}, (
+            "the objects are recorded and kept"
+        )
         clock.advance(2 * DAY_MS)
         await old.tierer.retention.deleter.tick()
-        assert old.objects(), "the loser touches nothing any more"
+        assert old.objects(), "the fenced owner deletes nothing"
         await old.close()
         await new.close()
 
@@ -233,7 +235,7 @@ def test_a_segment_that_was_on_its_way_when_another_run_claimed_is_not_committed
     asyncio.run(run())
 
 
-def test_an_owner_that_writes_nothing_learns_of_a_take_over(tmp_path: Path) -> None:
+def test_idle_owner_detects_a_takeover(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -251,29 +253,27 @@ def test_an_owner_that_writes_nothing_learns_of_a_take_over(tmp_path: Path) -> N
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("step", ["know", "put", "touch_heads"])
-def test_a_bucket_that_answers_while_the_disk_is_full_is_claimed_once_there_is_room(
-    tmp_path: Path, step: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("step", ["ensure_partition", "put", "mark_all_heads_dirty"])
+def test_claim_is_retried_until_the_disk_has_space(tmp_path: Path, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
         bench = Bench(tmp_path, store, clock)
         view = bench.adopt("codec-none-0")
 
-        def away(operation: str, key: str) -> None:
+        def unavailable(operation: str, key: str) -> None:
             clock.advance(100)
             raise RemoteUnavailable("away")
 
-        store.before = away
+        store.before = unavailable
         assert (await bench.open(who())).claim.state is ClaimState.PENDING
-        tries = iter(range(3))
-        noted = getattr(bench.catalog, step)
+        attempts = iter(range(3))
+        original = getattr(bench.catalog, step)
 
         def full(*given: object) -> None:
-            if next(tries, None) is not None:
+            if next(attempts, None) is not None:
                 raise DiskFull("no room")
-            noted(*given)
+            original(*given)
 
         monkeypatch.setattr(bench.catalog, step, full)
         store.before = lambda operation, key: None

@@ -63,7 +63,7 @@ def test_bucket_error_in_a_job_is_reported_and_not_fatal():
         await runs.get()
         jobs.stop()
         assert fatal == []
-        assert [one.error for one in failures.current()] == ["key: MissingContentMD5: refused"]
+        assert [failure.error for failure in failures.current()] == ["key: MissingContentMD5: refused"]
 
     asyncio.run(work())
 

@@ -1,4 +1,4 @@
-"""One copy: what lands in the bucket, that rotten segments never do, and that no failure leaves an unnamed object."""
+"""Uploading one segment: the objects written, index rebuilds, corrupt input, and failures at each request."""
 
 import itertools
 import json
@@ -43,7 +43,7 @@ OWNER = WriterIdentity(epoch=5, incarnation=Uuid(b"i" * 16))
 
 
 class Bench:
-    """A memory store, a catalog and whatever else a copier needs."""
+    """A memory store, a catalog and the other resources of an upload."""
 
     def __init__(self, root: Path, part_bytes: int = 16 * 1024 * 1024) -> None:
         self.clock = FakeClock()
@@ -78,27 +78,27 @@ class Bench:
 
 @pytest.fixture
 def bench(tmp_path: Path):
-    made = Bench(tmp_path)
-    yield made
-    made.close()
+    created = Bench(tmp_path)
+    yield created
+    created.close()
 
 
 @pytest.fixture
 def small_parts(tmp_path: Path):
-    """Parts so small that batches and their headers lie across them."""
-    made = Bench(tmp_path, part_bytes=1000)
-    yield made
-    made.close()
+    """Use parts so small that batches and their headers span part boundaries."""
+    created = Bench(tmp_path, part_bytes=1000)
+    yield created
+    created.close()
 
 
-def copied(tmp_path: Path, name: str) -> PartitionView:
-    """A partition of the clean recording that a test may damage."""
+def copy_partition(tmp_path: Path, name: str) -> PartitionView:
+    """Copy a recorded partition so that the test can corrupt it."""
     shutil.copytree(golden("kafka") / "clean" / name, tmp_path / "data" / name)
     return view_of(tmp_path / "data" / name, SETTINGS)
 
 
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "codec-zstd-0", "timestamps-0", "logappend-0"])
-def test_the_bucket_gets_the_files_byte_for_byte(bench: Bench, name: str) -> None:
+def test_uploaded_objects_equal_the_local_files(bench: Bench, name: str) -> None:
     view = view_of(golden("kafka") / "clean" / name, SETTINGS)
     for segment in view.closed:
         row = bench.copier(view, segment).run()
@@ -120,7 +120,7 @@ def test_the_bucket_gets_the_files_byte_for_byte(bench: Bench, name: str) -> Non
     assert len(bench.objects()) == 3 * len(view.closed)
 
 
-def test_parts_give_the_same_object_as_one_put(small_parts: Bench) -> None:
+def test_multipart_upload_equals_a_single_put(small_parts: Bench) -> None:
     for directory in partitions("kafka", "clean"):
         if directory.name.startswith("__"):
             continue
@@ -133,7 +133,7 @@ def test_parts_give_the_same_object_as_one_put(small_parts: Bench) -> None:
                 assert row.remote.log_crc == crc32c(log)
 
 
-def test_an_empty_segment_is_a_row_and_no_object(bench: Bench) -> None:
+def test_empty_segment_has_a_row_and_no_objects(bench: Bench) -> None:
     view = view_of(golden("kafka") / "clean" / "compacted-0", SETTINGS)
     empty = view.closed[0]
     assert empty.size_bytes == 0
@@ -143,7 +143,7 @@ def test_an_empty_segment_is_a_row_and_no_object(bench: Bench) -> None:
     assert bench.catalog.remote_partition(view.id).copied_to == empty.next_base
 
 
-def test_the_first_record_with_the_largest_timestamp(bench: Bench) -> None:
+def test_records_the_first_offset_with_the_largest_timestamp(bench: Bench) -> None:
     view = view_of(golden("kafka") / "clean" / "timestamps-0", SETTINGS)
     row = bench.copier(view, view.closed[0]).run()
     raw = (view.directory / file_names.log_file(0)).read_bytes()
@@ -152,15 +152,15 @@ def test_the_first_record_with_the_largest_timestamp(bench: Bench) -> None:
         for position, header in iter_batches(raw)
         for record in iter_records(raw[position : position + header.size_bytes], header)
     ]
-    largest = max(records, key=lambda one: (one.timestamp_ms, -one.offset))
+    largest = max(records, key=lambda record: (record.timestamp_ms, -record.offset))
     assert row.remote.largest_timestamp_ms == largest.timestamp_ms
     assert row.remote.largest_timestamp_offset == largest.offset
     assert row.records == len(records)
 
 
-# --- what is missing or broken on the local side ------------------------------------------------------------------
+# --- missing or corrupt local files ---
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0", "timestamps-0"])
-def test_missing_indexes_are_made_as_kafka_makes_them(tmp_path: Path, name: str) -> None:
+def test_rebuilt_indexes_match_kafkas(tmp_path: Path, name: str) -> None:
     source = view_of(golden("kafka") / "clean" / name, SETTINGS)
     topics = json.loads((golden("kafka") / "topics.json").read_text())
     for segment in source.closed:
@@ -171,20 +171,20 @@ def test_missing_indexes_are_made_as_kafka_makes_them(tmp_path: Path, name: str)
 
 
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0"])
-def test_missing_snapshots_are_made(tmp_path: Path, name: str) -> None:
-    view = copied(tmp_path, name)
+def test_missing_snapshot_is_rebuilt(tmp_path: Path, name: str) -> None:
+    view = copy_partition(tmp_path, name)
     for segment in view.closed:
         original = (golden("kafka") / "clean" / name / file_names.snapshot_file(segment.next_base)).read_bytes()
         for path in view.directory.glob("*.snapshot"):
             path.unlink()
-        made = parse_snapshot(snapshot_at(view.directory, view.closed, segment.next_base))
+        created = parse_snapshot(snapshot_at(view.directory, view.closed, segment.next_base))
         assert {entry.producer_id: entry for entry in parse_snapshot(original)}.items() <= {
-            entry.producer_id: entry for entry in made
+            entry.producer_id: entry for entry in created
         }.items()
 
 
-def test_a_damaged_index_is_made_anew(bench: Bench, tmp_path: Path) -> None:
-    view = copied(tmp_path, "codec-none-0")
+def test_corrupt_index_is_rebuilt(bench: Bench, tmp_path: Path) -> None:
+    view = copy_partition(tmp_path, "codec-none-0")
     index = view.directory / file_names.index_file(75)
     good = index.read_bytes()
     for damage in (good + b"abc", os.urandom(len(good)), b""):
@@ -195,19 +195,19 @@ def test_a_damaged_index_is_made_anew(bench: Bench, tmp_path: Path) -> None:
         assert bool(files.offset) == bool(damage)
 
 
-def without_one(raw: bytes) -> bytes:
+def without_last_entry(raw: bytes) -> bytes:
     return raw[:-34]
 
 
 @pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
 @pytest.mark.parametrize(
-    "damage", [without_one, lambda raw: raw[:-1], lambda raw: os.urandom(len(raw)), lambda _: b"", None]
+    "damage", [without_last_entry, lambda raw: raw[:-1], lambda raw: os.urandom(len(raw)), lambda _: b"", None]
 )
-def test_no_abort_is_missing_in_the_bucket(
+def test_uploaded_transaction_index_has_every_abort(
     tmp_path: Path, part_bytes: int, damage: Callable[[bytes], bytes] | None
 ) -> None:
     bench = Bench(tmp_path, part_bytes)
-    view = copied(tmp_path, "txn-0")
+    view = copy_partition(tmp_path, "txn-0")
     found = 0
     for segment in view.closed:
         index = view.directory / file_names.txn_index_file(segment.base)
@@ -230,9 +230,9 @@ def flip(path: Path, at: int) -> None:
 
 
 @pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
-def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) -> None:
+def test_corrupt_segment_is_never_committed(tmp_path: Path, part_bytes: int) -> None:
     bench = Bench(tmp_path, part_bytes)
-    view = copied(tmp_path, "codec-none-0")
+    view = copy_partition(tmp_path, "codec-none-0")
     segment = view.closed[1]
     path = view.directory / file_names.log_file(segment.base)
     good = path.read_bytes()
@@ -255,7 +255,7 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
     rows = bench.catalog.in_state(CopyState.DELETE_STARTED)
     assert len(rows) == len(damages)
     now_ms = bench.clock.now_ms()
-    assert remote_deleter.due_deletes(bench.catalog, now_ms) == []  # a PUT of theirs may still land
+    assert remote_deleter.due_deletes(bench.catalog, now_ms) == []  # a PUT may still take effect
     remote_deleter.delete_segments(
         bench.bucket,
         bench.catalog,
@@ -269,18 +269,18 @@ def test_a_rotten_segment_is_never_committed(tmp_path: Path, part_bytes: int) ->
     bench.close()
 
 
-def test_a_copy_given_up_says_so_and_leaves_a_row(small_parts: Bench) -> None:
+def test_cancelled_upload_leaves_a_row_for_cleanup(small_parts: Bench) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
-    asked = itertools.count()
+    polls = itertools.count()
     with pytest.raises(UploadCancelled):
-        small_parts.copier(view, view.closed[0], stopping=lambda: next(asked) == 2).run()
+        small_parts.copier(view, view.closed[0], stopping=lambda: next(polls) == 2).run()
     assert [row.state for row in small_parts.catalog.segments(view.id)] == [CopyState.DELETE_STARTED]
     assert small_parts.objects() == set()
     assert list(small_parts.store.list_uploads("")) == []
 
 
 @pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
-def test_what_the_bucket_refuses_at_once_leaves_no_row(tmp_path: Path, part_bytes: int) -> None:
+def test_definite_refusal_leaves_no_row(tmp_path: Path, part_bytes: int) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
     bench = Bench(tmp_path, part_bytes)
 
@@ -295,7 +295,7 @@ def test_what_the_bucket_refuses_at_once_leaves_no_row(tmp_path: Path, part_byte
 
 
 @pytest.mark.parametrize("taken", [".log", ".indexes"])
-def test_what_the_bucket_has_taken_in_part_keeps_its_row(tmp_path: Path, taken: str) -> None:
+def test_partial_upload_keeps_its_row(tmp_path: Path, taken: str) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
     bench = Bench(tmp_path, 16 * 1024 * 1024)
 
@@ -321,8 +321,8 @@ def owned_keys(bench: Bench, part: PartitionId) -> set[str]:
 
 @pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_a_failure_at_any_request_leaves_nothing_unnamed(tmp_path: Path, part_bytes: int, when: str) -> None:
-    """The request fails, or takes effect and its answer is lost; then the row is settled and copying goes on."""
+def test_failure_at_any_request_leaves_no_untracked_object(tmp_path: Path, part_bytes: int, when: str) -> None:
+    """Each request in turn fails or loses its response. The row is then resolved and the upload repeated."""
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
     segment = view.closed[0]
     for fails_at in itertools.count(1):

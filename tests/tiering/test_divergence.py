@@ -1,4 +1,4 @@
-"""Where a local log leaves the bucket's history: leader epochs of both sides, and runs that never had the bucket."""
+"""Detecting a local log that diverges from the bucket, by leader epochs and by runs that never held a claim."""
 
 from pathlib import Path
 
@@ -43,19 +43,21 @@ BUCKET = (segment(0, 100, (1, 0)), segment(100, 200, (1, 100), (3, 150)))
         (((1, 0), (2, 50)), 200, 50),
         (((1, 0), (2, 50)), 50, None),
         (((0, 0), (3, 150)), 200, 0),
-        (((3, 150),), 200, None),  # what is older than the checkpoint nobody knows
+        (((3, 150),), 200, None),  # epochs before the checkpoint are unknown
         ((), 200, None),
     ],
 )
-def test_the_first_offset_in_two_epochs(local: tuple[tuple[int, int], ...], stop: int, where: int | None) -> None:
-    assert first_divergent_offset([EpochStart(*one) for one in local], BUCKET, stop) == where
+def test_finds_the_first_offset_with_different_epochs(
+    local: tuple[tuple[int, int], ...], stop: int, where: int | None
+) -> None:
+    assert first_divergent_offset([EpochStart(*entry) for entry in local], BUCKET, stop) == where
 
 
-def test_a_segment_whose_epochs_nobody_kept_fits() -> None:
+def test_segment_without_epochs_matches_any_log() -> None:
     assert first_divergent_offset([EpochStart(9, 0)], [segment(0, 100)], 100) is None
 
 
-def test_the_earliest_of_several_unclaimed_runs_counts_until_one_has_the_bucket(tmp_path: Path) -> None:
+def test_earliest_unclaimed_append_is_kept_until_a_claim_is_held(tmp_path: Path) -> None:
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
     other = PartitionId(PART.topic_id, 1)
     add_unclaimed(catalog, {PART: 50, other: 7})
@@ -66,8 +68,8 @@ def test_the_earliest_of_several_unclaimed_runs_counts_until_one_has_the_bucket(
     catalog.close()
 
 
-def test_an_unclaimed_run_may_have_written_all_of_a_partition_that_was_empty(tmp_path: Path) -> None:
-    """Its epoch is one that another run has claimed meanwhile: only where it began tells its records from theirs."""
+def test_unclaimed_run_covers_an_empty_partition_from_offset_zero(tmp_path: Path) -> None:
+    """Another run may have claimed the same epoch, so only the first append distinguishes their records."""
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
     empty, full = PART, PartitionId(PART.topic_id, 1)
     for part in (empty, full):
@@ -79,7 +81,7 @@ def test_an_unclaimed_run_may_have_written_all_of_a_partition_that_was_empty(tmp
     catalog.close()
 
 
-def test_what_an_unclaimed_run_wrote_below_the_copied_end_is_outside(tmp_path: Path) -> None:
+def test_unclaimed_append_below_the_remote_end_diverges(tmp_path: Path) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", TopicSettings())
     catalog = Catalog.open(tmp_path / "catalog.sqlite")
     assert find_diverged(catalog, [view]) == {}

@@ -1,4 +1,4 @@
-"""Records that were never copied leave a full disk, only if asked for: which, what is kept of it, cuts in between."""
+"""Dropping segments that were never uploaded from a full disk: their order, the recorded gap, and crashes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -34,40 +34,40 @@ def segment(base: int, append_ms: int, size_bytes: int = 100) -> SegmentView:
     )
 
 
-def test_the_oldest_go_first_and_no_more_than_needed() -> None:
+def test_selects_the_oldest_segments_and_no_more_than_needed() -> None:
     logs = {A: [segment(0, 5), segment(10, 7), segment(20, 9)], B: [segment(50, 6), segment(60, 8)]}
     assert select_oldest(logs, 0) == {}
     assert select_oldest(logs, 1) == {A: 10}
     assert select_oldest(logs, 101) == {A: 10, B: 60}
     assert select_oldest(logs, 300) == {A: 20, B: 60}
-    assert select_oldest(logs, 10_000) == {A: 30, B: 70}, "all there is when that is not enough"
+    assert select_oldest(logs, 10_000) == {A: 30, B: 70}, "everything is selected if that is not enough"
 
 
-def test_none_goes_before_those_below_it() -> None:
+def test_selection_keeps_offset_order_within_a_partition() -> None:
     assert select_oldest({A: [segment(0, 9), segment(10, 1)], B: [segment(0, 5)]}, 1) == {B: 10}
 
 
-def test_what_is_dropped_in_a_row_is_one_gap() -> None:
+def test_adjacent_drops_merge_into_one_gap() -> None:
     dropped = DroppedOffsets(None)
     for start, stop in ((5, 10), (10, 20), (30, 40)):
         dropped.load(dropped.json_with(A, Gap(start=start, stop=stop, reason=f"to {stop}")))
-    assert [(one.start, one.stop, one.reason) for one in dropped.of(A)] == [(5, 20, "to 20"), (30, 40, "to 40")]
+    assert [(gap.start, gap.stop, gap.reason) for gap in dropped.of(A)] == [(5, 20, "to 20"), (30, 40, "to 40")]
     dropped.load(dropped.json_without(B))
     assert len(dropped.of(A)) == 2
     dropped.load(dropped.json_without(A))
     assert dropped.of(A) == ()
 
 
-def test_what_is_there_after_all_is_no_gap() -> None:
+def test_committed_ranges_are_subtracted_from_gaps() -> None:
     gaps = [Gap(start=0, stop=30, reason="r"), Gap(start=40, stop=50, reason="s")]
     found = subtract_committed(gaps, [(10, 20), (40, 50)])
-    assert [(one.start, one.stop, one.reason) for one in found] == [(0, 10, "r"), (20, 30, "r")]
+    assert [(gap.start, gap.stop, gap.reason) for gap in found] == [(0, 10, "r"), (20, 30, "r")]
     assert subtract_committed(gaps, []) == tuple(gaps)
 
 
 @dataclass
-class Told(PosixDisk):
-    """Says of every file system how much is free."""
+class FakeDisk(PosixDisk):
+    """Reports a configurable amount of free space."""
 
     free: int = 0
 
@@ -75,50 +75,49 @@ class Told(PosixDisk):
         return self.free
 
 
-def _away(operation: str, key: str) -> None:
+def _unavailable(operation: str, key: str) -> None:
     raise RemoteUnavailable("S3 503")
 
 
-Work = Callable[[Bench, PartitionView, Told], Awaitable[None]]
+Work = Callable[[Bench, PartitionView, FakeDisk], Awaitable[None]]
 LIMIT = 8000
 
 
 def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] | None = None) -> None:
-    """One segment of five is copied; then the bucket is away, and the copy of the next one has failed. *after* may lose
-    answers to it."""
+    """Upload one of five segments, then fail the next upload. *after* can discard the responses instead."""
 
     async def run(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         first = view.closed[0].next_base
         bench.local.views[view.id] = replace(view, recovery_point=first)
-        disk = Told(free=10**9)
-        bench.tierer.dropper = at(bench, disk)
+        disk = FakeDisk(free=10**9)
+        bench.tierer.dropper = create_dropper(bench, disk)
         await bench.open(who())
         await bench.local.until(
             lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == first
         )
         await bench.tierer.publish_head(view.id)
         if after is None:
-            bench.store.before = _away
+            bench.store.before = _unavailable
         else:
             bench.store.after = after
         bench.local.set(view.id, recovery_point=view.active_base)
         while bench.tierer.scheduler.error(view.id) is None:
             await asyncio.sleep(0)
-        bench.store.before = _away
+        bench.store.before = _unavailable
         await work(bench, bench.local.views[view.id], disk)
 
     drive(tmp_path, run)
 
 
-def at(bench: Bench, disk: Told) -> EmergencyDropper:
+def create_dropper(bench: Bench, disk: FakeDisk) -> EmergencyDropper:
     dropping = EmergencyDropper(bench.tierer.context, bench.tierer.scheduler, bench.tierer.retention, disk)
     dropping.limit_bytes = LIMIT
     return dropping
 
 
 async def drop(bench: Bench, part: PartitionId) -> tuple[int, int]:
-    """Look until something is dropped: a try of a copy may be under way."""
+    """Tick until something is dropped, because an upload attempt may be in progress."""
     while not bench.catalog.dropped.of(part):
         await bench.tierer.dropper.tick()
         await asyncio.sleep(0)
@@ -126,7 +125,7 @@ async def drop(bench: Bench, part: PartitionId) -> tuple[int, int]:
     return gap.start, gap.stop
 
 
-def back(bench: Bench) -> None:
+def restore_bucket(bench: Bench) -> None:
     bench.store.before = bench.store.after = lambda operation, key: None
 
 
@@ -136,8 +135,8 @@ def gaps_in_the_bucket(bench: Bench, view: PartitionView) -> list[tuple[int, int
     return [(gap.start, gap.stop, gap.who) for gap in stored.head.gaps]
 
 
-def test_nothing_goes_while_there_is_room_or_nobody_asks(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+def test_nothing_is_dropped_with_free_space_no_limit_or_a_clock_jump(tmp_path: Path) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         dropping = bench.tierer.dropper
         for free, limit in ((LIMIT, LIMIT), (0, None)):
             disk.free, dropping.limit_bytes = free, limit
@@ -145,15 +144,15 @@ def test_nothing_goes_while_there_is_room_or_nobody_asks(tmp_path: Path) -> None
         disk.free, dropping.limit_bytes = 0, LIMIT
         bench.clock.step_wall(3_600_000)
         await dropping.tick()
-        assert bench.local.views[view.id].local_start == 0, "nor by a clock that has jumped"
+        assert bench.local.views[view.id].local_start == 0, "nothing is dropped after a clock jump"
 
     in_an_outage(tmp_path, work)
 
 
-def test_what_the_bucket_has_goes_first_also_while_it_is_silent(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+def test_uploaded_segments_are_evicted_first_during_an_outage(tmp_path: Path) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = LIMIT - 1
-        for _ in range(3):  # its files stay for a minute: that they go is known
+        for _ in range(3):  # files awaiting deletion count as free space
             await bench.tierer.dropper.tick()
         assert bench.local.views[view.id].local_start == view.closed[0].next_base
         assert bench.catalog.dropped.of(view.id) == ()
@@ -161,8 +160,8 @@ def test_what_the_bucket_has_goes_first_also_while_it_is_silent(tmp_path: Path) 
     in_an_outage(tmp_path, work)
 
 
-def test_a_pause_keeps_what_it_keeps_from_being_copied(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+def test_nothing_is_dropped_while_uploads_are_paused(tmp_path: Path) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         await bench.tierer.pause(Pause(since_ms=0, why="w"), dry=False)
         disk.free = 0
         for _ in range(3):
@@ -172,8 +171,8 @@ def test_a_pause_keeps_what_it_keeps_from_being_copied(tmp_path: Path) -> None:
     in_an_outage(tmp_path, work)
 
 
-def test_a_gap_with_its_cause_and_everybody_goes_on_behind_it(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+def test_drop_records_a_gap_that_readers_skip(tmp_path: Path) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         second = view.closed[1]
         assert await drop(bench, view.id) == (second.base, second.next_base)
@@ -183,20 +182,20 @@ def test_a_gap_with_its_cause_and_everybody_goes_on_behind_it(tmp_path: Path) ->
         assert "S3 503" in row.why
         span = f"offsets {second.base} to {second.next_base - 1} were dropped"
         assert any(
-            span in said
-            for said in status_notes(bench.tierer.context, bench.tierer.scheduler, bench.tierer.disk_space, None)
+            span in line
+            for line in status_notes(bench.tierer.context, bench.tierer.scheduler, bench.tierer.disk_space, None)
         )
         copy, _, _ = explain_partition(bench.tierer, view.id)
         assert copy is not None
         assert span in copy.detail
 
-        back(bench)
+        restore_bucket(bench)
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         assert gaps_in_the_bucket(bench, view) == [(second.base, second.next_base, DROP_SETTING)]
         assert not_ok(bench) == [(Verdict.WARNING, second.base, second.next_base)]
-        bases = [one.remote.base for one in bench.catalog.segments(view.id, CopyState.COPY_FINISHED)]
-        assert bases == [one.base for one in view.closed if one != second]
+        bases = [row.remote.base for row in bench.catalog.segments(view.id, CopyState.COPY_FINISHED)]
+        assert bases == [segment.base for segment in view.closed if segment != second]
         reader = RemoteReader(
             bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.is_known_gap
         )
@@ -211,15 +210,15 @@ def test_a_gap_with_its_cause_and_everybody_goes_on_behind_it(tmp_path: Path) ->
     in_an_outage(tmp_path, work)
 
 
-def test_a_longer_outage_makes_the_gap_longer(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+def test_longer_outage_extends_the_gap(tmp_path: Path) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         start, stop = await drop(bench, view.id)
         bench.clock.advance(120_000)  # the files are gone by now, and the disk is as full as before
         while bench.catalog.dropped.of(view.id)[0].stop == stop:
             await bench.tierer.dropper.tick()
             await asyncio.sleep(0)
-        back(bench)
+        restore_bucket(bench)
         await bench.tierer.publish_head(view.id)
         ((first, last, _),) = gaps_in_the_bucket(bench, view)
         assert (first, last > stop) == (start, True)
@@ -227,81 +226,85 @@ def test_a_longer_outage_makes_the_gap_longer(tmp_path: Path) -> None:
     in_an_outage(tmp_path, work)
 
 
-@pytest.mark.parametrize("cut", ["before it is noted", "before the files go", "before the bucket knows"])
-def test_a_power_cut_loses_no_more_and_leaves_no_hole_that_nobody_knows(tmp_path: Path, cut: str) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+@pytest.mark.parametrize(
+    "cut", ["before the gap is recorded", "before the files are deleted", "before the head is written"]
+)
+def test_crash_during_a_drop_leaves_no_unrecorded_gap(tmp_path: Path, cut: str) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         disk.free, second = 0, view.closed[1]
-        evict, note_it = bench.local.evict, bench.catalog.drop_uncopied
+        evict, record_drop = bench.local.evict, bench.catalog.drop_uncopied
 
-        async def dies(part: PartitionId, local_start: int) -> int:
+        async def failing_evict(part: PartitionId, local_start: int) -> int:
             if local_start > second.base:
                 raise StorageFailed("cut")
             return await evict(part, local_start)
 
-        def not_noted(part: PartitionId, topic: str, gap: Gap) -> None:
+        def failing_record(part: PartitionId, topic: str, gap: Gap) -> None:
             raise DiskFull("cut")
 
-        if cut == "before it is noted":
-            bench.catalog.drop_uncopied = not_noted  # type: ignore[method-assign]
+        if cut == "before the gap is recorded":
+            bench.catalog.drop_uncopied = failing_record  # type: ignore[method-assign]
             with pytest.raises(DiskFull):
                 await drop(bench, view.id)
-        elif cut == "before the files go":
-            bench.local.evict = dies  # type: ignore[method-assign]
+        elif cut == "before the files are deleted":
+            bench.local.evict = failing_evict  # type: ignore[method-assign]
             await drop(bench, view.id)
         else:
             await drop(bench, view.id)
-        noted = cut != "before it is noted"
+        recorded = cut != "before the gap is recorded"
         now = bench.local.views[view.id]
-        assert now.local_start == (second.next_base if cut == "before the bucket knows" else second.base)
+        assert now.local_start == (second.next_base if cut == "before the head is written" else second.base)
         await bench.close()
-        bench.catalog.drop_uncopied = note_it  # type: ignore[method-assign]
+        bench.catalog.drop_uncopied = record_drop  # type: ignore[method-assign]
 
-        back(bench)
+        restore_bucket(bench)
         again = Bench(tmp_path, bench.store, bench.clock)
         again.local.views[view.id] = now
-        again.tierer.dropper = at(again, Told(free=10**9))
+        again.tierer.dropper = create_dropper(again, FakeDisk(free=10**9))
         try:
             await again.open(who())
             await again.tierer.dropper.tick()
-            assert again.local.views[view.id].local_start == (second.next_base if noted else second.base)
+            assert again.local.views[view.id].local_start == (second.next_base if recorded else second.base)
             await again.copy()
             await again.tierer.publish_head(view.id)
-            assert gaps_in_the_bucket(again, view) == ([(second.base, second.next_base, DROP_SETTING)] if noted else [])
-            assert not_ok(again) == ([(Verdict.WARNING, second.base, second.next_base)] if noted else [])
-            there = [one.remote.base for one in again.catalog.segments(view.id, CopyState.COPY_FINISHED)]
-            assert there == [one.base for one in view.closed if one != second or not noted]
+            assert gaps_in_the_bucket(again, view) == (
+                [(second.base, second.next_base, DROP_SETTING)] if recorded else []
+            )
+            assert not_ok(again) == ([(Verdict.WARNING, second.base, second.next_base)] if recorded else [])
+            committed = [row.remote.base for row in again.catalog.segments(view.id, CopyState.COPY_FINISHED)]
+            assert committed == [segment.base for segment in view.closed if segment != second or not recorded]
         finally:
             await again.close()
 
     in_an_outage(tmp_path, work)
 
 
-def test_a_copy_that_the_bucket_has_after_all_is_no_gap(tmp_path: Path) -> None:
-    def unanswered(operation: str, key: str) -> None:
+def test_upload_committed_despite_a_lost_response_is_not_a_gap(tmp_path: Path) -> None:
+    def lose_response(operation: str, key: str) -> None:
         if operation == "put" and key.endswith(ObjectKind.MANIFEST):
             raise RemoteUnavailable("the answer is lost")
 
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         second = view.closed[1]
         assert await drop(bench, view.id) == (second.base, second.next_base)
-        back(bench)
+        restore_bucket(bench)
         await bench.tierer.publish_head(view.id)
         assert gaps_in_the_bucket(bench, view) == []
         assert bench.catalog.covering(view.id, second.base) is not None
         assert not_ok(bench) == []
 
-    in_an_outage(tmp_path, work, unanswered)
+    in_an_outage(tmp_path, work, lose_response)
 
 
-def test_it_is_known_until_the_partition_goes(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: Told) -> None:
+def test_gap_is_kept_until_the_partition_is_deleted(tmp_path: Path) -> None:
+    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         start, stop = await drop(bench, view.id)
         assert bench.catalog.is_known_gap(view.id, start, stop)
         assert not bench.catalog.is_known_gap(view.id, start - 1, stop)
         bench.local.set(view.id, log_start=stop)
-        assert describe_dropped(bench.tierer.context, view.id) is None, "nobody can ask for them any more"
+        assert describe_dropped(bench.tierer.context, view.id) is None, "the gap is below the log start offset"
         bench.catalog.drop_partition(view.id)
         assert not bench.catalog.is_known_gap(view.id, start, stop)
 

@@ -145,7 +145,7 @@ def test_rebuild_reports_new_etags_and_does_not_trust_them(tmp_path):
         upload_again(bench.store, replaced.log_key, with_other_records(bench.store.get(replaced.log_key)))
         old, new = tmp_path / "state" / "catalog.sqlite", tmp_path / "new.sqlite"
         result = rebuild_catalog(Bucket(bench.store, KEYS, "memory:"), bench.clock, old=old, new=new, archive_id=None)
-        assert [(one.start, one.what[:8]) for one in result.differences] == [
+        assert [(difference.start, difference.what[:8]) for difference in result.differences] == [
             (intact.base, "new ETag"),
             (replaced.base, "new ETag"),
         ]

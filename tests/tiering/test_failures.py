@@ -32,7 +32,7 @@ def recover(bench):
 
 
 def reported(bench):
-    return [(one.operation, one.where, one.error) for one in bench.tierer.context.failures.current()]
+    return [(failure.operation, failure.where, failure.error) for failure in bench.tierer.context.failures.current()]
 
 
 async def opened(bench):
@@ -175,7 +175,7 @@ def test_single_transient_error_is_not_reported():
     tracker.failed(Operation.HEAD, RemoteUnavailable("first"))
     assert tracker.current() == []
     tracker.failed(Operation.HEAD, RemoteUnavailable("second"))
-    assert [(one.error, one.attempts) for one in tracker.current()] == [("second", 2)]
+    assert [(failure.error, failure.attempts) for failure in tracker.current()] == [("second", 2)]
     tracker.retain(Operation.HEAD, ())
     assert tracker.current() == []
 

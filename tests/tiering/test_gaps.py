@@ -1,4 +1,4 @@
-"""Lost offsets that somebody accepts: which may be, what is kept of it, and that nothing waits for them any more."""
+"""Accepting gaps: which ranges qualify, what is recorded, and that they no longer block eviction or reads."""
 
 import shutil
 from collections.abc import Awaitable, Callable
@@ -31,24 +31,24 @@ from tierd.tiering.verify.verifier import Verifier, VerifyReport
 
 
 def spans(missing: list[MissingRange]) -> list[tuple[int, int]]:
-    return [(one.start, one.stop) for one in missing]
+    return [(gap.start, gap.stop) for gap in missing]
 
 
-def test_holes() -> None:
+def test_find_holes() -> None:
     assert spans(find_holes([(5, 10), (20, 30)], 0, 40)) == [(0, 5), (10, 20), (30, 40)]
     assert spans(find_holes([(0, 10), (5, 40)], 0, 40)) == []
     assert spans(find_holes([], 3, 3)) == []
     assert spans(find_holes([(50, 60)], 0, 40)) == [(0, 40)]
 
 
-def test_what_is_accepted_is_not_open() -> None:
+def test_accepted_ranges_are_subtracted() -> None:
     missing = [MissingRange(10, 20, "b"), MissingRange(0, 5, "a")]
     assert subtract_accepted(missing, ()) == [MissingRange(0, 5, "a"), MissingRange(10, 20, "b")]
     assert subtract_accepted(missing, [Gap(start=10, stop=20, reason="r")]) == [MissingRange(0, 5, "a")]
     assert spans(subtract_accepted(missing, [Gap(start=12, stop=14, reason="r")])) == [(0, 5), (10, 12), (14, 20)]
 
 
-def test_only_what_is_lost_can_be_accepted_and_all_of_it() -> None:
+def test_only_complete_lost_ranges_can_be_selected() -> None:
     missing = [MissingRange(0, 5, HOLE), MissingRange(10, 20, "x"), MissingRange(20, 30, "y")]
     assert select_ranges(missing, None, None, "t-0") == missing
     assert select_ranges(missing, 10, 30, "t-0") == missing[1:]
@@ -61,7 +61,7 @@ def test_only_what_is_lost_can_be_accepted_and_all_of_it() -> None:
 
 
 def with_lost(tmp_path: Path, work: Callable[[Bench, PartitionView, RemoteSegment], Awaitable[None]]) -> None:
-    """All is copied and evicted; then the bucket loses a segment."""
+    """Upload and evict everything, then delete one segment's `.log` from the bucket."""
 
     async def run(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
@@ -93,7 +93,7 @@ def not_ok(bench: Bench) -> list[tuple[Verdict, int, int]]:
     return [found for found in told(verified(bench)) if found[0] is not Verdict.OK]
 
 
-def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path: Path) -> None:
+def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         gaps, name = bench.tierer.gaps, view.name
         assert verified(bench).verdict is Verdict.FAILURE
@@ -113,7 +113,7 @@ def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path:
         assert bench.local.remotes[view.id].lost == ()
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.catalog.covering(view.id, lost.base) is None
-        assert bench.store.head(lost.indexes_key).size, "what is left of it is nobody's to delete"
+        assert bench.store.head(lost.indexes_key).size, "the remaining objects are kept"
         warned = [(Verdict.WARNING, lost.base, lost.next_base)]
         assert not_ok(bench) == warned
         await bench.tierer.publish_head(view.id)
@@ -126,7 +126,7 @@ def test_an_accepted_gap_is_kept_with_who_and_why_and_holds_nothing_up(tmp_path:
     with_lost(tmp_path, work)
 
 
-def test_readers_go_on_behind_what_is_accepted_and_behind_nothing_else(tmp_path: Path) -> None:
+def test_readers_skip_only_accepted_gaps(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         reader = RemoteReader(
             bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.gaps.covers
@@ -155,11 +155,11 @@ def test_readers_go_on_behind_what_is_accepted_and_behind_nothing_else(tmp_path:
 
 
 @pytest.mark.parametrize("whole", [False, True], ids=["an object is gone", "all objects are there"])
-def test_it_is_known_at_the_next_start_and_to_a_new_catalog(tmp_path: Path, whole: bool) -> None:
+def test_accepted_gap_survives_a_restart_and_a_lost_catalog(tmp_path: Path, whole: bool) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
         await bench.tierer.publish_head(view.id)
-        if whole:  # of the right size, but what is in them cannot be read
+        if whole:  # the right size, but corrupt
             raw = bytes(lost.size_bytes)
             bench.store.put(lost.log_key, raw, crc32c=crc32c(raw))
         again = AcceptedGaps(bench.catalog.get("accepted_gaps"), lambda _: None)
@@ -171,7 +171,7 @@ def test_it_is_known_at_the_next_start_and_to_a_new_catalog(tmp_path: Path, whol
             await fresh.open(who(), recover=True)
             assert fresh.catalog.gaps.covers(view.id, lost.base, lost.next_base)
             assert [row.accepted for row in await fresh.tierer.gaps.list_gaps()] == [True]
-            assert fresh.catalog.covering(view.id, lost.base) is None, "what is left of it does not count again"
+            assert fresh.catalog.covering(view.id, lost.base) is None, "the remaining objects are not loaded again"
         finally:
             await fresh.close()
         bench.catalog.drop_partition(view.id)
@@ -180,32 +180,32 @@ def test_it_is_known_at_the_next_start_and_to_a_new_catalog(tmp_path: Path, whol
     with_lost(tmp_path, work)
 
 
-def test_a_kill_at_any_step_leaves_it_open_or_accepted(tmp_path: Path) -> None:
-    """A head written and the catalog behind it would name the offsets as lost and as accepted, for ever."""
-    done = [cut(tmp_path / str(writes), writes) for writes in range(7)]
-    assert done == sorted(done), "once it is accepted it stays so"
+def test_crash_at_any_step_leaves_the_gap_open_or_accepted(tmp_path: Path) -> None:
+    """A crash between the head and the catalog must not leave the offsets both lost and accepted."""
+    done = [crash_after(tmp_path / str(writes), writes) for writes in range(7)]
+    assert done == sorted(done), "an accepted gap stays accepted"
     assert set(done) == {False, True}
 
 
-def cut(folder: Path, writes: int) -> bool:
-    """Killed after as many durable writes of catalog and bucket. Whether it is accepted after the next start."""
+def crash_after(folder: Path, writes: int) -> bool:
+    """Crash after *writes* durable writes. Return whether the gap is accepted after a restart."""
     accepted = []
 
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         left = [writes]
         commit = bench.catalog._commit
 
-        def die_or_go_on(operation: str = "put", key: str = "") -> None:
+        def count_write(operation: str = "put", key: str = "") -> None:
             if operation in ("put", "delete"):
                 left[0] -= 1
                 if left[0] < 0:
                     raise RemoteUnavailable("killed")
 
         def dying_commit() -> AbstractContextManager[Connection]:
-            die_or_go_on()
+            count_write()
             return commit()
 
-        bench.store.before, bench.catalog._commit = die_or_go_on, dying_commit  # type: ignore[method-assign]
+        bench.store.before, bench.catalog._commit = count_write, dying_commit  # type: ignore[method-assign]
         with suppress(RemoteUnavailable):
             await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
         shutil.copytree(folder / "state", folder / "after")
@@ -224,7 +224,7 @@ def cut(folder: Path, writes: int) -> bool:
             assert again.tierer.context.losses.of(view.id) == []
             again.clock.advance(2 * DAY_MS)
             await again.tierer.retention.deleter.tick()
-            assert again.store.head(lost.indexes_key).size, "what is left of it is nobody's to delete"
+            assert again.store.head(lost.indexes_key).size, "the remaining objects are kept"
         finally:
             await again.close()
 
@@ -233,7 +233,7 @@ def cut(folder: Path, writes: int) -> bool:
     return accepted[0]
 
 
-def test_accepting_again_changes_nothing_and_later_losses_are_new(tmp_path: Path) -> None:
+def test_accepting_is_idempotent_and_does_not_cover_later_losses(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         gaps, name = bench.tierer.gaps, view.name
         for _ in range(2):
@@ -248,7 +248,7 @@ def test_accepting_again_changes_nothing_and_later_losses_are_new(tmp_path: Path
     with_lost(tmp_path, work)
 
 
-def test_what_the_disk_has_cannot_be_accepted(tmp_path: Path) -> None:
+def test_repairable_range_cannot_be_accepted(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -263,13 +263,13 @@ def test_what_the_disk_has_cannot_be_accepted(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_nothing_is_accepted_that_could_not_be_written(tmp_path: Path) -> None:
+def test_gap_is_not_accepted_if_the_head_write_fails(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
-        def away(operation: str, key: str) -> None:
+        def unavailable(operation: str, key: str) -> None:
             if operation == "put":
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = away
+        bench.store.before = unavailable
         with pytest.raises(RemoteUnavailable):
             await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
         bench.store.before = lambda operation, key: None
@@ -277,13 +277,13 @@ def test_nothing_is_accepted_that_could_not_be_written(tmp_path: Path) -> None:
         assert bench.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
         await bench.tierer.publish_head(view.id)
         assert [row.accepted for row in await bench.tierer.gaps.list_gaps()] == [False], (
-            "a later head does not bring it"
+            "a later head write must not accept it"
         )
 
     with_lost(tmp_path, work)
 
 
-def test_partitions_that_nobody_knows(tmp_path: Path) -> None:
+def test_unknown_partition_is_rejected(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         for topic, partition in (("nope", 0), (view.name.topic, 7)):
             with pytest.raises(UsageError, match="no such partition"):

@@ -1,4 +1,4 @@
-"""A catalog that knows less than the bucket: lost, from a backup, or never told of a late manifest."""
+"""A catalog that is behind the bucket, because it was lost, restored from a backup, or missed a late manifest."""
 
 import asyncio
 from dataclasses import replace
@@ -20,9 +20,8 @@ from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.model.options import OpenRequest
 
 
-def test_a_look_that_was_cut_off_lets_nobody_think_that_the_bucket_has_nothing(tmp_path: Path) -> None:
-    """The catalog is lost, the disk has fallen behind, and the bucket goes away in the middle of the first look: to go
-    on at the end of the disk would give offsets out again that the bucket has."""
+def test_interrupted_load_does_not_treat_the_bucket_as_empty(tmp_path: Path) -> None:
+    """The catalog is lost, the disk is behind, and the bucket fails mid-load. Appending now would reuse offsets."""
 
     async def run() -> None:
         clock = FakeClock()
@@ -30,14 +29,14 @@ def test_a_look_that_was_cut_off_lets_nobody_think_that_the_bucket_has_nothing(t
         first, view = await copied(tmp_path, store, clock)
         await first.close()
 
-        def away(operation: str, key: str) -> None:
+        def unavailable(operation: str, key: str) -> None:
             if operation == "list" and key.startswith("p/codec-none"):
                 clock.advance(100)
                 raise RemoteUnavailable("away")
 
-        store.before = away
+        store.before = unavailable
         behind = replace(view, closed=(), log_end=70, active_base=70, active_bytes=0, recovery_point=70)
-        for _ in range(2):  # the second start finds what the first one has noted
+        for _ in range(2):  # the second start sees the catalog that the first one left
             again = Bench(tmp_path, store, clock, "no catalog")
             again.local.views[view.id] = behind
             report = await again.open(who())
@@ -47,7 +46,7 @@ def test_a_look_that_was_cut_off_lets_nobody_think_that_the_bucket_has_nothing(t
     asyncio.run(run())
 
 
-def test_a_lost_catalog_of_an_archive_without_topics_is_made_again(tmp_path: Path) -> None:
+def test_lost_catalog_of_an_empty_archive_is_rebuilt(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -70,8 +69,8 @@ def test_a_lost_catalog_of_an_archive_without_topics_is_made_again(tmp_path: Pat
     asyncio.run(run())
 
 
-def test_a_segment_whose_manifest_came_too_late_does_not_count_for_its_own_writer_either(tmp_path: Path) -> None:
-    """It was on its way when another run claimed; its writer was killed, and takes the archive back later."""
+def test_manifest_written_after_a_takeover_is_ignored_by_its_writer_too(tmp_path: Path) -> None:
+    """The manifest was in flight when another run claimed the bucket. Its writer later takes the archive back."""
 
     async def run() -> None:
         clock = FakeClock()
@@ -102,10 +101,8 @@ def test_a_segment_whose_manifest_came_too_late_does_not_count_for_its_own_write
 
 @pytest.mark.parametrize("age_ms", [0, DAY_MS])
 @pytest.mark.parametrize("holder", ["d", "another disk"])
-def test_a_catalog_from_a_backup_of_the_run_that_went_on_is_not_believed(
-    tmp_path: Path, holder: str, age_ms: int
-) -> None:
-    """Its epoch is the newest one, but log start has moved since, and a segment was copied again."""
+def test_catalog_backup_from_the_latest_run_triggers_a_full_load(tmp_path: Path, holder: str, age_ms: int) -> None:
+    """The backup has the newest epoch, but the log start offset has since moved and a segment was replaced."""
 
     async def run() -> None:
         clock = FakeClock()
@@ -134,13 +131,13 @@ def test_a_catalog_from_a_backup_of_the_run_that_went_on_is_not_believed(
     asyncio.run(run())
 
 
-def power_goes(operation: str, key: str) -> None:
+def fail_requests(operation: str, key: str) -> None:
     raise RemoteUnavailable(f"no {operation} of {key} any more")
 
 
 @pytest.mark.parametrize("all_copied", [True, False])
-def test_an_empty_range_is_known_without_the_catalog(tmp_path: Path, all_copied: bool) -> None:
-    """What has no objects stands in the head alone: before the copy behind it, and before the disk forgets it."""
+def test_empty_range_survives_the_loss_of_the_catalog(tmp_path: Path, all_copied: bool) -> None:
+    """Only the head records an empty range, so it is written before the next upload and before eviction."""
 
     async def run() -> None:
         clock = FakeClock()
@@ -158,7 +155,7 @@ def test_an_empty_range_is_known_without_the_catalog(tmp_path: Path, all_copied:
         assert (await first.copy()).outcome is Outcome.DONE
         if not all_copied:
             await first.tierer.retention.evict_now(view.id)
-        store.before = power_goes
+        store.before = fail_requests
         await first.close()
         store.before = lambda *_: None
         archive = read_archive(store, KEYS)
@@ -173,7 +170,7 @@ def test_an_empty_range_is_known_without_the_catalog(tmp_path: Path, all_copied:
         )  # fmt: skip
         rows = again.catalog.segments(view.id, CopyState.COPY_FINISHED)
         assert [(row.remote.base, row.remote.next_base) for row in rows] == [
-            (one.base, one.next_base) for one in closed
+            (segment.base, segment.next_base) for segment in closed
         ]
         await again.close()
 

@@ -1,4 +1,4 @@
-"""Objects that the bucket has lost: it is said, what the disk still has is copied again, nothing leaves meanwhile."""
+"""A lost remote segment is reported, blocks eviction, and is uploaded again if the local file exists."""
 
 import logging
 import os
@@ -19,7 +19,7 @@ from tierd.tiering.model.command_results import Outcome
 
 
 async def _copied(bench: Bench) -> tuple[PartitionView, RemoteSegment]:
-    """All closed segments are in the bucket; one of them is given."""
+    """Upload all closed segments and return one of them."""
     view = bench.adopt("codec-none-0")
     await bench.open(who())
     await bench.copy()
@@ -34,7 +34,7 @@ def _truncate(bench: Bench, key: str) -> None:
 
 @pytest.mark.parametrize("kind", [".log", ".indexes", ".rsm-manifest"])
 @pytest.mark.parametrize("how", ["deleted", "truncated"])
-def test_it_is_named_and_copied_again_from_the_local_segment(
+def test_lost_segment_is_reported_and_uploaded_again(
     tmp_path: Path, kind: str, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(bench: Bench) -> None:
@@ -59,14 +59,16 @@ def test_it_is_named_and_copied_again_from_the_local_segment(
         assert again.segment_id != lost.segment_id
         assert bench.catalog.covering(view.id, lost.base) == again
         await bench.tierer.retention.deleter.tick()
-        assert not [one for one in bench.objects() if one.startswith(lost.stem)], "what was left of the old one is gone"
+        assert not [key for key in bench.objects() if key.startswith(lost.stem)], (
+            "the old copy's remaining objects are deleted"
+        )
         assert len(bench.objects()) == 3 * len(view.closed)
 
     with caplog.at_level(logging.ERROR):
         drive(tmp_path, work)
 
 
-def test_what_is_left_of_a_copy_does_not_go_for_a_local_segment_that_has_lost_something(tmp_path: Path) -> None:
+def test_truncated_local_segment_does_not_replace_a_lost_copy(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view, lost = await _copied(bench)
         bench.store.delete([lost.stem + ".indexes"])
@@ -74,7 +76,10 @@ def test_what_is_left_of_a_copy_does_not_go_for_a_local_segment_that_has_lost_so
         first_bytes = 12 + int.from_bytes(path.read_bytes()[8:12], "big")
         assert first_bytes < lost.size_bytes
         os.truncate(path, first_bytes)
-        closed = [replace(one, size_bytes=first_bytes) if one.base == lost.base else one for one in view.closed]
+        closed = [
+            replace(segment, size_bytes=first_bytes) if segment.base == lost.base else segment
+            for segment in view.closed
+        ]
         torn = replace(view, closed=tuple(closed))
         bench.local.views[view.id] = torn
         bench.tierer.partition_changed(torn)
@@ -88,7 +93,7 @@ def test_what_is_left_of_a_copy_does_not_go_for_a_local_segment_that_has_lost_so
     drive(tmp_path, work)
 
 
-def test_a_loss_of_what_the_disk_has_not_any_more_is_named_until_retention_lets_it_go(tmp_path: Path) -> None:
+def test_unrepairable_loss_is_reported_until_it_expires(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view, lost = await _copied(bench)
         await bench.tierer.commands.evict(no_report)
@@ -102,7 +107,7 @@ def test_a_loss_of_what_the_disk_has_not_any_more_is_named_until_retention_lets_
         assert "cannot be read" in waiting.detail
         assert (await bench.copy()).outcome is Outcome.PINNED
         assert LostSegments(bench.catalog).ranges(view.id) == ((lost.base, lost.next_base),), (
-            "the next start knows it, too"
+            "the loss survives a restart"
         )
         bench.local.set(view.id, log_start=lost.next_base)
         await bench.tierer.retention.tick()
@@ -111,7 +116,7 @@ def test_a_loss_of_what_the_disk_has_not_any_more_is_named_until_retention_lets_
     drive(tmp_path, work)
 
 
-def test_all_that_lies_there_is_looked_at_once_a_day_and_after_a_bad_read(tmp_path: Path) -> None:
+def test_partition_is_checked_daily_and_after_a_failed_read(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view, lost = await _copied(bench)
         await bench.tierer.retention.tick()
@@ -130,7 +135,7 @@ def test_all_that_lies_there_is_looked_at_once_a_day_and_after_a_bad_read(tmp_pa
     drive(tmp_path, work)
 
 
-def test_a_second_copy_that_was_cut_off_takes_the_place_as_soon_as_it_is_known(tmp_path: Path) -> None:
+def test_interrupted_repair_is_resolved_without_another_upload(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view, lost = await _copied(bench)
         bench.store.delete([lost.log_key])
@@ -143,12 +148,14 @@ def test_a_second_copy_that_was_cut_off_takes_the_place_as_soon_as_it_is_known(t
         bench.catalog.mark_copy_finished = crash  # type: ignore[method-assign, assignment]
         await bench.tierer.commands.evict(no_report)
         await bench.local.until(lambda: not bench.local.remotes[view.id].lost)
-        assert len(bench.catalog.segments(view.id, CopyState.COPY_FINISHED)) == len(view.closed), "not a third one"
+        assert len(bench.catalog.segments(view.id, CopyState.COPY_FINISHED)) == len(view.closed), (
+            "no third copy is uploaded"
+        )
 
     drive(tmp_path, work)
 
 
-def test_local_retention_goes_on_once_it_is_mended(tmp_path: Path) -> None:
+def test_local_retention_resumes_after_a_repair(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view, lost = await _copied(bench)
         bench.store.delete([lost.log_key])

@@ -1,5 +1,4 @@
-"""A start that looks at the whole bucket, since its catalog is gone or another run has written there: what the bucket
-has lost is known then, counts as not copied, and makes way for nothing."""
+"""A full load at startup finds lost segments. They count as not uploaded and never supersede an intact copy."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -23,10 +22,10 @@ from tierd.tiering.model.command_results import Outcome
 Lose = Callable[[Bench, RemoteSegment], None]
 
 
-def _start_over(
-    tmp_path: Path, lose: Lose, look: Callable[[Bench, PartitionView, RemoteSegment], Awaitable[None]], *, evict: bool
+def _restart_after_loss(
+    tmp_path: Path, lose: Lose, check: Callable[[Bench, PartitionView, RemoteSegment], Awaitable[None]], *, evict: bool
 ) -> None:
-    """All is copied and the heads say so; *lose* an object of the first segment, and the catalog with it."""
+    """Upload everything, *lose* an object of the first segment, and restart without the catalog."""
 
     async def run() -> None:
         clock = FakeClock()
@@ -44,9 +43,9 @@ def _start_over(
         again = Bench(tmp_path, store, clock, "no catalog")
         again.local.views.update(first.local.views)
         report = await again.open(who())
-        assert report.remotes[view.id].start == 0, "log start does not go behind it"
+        assert report.remotes[view.id].start == 0, "the log start offset does not skip the lost segment"
         assert report.remotes[view.id].lost == ((lost.base, lost.next_base),)
-        await look(again, view, lost)
+        await check(again, view, lost)
         await again.close()
 
     asyncio.run(run())
@@ -66,39 +65,39 @@ def _delete_all(bench: Bench, lost: RemoteSegment) -> None:
     bench.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
 
 
-def test_what_the_disk_still_has_is_copied_again(tmp_path: Path) -> None:
-    async def look(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+def test_lost_segment_is_uploaded_again_from_local_disk(tmp_path: Path) -> None:
+    async def check(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         assert (await bench.copy()).outcome is Outcome.DONE
-        (again,) = [one for one in bench.catalog.segments(view.id, CopyState.COPY_FINISHED) if not one.remote.base]
+        (again,) = [row for row in bench.catalog.segments(view.id, CopyState.COPY_FINISHED) if not row.remote.base]
         assert again.remote.segment_id != lost.segment_id
         assert bench.local.remotes[view.id].lost == ()
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
 
     for number, lose in enumerate((_delete, _truncate, _delete_all)):
         (folder := tmp_path / str(number)).mkdir()
-        _start_over(folder, lose, look, evict=False)
+        _restart_after_loss(folder, lose, check, evict=False)
 
 
-def test_what_nobody_has_stays_named_until_it_is_put_back(tmp_path: Path) -> None:
-    kept: list[bytes] = []
+def test_loss_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
+    saved: list[bytes] = []
 
     def lose(bench: Bench, lost: RemoteSegment) -> None:
-        kept.append(bench.store.get(lost.log_key))
+        saved.append(bench.store.get(lost.log_key))
         _delete(bench, lost)
 
-    async def look(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def check(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
         assert (await bench.copy()).outcome is Outcome.PINNED
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
-        bench.store.put(lost.log_key, kept[0], crc32c=crc32c(kept[0]))
+        bench.store.put(lost.log_key, saved[0], crc32c=crc32c(saved[0]))
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.remotes[view.id].lost == ()
         await bench.tierer.retention.deleter.tick()
         assert lost.log_key in bench.objects()
 
-    _start_over(tmp_path, lose, look, evict=True)
+    _restart_after_loss(tmp_path, lose, check, evict=True)
 
 
-def test_of_two_copies_of_a_range_the_whole_one_counts_whatever_their_ids() -> None:
+def test_intact_copy_wins_regardless_of_segment_id() -> None:
     for lost, whole in permutations([_row(b"a"), _row(b"b")]):
         choice = resolve_overlaps([lost, whole], OverlapCriteria(faulty=frozenset({lost.remote.segment_id})))
         assert choice.authoritative == (whole,)
@@ -109,8 +108,8 @@ def _row(segment_id: bytes) -> CatalogSegment:
     return CatalogSegment(remote=bare_segment(0, 10, Uuid(segment_id * 16)), state=CopyState.COPY_FINISHED)
 
 
-def test_a_second_copy_that_did_not_retire_the_lost_one_stays(tmp_path: Path) -> None:
-    """Killed, or out of room, between the two: whichever id is the smaller."""
+def test_repair_interrupted_before_removing_the_lost_copy_is_kept(tmp_path: Path) -> None:
+    """A crash or a full disk left both rows. The intact one wins although the lost one has the smaller id."""
 
     async def run() -> None:
         clock = FakeClock()
@@ -130,7 +129,7 @@ def test_a_second_copy_that_did_not_retire_the_lost_one_stays(tmp_path: Path) ->
         again.local.views.update(first.local.views)
         report = await again.open(holder)
         assert report.remotes[view.id].lost == ()
-        (row,) = [one for one in again.catalog.segments(view.id, CopyState.COPY_FINISHED) if not one.remote.base]
+        (row,) = [row for row in again.catalog.segments(view.id, CopyState.COPY_FINISHED) if not row.remote.base]
         assert row.remote.segment_id == whole.remote.segment_id
         await again.close()
 

@@ -1,4 +1,4 @@
-"""A start that has nothing but the bucket: whose it may be, and what it learns there."""
+"""Recovery from the bucket alone (`tierd serve --recover`): the ownership checks and the recovered state."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -20,8 +20,8 @@ from tierd.tiering.startup.owner_check import ALIVE_MS
 Work = Callable[[Path, MemoryStore, FakeClock, PartitionView], Coroutine[None, None, None]]
 
 
-def behind_a_lost_host(tmp_path: Path, work: Work) -> None:
-    """*work* with the bucket that a tierer has copied a recorded partition to."""
+def after_host_loss(tmp_path: Path, work: Work) -> None:
+    """Run *work* on a bucket to which another host has uploaded a partition."""
 
     async def run() -> None:
         clock = FakeClock()
@@ -45,11 +45,11 @@ async def recovered(
         await bench.close()
 
 
-def test_it_claims_above_everything_and_where_the_bucket_ends(tmp_path: Path) -> None:
+def test_recovery_claims_a_higher_epoch_at_the_remote_end(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
-        there = read_newest_claim(store, KEYS)
-        assert there is not None
-        store.delete([KEYS.owner(there.epoch)])  # what the segments say counts, too
+        old_claim = read_newest_claim(store, KEYS)
+        assert old_claim is not None
+        store.delete([KEYS.owner(old_claim.epoch)])  # the segments' epochs are considered too
         report = await recovered(tmp_path, store, clock)
         last_epoch = report.remotes[view.id].leader_epoch
         claim = read_newest_claim(store, KEYS)
@@ -60,10 +60,10 @@ def test_it_claims_above_everything_and_where_the_bucket_ends(tmp_path: Path) ->
         assert report.claimed_ms is None
         assert (await recovered(tmp_path, store, clock)).claimed_ms == claim.claimed_ms
 
-    behind_a_lost_host(tmp_path, work)
+    after_host_loss(tmp_path, work)
 
 
-def test_topics_without_a_file_are_there_too_and_a_file_may_know_of_fewer_partitions(tmp_path: Path) -> None:
+def test_recovers_topics_and_partitions_that_topic_files_omit(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
         topic_id = view.id.topic_id
         (topic,) = (await recovered(tmp_path, store, clock)).topics
@@ -72,20 +72,20 @@ def test_topics_without_a_file_are_there_too_and_a_file_may_know_of_fewer_partit
         other = TopicFile(
             topic="o", topic_id=Uuid(b"o" * 16), partitions=3, config={}, created_ms=1, epoch=9, adopted=False
         )
-        mine = TopicFile(
+        own_file = TopicFile(
             topic=view.name.topic, topic_id=topic_id, partitions=0, config={"a": "b"}, created_ms=1, epoch=9
         )
         put_topic(store, KEYS, other)
-        put_topic(store, KEYS, mine)
+        put_topic(store, KEYS, own_file)
         (tmp_path / "other" / "catalog.sqlite").unlink()
-        found = {one.topic: one for one in (await recovered(tmp_path, store, clock)).topics}
+        found = {topic.topic: topic for topic in (await recovered(tmp_path, store, clock)).topics}
         assert (found["o"].partitions, found["o"].adopted) == (3, False)
         assert (found[view.name.topic].partitions, found[view.name.topic].config) == (1, {"a": "b"})
 
-    behind_a_lost_host(tmp_path, work)
+    after_host_loss(tmp_path, work)
 
 
-def test_from_an_owner_that_may_be_alive_it_is_taken_on_purpose_only(tmp_path: Path) -> None:
+def test_recently_active_owner_requires_a_takeover(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
         clock.advance(ALIVE_MS - 1)
         with pytest.raises(StartRefused, match=r"written to 119 s ago.*host-a.*--recover --take-over"):
@@ -93,20 +93,22 @@ def test_from_an_owner_that_may_be_alive_it_is_taken_on_purpose_only(tmp_path: P
         clock.advance(1)
         before = read_newest_claim(store, KEYS)
         assert (await recovered(tmp_path, store, clock, if_silent=True)).claim.epoch > getattr(before, "epoch", -1)
-        assert (await recovered(tmp_path, store, clock, recover=False)).remotes, "it is its own now"
+        assert (await recovered(tmp_path, store, clock, recover=False)).remotes, (
+            "the recovered host owns the bucket now"
+        )
 
-    behind_a_lost_host(tmp_path, work)
+    after_host_loss(tmp_path, work)
 
 
-def test_one_that_was_cut_off_does_not_take_it_again_from_somebody_else(tmp_path: Path) -> None:
+def test_interrupted_recovery_requires_the_recover_flag(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
         with pytest.raises(StartRefused, match="a recovery from it is unfinished"):
             await recovered(tmp_path, store, clock, recover=False)
 
-    behind_a_lost_host(tmp_path, work)
+    after_host_loss(tmp_path, work)
 
 
-def test_where_tierd_has_written_nothing_there_is_nothing_to_recover(tmp_path: Path) -> None:
+def test_recovery_from_an_empty_bucket_is_refused(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -117,18 +119,18 @@ def test_where_tierd_has_written_nothing_there_is_nothing_to_recover(tmp_path: P
     asyncio.run(run())
 
 
-class Away(MemoryStore):
-    """Does not answer."""
+class UnreachableStore(MemoryStore):
+    """Fails every metadata read."""
 
     def get_with_info(self, key: str) -> "tuple[object, bytes]":  # type: ignore[override]
         raise RemoteUnavailable(f"{key}: away")
 
 
-def test_a_bucket_that_is_away_gives_no_start(tmp_path: Path) -> None:
+def test_recovery_fails_if_the_bucket_is_unreachable(tmp_path: Path) -> None:
     clock = FakeClock()
 
     async def run() -> None:
-        bench = Bench(tmp_path, Away(clock), clock)
+        bench = Bench(tmp_path, UnreachableStore(clock), clock)
         opening = asyncio.ensure_future(bench.open(who(), lost_host=True))
         while not opening.done():
             await asyncio.sleep(0)

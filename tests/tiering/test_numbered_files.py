@@ -1,4 +1,4 @@
-"""Group files in the bucket: numbered, thinned out, and the newest whole one is found."""
+"""Backups of group offsets: numbering, pruning, and reading the newest valid one."""
 
 from kit.clock import FakeClock
 from tierd.remote import crc
@@ -22,17 +22,17 @@ def file(offset: int) -> bytes:
     return encode_groups(1, [GroupOffsets("g", (GroupOffset("t", None, 0, offset, None, "", 1),))])
 
 
-def test_the_newest_ten_and_one_of_each_of_two_days_hours_stay() -> None:
+def test_keeps_the_newest_ten_and_one_per_hour_for_two_days() -> None:
     now_ms = 100 * HOUR_MS
     files = [BackupFile(1, number, number * MINUTE_MS) for number in range(100 * 60)]
     kept = set(files) - set(select_obsolete(files, now_ms))
-    assert {one for one in files if one.sequence >= 100 * 60 - 10} <= kept
-    hourly = sorted(one.sequence for one in kept if one.sequence < 100 * 60 - 10)
+    assert {backup for backup in files if backup.sequence >= 100 * 60 - 10} <= kept
+    hourly = sorted(backup.sequence for backup in kept if backup.sequence < 100 * 60 - 10)
     assert hourly == [hour * 60 + 59 for hour in range(52, 99)]
     assert select_obsolete(files[:10], now_ms) == []
 
 
-def test_a_run_goes_on_numbering_and_deletes_now_and_then() -> None:
+def test_numbering_continues_across_restarts_and_old_files_are_pruned() -> None:
     clock = FakeClock()
     store = MemoryStore(clock)
     bucket = Bucket(store, Keys("p/"), "memory:")
@@ -42,16 +42,16 @@ def test_a_run_goes_on_numbering_and_deletes_now_and_then() -> None:
             files = BackupWriter(bucket, GROUPS, clock.now_ms)  # 20: another process of the same run
         files.write(file(number), 3)
         clock.advance(1_000)
-    there = list_files(bucket, GROUPS)
-    assert there[-1].sequence == 44
-    assert len(there) < 35
+    listed = list_files(bucket, GROUPS)
+    assert listed[-1].sequence == 44
+    assert len(listed) < 35
     assert read_groups_backup(bucket) == file(44)
     BackupWriter(bucket, GROUPS, clock.now_ms).write(file(100), 4)
-    assert list_files(bucket, GROUPS)[-1] == BackupFile(4, 0, there[-1].written_ms + 1_000)
+    assert list_files(bucket, GROUPS)[-1] == BackupFile(4, 0, listed[-1].written_ms + 1_000)
     assert read_groups_backup(bucket) == file(100)
 
 
-def test_one_that_is_broken_gives_way_to_an_older_one() -> None:
+def test_corrupt_backup_falls_back_to_an_older_one() -> None:
     clock = FakeClock()
     bucket = Bucket(MemoryStore(clock), Keys("p/"), "memory:")
     files = BackupWriter(bucket, GROUPS, clock.now_ms)

@@ -1,4 +1,4 @@
-"""Which old versions go: what tierd itself replaced or deleted; never what may be the only copy of offsets."""
+"""Noncurrent versions are deletable if tierd replaced or deleted them, and never if they may be the only copy."""
 
 import pytest
 
@@ -29,8 +29,8 @@ def deleted(key: str) -> list[ObjectVersion]:
     return [version(key, 2, marker=True, current=True), version(key, 1)]
 
 
-def judged(versions: list[ObjectVersion], holding: PartitionInventory | None = None) -> OldVersions:
-    (found,) = classify_versions(KEYS, [versions], {PART: holding or PartitionInventory()}, GUARD)
+def classify(versions: list[ObjectVersion], inventory: PartitionInventory | None = None) -> OldVersions:
+    (found,) = classify_versions(KEYS, [versions], {PART: inventory or PartitionInventory()}, GUARD)
     return found
 
 
@@ -38,14 +38,14 @@ def segment(kind: ObjectKind) -> str:
     return KEYS.segment(STEM, kind)
 
 
-def test_what_was_replaced_goes_once_it_is_old() -> None:
+def test_replaced_version_is_deletable_after_the_age_guard() -> None:
     head = KEYS.head("t", TOPIC, 0)
-    found = judged(replaced(head))
+    found = classify(replaced(head))
     assert (found.deletable, found.versions, found.markers, found.bytes) == (True, ("v2", "v1"), (), 20)
     young = [version(head, 3, NOW_MS, current=True), version(head, 2, NOW_MS - 500), version(head, 1)]
     assert classify_versions(KEYS, [young], {}, GUARD) == [], "v1 was current half a second ago"
     middle = [version(head, 3, NOW_MS, current=True), version(head, 2, OLD_MS), version(head, 1, OLD_MS)]
-    assert judged(middle).versions == ("v1",)
+    assert classify(middle).versions == ("v1",)
     assert classify_versions(KEYS, [[version(head, 1, current=True)]], {}, GUARD) == []
 
 
@@ -55,17 +55,17 @@ def test_what_was_replaced_goes_once_it_is_old() -> None:
         (segment(ObjectKind.MANIFEST), True),
         (segment(ObjectKind.LOG), False),
         (segment(ObjectKind.INDEXES), False),
-        ("p/somebody's", False),
+        ("p/foreign", False),
         ("p/tierd/probe-00", True),
         (KEYS.archive, True),
     ],
 )
-def test_replaced_by_kind(key: str, goes: bool) -> None:
-    assert judged(replaced(key)).deletable is goes
+def test_replaced_version_depends_on_the_object_kind(key: str, goes: bool) -> None:
+    assert classify(replaced(key)).deletable is goes
 
 
 @pytest.mark.parametrize(
-    ("holding", "goes"),
+    ("inventory", "goes"),
     [
         (PartitionInventory(rows=frozenset({SEGMENT}), ranges=[(100, 200)]), False),
         (PartitionInventory(log_start=150), True),
@@ -75,21 +75,21 @@ def test_replaced_by_kind(key: str, goes: bool) -> None:
         (PartitionInventory(live=False, deleted=True), True),
     ],
 )
-def test_a_deleted_segment_goes_only_when_nothing_is_lost_with_it(holding: PartitionInventory, goes: bool) -> None:
+def test_deleted_segment_is_deletable_only_if_redundant(inventory: PartitionInventory, goes: bool) -> None:
     for kind in ObjectKind:
-        found = judged(deleted(segment(kind)), holding)
+        found = classify(deleted(segment(kind)), inventory)
         assert found.deletable is goes
         assert (found.versions, found.markers) == (("v1",), ("v2",))
 
 
-def test_documents_that_only_somebody_else_can_have_deleted_stay() -> None:
+def test_metadata_deleted_by_another_client_is_kept() -> None:
     for key in (KEYS.archive, KEYS.topic_file("t", TOPIC), KEYS.head("t", TOPIC, 0)):
-        assert not judged(deleted(key)).deletable
+        assert not classify(deleted(key)).deletable
     gone = PartitionInventory(live=False, deleted=True)
-    assert judged(deleted(KEYS.head("t", TOPIC, 0)), gone).deletable
-    assert judged(deleted(KEYS.page("t", TOPIC, 0, 0, 99, TOPIC))).deletable
+    assert classify(deleted(KEYS.head("t", TOPIC, 0)), gone).deletable
+    assert classify(deleted(KEYS.page("t", TOPIC, 0, 0, 99, TOPIC))).deletable
 
 
-def test_numbered_files_are_thinned_out_by_tierd() -> None:
+def test_pruned_backups_are_deletable() -> None:
     for series in Series:
-        assert judged(deleted(KEYS.numbered(series, 1, 2))).deletable
+        assert classify(deleted(KEYS.numbered(series, 1, 2))).deletable

@@ -1,4 +1,4 @@
-"""What a sweep may delete, decided from listing and catalog alone."""
+"""Classifying unused objects from the listing and the catalog."""
 
 from collections.abc import Sequence
 
@@ -42,13 +42,13 @@ def found(listed: Sequence[ObjectInfo], holdings: PartitionInventory | None) -> 
 
 
 def kinds(listed: Sequence[ObjectInfo], holdings: PartitionInventory | None) -> list[LeftoverKind]:
-    return [one.kind for one in found(listed, holdings)]
+    return [leftover.kind for leftover in found(listed, holdings)]
 
 
 COVERED = PartitionInventory(ranges=[(0, 100)])
 
 
-def test_a_copy_that_was_never_committed_goes() -> None:
+def test_uncommitted_upload_is_an_orphan() -> None:
     (one,) = found(objects(LOG, INDEXES), COVERED)
     assert one.kind is LeftoverKind.ORPHAN
     assert one.keys == (KEYS.segment(name(), INDEXES), KEYS.segment(name(), LOG))
@@ -56,12 +56,12 @@ def test_a_copy_that_was_never_committed_goes() -> None:
 
 
 @pytest.mark.parametrize("kind", [(LOG,), (INDEXES,), (LOG, INDEXES), (LOG, INDEXES, MANIFEST)])
-def test_what_the_catalog_has_a_row_of_is_not_swept(kind: tuple[ObjectKind, ...]) -> None:
+def test_segment_with_a_catalog_row_is_never_swept(kind: tuple[ObjectKind, ...]) -> None:
     assert found(objects(*kind), PartitionInventory(rows=frozenset({ID}), ranges=[(0, 100)])) == []
     assert found(objects(*kind), PartitionInventory(rows=frozenset({ID}), live=False, deleted=True)) == []
 
 
-def test_one_young_object_keeps_all_of_them() -> None:
+def test_one_young_object_protects_the_whole_segment() -> None:
     listed = [*objects(INDEXES), *objects(LOG, modified_ms=NEW)]
     assert kinds(listed, COVERED) == [LeftoverKind.YOUNG]
     assert kinds(objects(LOG, modified_ms=NOW_MS + DAY_MS), COVERED) == [LeftoverKind.YOUNG], "a clock that ran ahead"
@@ -83,27 +83,27 @@ def test_one_young_object_keeps_all_of_them() -> None:
         (None, LeftoverKind.UNEXPLAINED),
     ],
 )
-def test_it_goes_only_when_its_offsets_are_known_to_be_elsewhere(
+def test_orphan_requires_its_offsets_to_exist_elsewhere(
     holdings: PartitionInventory | None, kind: LeftoverKind
 ) -> None:
     assert kinds(objects(LOG, INDEXES), holdings) == [kind]
 
 
-def test_a_committed_segment_that_is_not_in_the_catalog_stays() -> None:
+def test_committed_segment_missing_from_the_catalog_is_kept() -> None:
     (one,) = found(objects(LOG, INDEXES, MANIFEST), COVERED)
     assert one.kind is LeftoverKind.UNEXPLAINED
     assert kinds(objects(MANIFEST), COVERED) == [LeftoverKind.UNEXPLAINED]
 
 
 @pytest.mark.parametrize("listed", [(LOG, INDEXES), (INDEXES, MANIFEST)])
-def test_what_is_left_of_an_accepted_loss_stays_and_says_so(listed: tuple[ObjectKind, ...]) -> None:
+def test_remains_of_an_accepted_gap_are_kept_and_explained(listed: tuple[ObjectKind, ...]) -> None:
     (one,) = found(objects(*listed), PartitionInventory(accepted=[(40, 60)]))
     assert (one.kind, one.why) == (LeftoverKind.UNEXPLAINED, "remains of a segment in an accepted gap")
     (one,) = found(objects(*listed), PartitionInventory(accepted=[(51, 60)]))
     assert (one.kind, "accepted" in one.why) == (LeftoverKind.UNEXPLAINED, False)
 
 
-def test_what_is_left_of_a_deleted_topic_goes_manifest_first() -> None:
+def test_deleted_topic_is_swept_manifest_first() -> None:
     gone = PartitionInventory(live=False, deleted=True)
     (one,) = found(objects(LOG, INDEXES, MANIFEST), gone)
     assert one.kind is LeftoverKind.DELETED
@@ -114,7 +114,7 @@ def test_what_is_left_of_a_deleted_topic_goes_manifest_first() -> None:
     ]
 
 
-def test_heads_and_pages_go_with_their_topic_once_retention_has_let_go_of_it() -> None:
+def test_heads_and_pages_are_swept_once_the_catalog_drops_their_topic() -> None:
     listed = [
         ObjectInfo(key=key, size=5, etag="e", modified_ms=OLD)
         for key in (KEYS.head("t", PART.topic_id, 0), KEYS.page("t", PART.topic_id, 0, 0, 9, PART.topic_id))
@@ -129,7 +129,7 @@ def test_heads_and_pages_go_with_their_topic_once_retention_has_let_go_of_it() -
         assert kinds(listed, known) == []
 
 
-def test_what_has_no_key_of_ours_is_named_and_stays() -> None:
+def test_unknown_keys_are_reported_and_kept() -> None:
     listed = [
         ObjectInfo(key=key, size=5, etag="e", modified_ms=OLD)
         for key in ("p/readme.txt", "p/t/0/x.log", KEYS.stem(name()) + ".tmp", "p/tierd/new/thing.json")
@@ -137,32 +137,32 @@ def test_what_has_no_key_of_ours_is_named_and_stays() -> None:
     assert kinds(listed, COVERED) == [LeftoverKind.UNEXPLAINED] * 4
 
 
-def test_documents_are_in_use() -> None:
+def test_metadata_objects_are_not_leftovers() -> None:
     keys = [
         KEYS.archive,
         KEYS.owner(1),
         KEYS.topic_file("t", PART.topic_id),
-        *(KEYS.numbered(one, 1, 2) for one in Series),
+        *(KEYS.numbered(series, 1, 2) for series in Series),
     ]
     listed = [ObjectInfo(key=key, size=5, etag="e", modified_ms=OLD) for key in keys]
     assert found(listed, PartitionInventory(live=False, deleted=True)) == []
 
 
-def test_uploads_go_unless_a_copy_has_them_in_hand() -> None:
+def test_multipart_upload_is_abandoned_unless_in_progress() -> None:
     def kinds_of(key: str, holdings: PartitionInventory, started_ms: int = OLD) -> list[LeftoverKind]:
         uploads = [UploadInfo(key, "u1", started_ms)]
-        return [one.kind for one in find_abandoned_uploads(KEYS, uploads, {PART: holdings}, GUARD)]
+        return [leftover.kind for leftover in find_abandoned_uploads(KEYS, uploads, {PART: holdings}, GUARD)]
 
     key = KEYS.segment(name(), LOG)
     assert kinds_of(key, PartitionInventory()) == [LeftoverKind.UPLOAD]
     assert kinds_of(key, PartitionInventory(), NEW) == [LeftoverKind.YOUNG]
     assert kinds_of(key, PartitionInventory(rows=frozenset({ID}))) == []
     assert kinds_of("p/other", PartitionInventory()) == [LeftoverKind.UNEXPLAINED]
-    looked = f"{KEYS.own_folder}{PROBE_PREFIX}1-parts"
-    assert (kinds_of(looked, PartitionInventory()), kinds_of(looked, PartitionInventory(), NEW)) == (
+    probe_key = f"{KEYS.own_folder}{PROBE_PREFIX}1-parts"
+    assert (kinds_of(probe_key, PartitionInventory()), kinds_of(probe_key, PartitionInventory(), NEW)) == (
         [LeftoverKind.UPLOAD],
         [LeftoverKind.YOUNG],
     )
-    assert [one.kind for one in find_abandoned_uploads(KEYS, [UploadInfo(key, "u", OLD)], {}, GUARD)] == [
+    assert [leftover.kind for leftover in find_abandoned_uploads(KEYS, [UploadInfo(key, "u", OLD)], {}, GUARD)] == [
         LeftoverKind.UPLOAD
     ]

@@ -1,4 +1,4 @@
-"""The dry run of retention tells what the pass then does: which segments, of which tier, by which rule and when."""
+"""The retention preview predicts what retention deletes: which segments, from which tier, why and when."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -33,42 +33,44 @@ LIMITS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("name", LIMITS)
 @pytest.mark.parametrize("copied", [True, False])
-def test_the_pass_does_what_the_dry_run_told(tmp_path: Path, name: str, copied: bool) -> None:
+def test_retention_matches_the_preview(tmp_path: Path, name: str, copied: bool) -> None:
     async def work(bench: Bench) -> None:
-        kept = SETTINGS if copied else replace(SETTINGS, remote_log_copy_disable=True)
-        before = bench.adopt("codec-none-0", kept)
+        topic_settings = SETTINGS if copied else replace(SETTINGS, remote_log_copy_disable=True)
+        before = bench.adopt("codec-none-0", topic_settings)
         await bench.open(who())
         await bench.copy()
         bench.clock.advance(DAY_MS)
-        before = bench.local.set(before.id, settings=replace(kept, **LIMITS[name]))
+        before = bench.local.set(before.id, settings=replace(topic_settings, **LIMITS[name]))
         objects = bench.objects()
-        found = {one.part: one for one in await bench.tierer.retention.preview(0)}.get(before.id)
+        found = {preview.part: preview for preview in await bench.tierer.retention.preview(0)}.get(before.id)
         assert bench.local.views[before.id] == before, "a dry run changes nothing"
         assert bench.objects() == objects
 
         await bench.tierer.retention.tick()
         after = bench.local.views[before.id]
-        gone = [one for one in before.closed if one not in after.closed]
-        told = [] if found is None else rows(found, LOCAL)
-        assert [(row.start, row.stop, row.bytes) for row in told] == [
-            (one.base, one.next_base, one.size_bytes) for one in gone
+        gone = [segment for segment in before.closed if segment not in after.closed]
+        predicted = [] if found is None else rows(found, LOCAL)
+        assert [(row.start, row.stop, row.bytes) for row in predicted] == [
+            (item.base, item.next_base, item.size_bytes) for item in gone
         ]
         assert after.log_start == (before.log_start if found is None else found.log_start_then)
-        assert found is None or all(row.at_ms == bench.clock.now_ms() for row in told)
+        assert found is None or all(row.at_ms == bench.clock.now_ms() for row in predicted)
         assert bool(gone) is (name != "no limit" and (copied or "total" in name))
 
         released = bench.catalog.released_before(before.id, bench.clock.now_ms())
-        told = [] if found is None else rows(found, REMOTE)
-        assert [(row.start, row.stop) for row in told] == [(one.remote.base, one.remote.next_base) for one in released]
-        bench.clock.advance(DAY_MS)  # when their objects go, as the rows say
-        assert all(row.at_ms == bench.clock.now_ms() for row in told)
+        predicted = [] if found is None else rows(found, REMOTE)
+        assert [(row.start, row.stop) for row in predicted] == [
+            (row.remote.base, row.remote.next_base) for row in released
+        ]
+        bench.clock.advance(DAY_MS)  # the deletion time that the rows predict
+        assert all(row.at_ms == bench.clock.now_ms() for row in predicted)
         await bench.tierer.retention.deleter.tick()
-        assert len(bench.objects()) == len(objects) - 3 * len(told)
+        assert len(bench.objects()) == len(objects) - 3 * len(predicted)
 
     drive(tmp_path, work)
 
 
-def test_what_is_released_is_told_with_the_time_when_its_objects_go(tmp_path: Path) -> None:
+def test_released_segments_show_their_deletion_time(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -87,23 +89,23 @@ def test_what_is_released_is_told_with_the_time_when_its_objects_go(tmp_path: Pa
 
 
 @given(partitions(), st.integers(0, 20_000))
-def test_a_later_look_decides_what_an_earlier_one_foretold(case: tuple[PartitionView, int], later_ms: int) -> None:
+def test_predicted_times_match_later_decisions(case: tuple[PartitionView, int], later_ms: int) -> None:
     partition, copied = case
     partition = replace(
         partition, settings=replace(partition.settings, retention_bytes=None, local_retention_bytes=None)
     )
     remote = ranges(partition, copied)
-    committed = [(one.base, one.next_base) for one in remote]
+    committed = [(segment.base, segment.next_base) for segment in remote]
     then_ms = NOW_MS + later_ms
     leaving = plan_total_retention(partition, remote, now_ms=NOW_MS, until_ms=then_ms)
-    assert [one.at_ms for one in leaving] == sorted(one.at_ms for one in leaving)
-    assert all(NOW_MS <= one.at_ms <= then_ms for one in leaving)
+    assert [deletion.at_ms for deletion in leaving] == sorted(deletion.at_ms for deletion in leaving)
+    assert all(NOW_MS <= deletion.at_ms <= then_ms for deletion in leaving)
     end = leaving[-1].segment.next_base if leaving else partition.log_start
     assert end == log_start_target(partition, remote, now_ms=then_ms)
-    for one in leaving:  # not a millisecond sooner
-        assert log_start_target(partition, remote, now_ms=one.at_ms) >= one.segment.next_base
-        if one.at_ms > NOW_MS:
-            assert log_start_target(partition, remote, now_ms=one.at_ms - 1) < one.segment.next_base
+    for deletion in leaving:  # not a millisecond sooner
+        assert log_start_target(partition, remote, now_ms=deletion.at_ms) >= deletion.segment.next_base
+        if deletion.at_ms > NOW_MS:
+            assert log_start_target(partition, remote, now_ms=deletion.at_ms - 1) < deletion.segment.next_base
 
     going, staying = plan_local_retention(partition, committed, now_ms=NOW_MS, until_ms=then_ms, leaving=leaving)
     moved = replace(partition, log_start=end)
@@ -112,28 +114,31 @@ def test_a_later_look_decides_what_an_earlier_one_foretold(case: tuple[Partition
     assert (staying is None) is (len(going) == len(partition.closed))
 
 
-def test_a_future_timestamp_keeps_nothing_longer_than_its_append_time() -> None:
-    made = view(100, settings=settings(retention_ms=1000, local_retention_ms=500))
-    far = replace(made, closed=tuple(replace(one, largest_timestamp_ms=4_102_444_800_000) for one in made.closed))
-    appended_ms = made.closed[0].append_ms
+def test_future_timestamp_expires_by_append_time() -> None:
+    partition = view(100, settings=settings(retention_ms=1000, local_retention_ms=500))
+    far = replace(
+        partition,
+        closed=tuple(replace(segment, largest_timestamp_ms=4_102_444_800_000) for segment in partition.closed),
+    )
+    appended_ms = partition.closed[0].append_ms
     for remote in ([], ranges(far, 1)):
         (going,) = plan_total_retention(far, remote, now_ms=appended_ms, until_ms=NOW_MS)
         assert (going.rule, going.at_ms) == (RetentionRule.TIME, appended_ms + 1001)
-    told = preview_untiered(far, [going], now_ms=appended_ms, within_ms=0)
-    assert (told.future_segments, told.future_ms) == (1, 4_102_444_800_000)
-    assert not told.is_empty
-    assert preview_untiered(made, [], now_ms=NOW_MS, within_ms=0).is_empty
+    predicted = preview_untiered(far, [going], now_ms=appended_ms, within_ms=0)
+    assert (predicted.future_segments, predicted.future_ms) == (1, 4_102_444_800_000)
+    assert not predicted.is_empty
+    assert preview_untiered(partition, [], now_ms=NOW_MS, within_ms=0).is_empty
     (going,), _ = plan_local_retention(far, [(0, 10)], now_ms=appended_ms, until_ms=NOW_MS)
     assert (going.rule, going.at_ms) == (RetentionRule.LOCAL_TIME, appended_ms + 501)
 
 
-def test_what_a_limit_would_let_go_but_the_bucket_lacks_is_named() -> None:
-    made = view(100, 100, settings=settings(local_retention_ms=500))
-    going, staying = plan_local_retention(made, [(0, 10)], now_ms=NOW_MS)
-    assert [one.segment.base for one in going] == [0]
+def test_expired_segment_that_is_not_uploaded_is_reported() -> None:
+    partition = view(100, 100, settings=settings(local_retention_ms=500))
+    going, staying = plan_local_retention(partition, [(0, 10)], now_ms=NOW_MS)
+    assert [deletion.segment.base for deletion in going] == [0]
     assert staying is not None
     assert (staying.segment.base, staying.copied, staying.rule) == (10, False, RetentionRule.LOCAL_TIME)
-    kept = TopicSettings(local_retention_ms=None)
-    _, staying = plan_local_retention(replace(made, settings=kept), [(0, 20)], now_ms=NOW_MS)
+    topic_settings = TopicSettings(local_retention_ms=None)
+    _, staying = plan_local_retention(replace(partition, settings=topic_settings), [(0, 20)], now_ms=NOW_MS)
     assert staying is not None
     assert (staying.copied, staying.due_ms, staying.rule) == (True, None, None)

@@ -1,4 +1,4 @@
-"""Two owners of one bucket, a copy of the other each, that write at the same time: one history, whoever wins."""
+"""Two owners with copies of one log write to a bucket concurrently. One consistent history must result."""
 
 import asyncio
 import shutil
@@ -32,17 +32,17 @@ from tierd.tiering.verify.verifier import Verifier
 _CHANGES = ("put", "put_part", "complete", "delete")
 _A_REQUEST_MS = 400
 _LATEST = 40
-"""The take-over begins before one of so many changes of the bucket."""
+"""The takeover starts before one of the first this many writes."""
 
 
 @dataclass(slots=True)
 class Signal:
-    """Set when the bucket is about to be changed for the *nth* time. Each request takes its time."""
+    """Fires just before the *nth* write to the bucket. Each request advances the clock."""
 
     nth: int
     clock: FakeClock
     loop: asyncio.AbstractEventLoop
-    come: asyncio.Event = field(default_factory=asyncio.Event)
+    reached: asyncio.Event = field(default_factory=asyncio.Event)
     seen: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -54,11 +54,11 @@ class Signal:
             self.seen += 1
             due = self.seen == self.nth
         if due:
-            self.loop.call_soon_threadsafe(self.come.set)
+            self.loop.call_soon_threadsafe(self.reached.set)
 
 
-async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
-    """Without *bucket* in memory."""
+async def race(root: Path, rng: Random, bucket: Bucket | None = None) -> None:
+    """Run one race, by default on a memory store."""
     clock = FakeClock() if bucket is None else FakeClock(SystemClock().now_ms())
     store, keys = (MemoryStore(clock), KEYS) if bucket is None else (lent(bucket.store, clock), bucket.keys)
     for name in ("old", "new"):
@@ -67,43 +67,43 @@ async def race(root: Path, dice: Random, bucket: Bucket | None = None) -> None:
     for bench in (old, new):
         bench.tierer.context.options = replace(
             bench.options, startup_timeout_ms=DAY_MS
-        )  # while the other one makes time pass
+        )  # the other tierer advances the shared clock
     view = old.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
     shutil.copytree(view.directory, root / "new" / "data" / view.directory.name)
     new.local.views[view.id] = view
-    store.before = signal = Signal(dice.randint(1, _LATEST), clock, asyncio.get_running_loop())
+    store.before = signal = Signal(rng.randint(1, _LATEST), clock, asyncio.get_running_loop())
     await old.open(who("old"))
 
     async def take_over() -> None:
-        await signal.come.wait()
+        await signal.reached.wait()
         await new.open(who("new"), recover=True)
-        if dice.random() < 0.5:
+        if rng.random() < 0.5:
             await new.copy()
 
-    async def old_at_work() -> None:
+    async def run_old_owner() -> None:
         for _ in range(8):
             await old.copy()
             await old.tierer.publisher.tick()
             await old.tierer.retention.tick()
             if old.tierer.context.claim.state is ClaimState.LOST:
                 return
-        signal.come.set()
+        signal.reached.set()
 
-    taking = asyncio.create_task(take_over())
-    await old_at_work()
-    await taking
+    takeover = asyncio.create_task(take_over())
+    await run_old_owner()
+    await takeover
     clock.advance(COMMIT_WITHIN_MS)
     await old.tierer.context.ownership.verify()
     assert (await new.copy()).outcome is Outcome.DONE
     await new.tierer.publisher.tick()
-    await the_loser_is_harmless(old, new)
-    one_history(new, view.id, view.closed[-1].next_base)
+    await assert_fenced(old, new)
+    assert_one_history(new, view.id, view.closed[-1].next_base)
     await old.close()
     await new.close()
 
 
-async def the_loser_is_harmless(old: Bench, new: Bench) -> None:
-    """It knows and says that it has lost, and changes nothing any more."""
+async def assert_fenced(old: Bench, new: Bench) -> None:
+    """The old owner reports that it is fenced and no longer changes the bucket."""
     claim = read_newest_claim(new.store, new.keys)
     assert claim is not None
     assert (old.tierer.context.claim.state, new.tierer.context.claim.state) == (ClaimState.LOST, ClaimState.HELD)
@@ -118,14 +118,14 @@ async def the_loser_is_harmless(old: Bench, new: Bench) -> None:
     assert {info.key: info.etag for info in new.store.list(new.keys.prefix)} == before
 
 
-def one_history(owner: Bench, part: PartitionId, end: int) -> None:
-    """Every offset once and whole, by the winner's catalog and by who looks at the bucket alone."""
+def assert_one_history(owner: Bench, part: PartitionId, end: int) -> None:
+    """Every offset is stored once and intact, according to the winner's catalog and to `verify`."""
     rows = owner.catalog.segments(part, CopyState.COPY_FINISHED)
     counting = [row.remote for row in rows if owner.catalog.covering(part, row.remote.base) == row.remote]
     reached = 0
-    for one in counting:
-        assert one.base == reached, f"[{reached}, {one.base}) is missing or there twice"
-        reached = one.next_base
+    for segment in counting:
+        assert segment.base == reached, f"[{reached}, {segment.base}) is missing or there twice"
+        reached = segment.next_base
     assert reached == end
     bucket = Bucket(owner.store, owner.keys, "memory:", NO_KEYS)
     fresh = VerifyCheckpoint(url="memory:", deep=True, percent=100)
@@ -138,15 +138,15 @@ def one_history(owner: Bench, part: PartitionId, end: int) -> None:
 @pytest.mark.parametrize(
     ("seed", "races"), [(0, 10), pytest.param(1, 100, marks=[pytest.mark.full, pytest.mark.timeout(600)])]
 )
-def test_one_history_comes_out_of_every_race(tmp_path: Path, seed: int, races: int) -> None:
-    dice = Random(seed)
+def test_every_race_leaves_one_history(tmp_path: Path, seed: int, races: int) -> None:
+    rng = Random(seed)
     for number in range(races):
-        asyncio.run(race(tmp_path / str(number), dice))
+        asyncio.run(race(tmp_path / str(number), rng))
 
 
 @pytest.mark.full
 @pytest.mark.timeout(1800)
-def test_the_same_at_a_real_store(tmp_path: Path, remotely: Remotely) -> None:
-    dice = Random(2)
+def test_every_race_leaves_one_history_on_a_real_store(tmp_path: Path, remotely: Remotely) -> None:
+    rng = Random(2)
     for name in map(str, range(100)):
-        asyncio.run(race(tmp_path / name, dice, remotely.below(name).bucket))
+        asyncio.run(race(tmp_path / name, rng, remotely.below(name).bucket))

@@ -1,4 +1,4 @@
-"""What total retention lets go before it is copied never goes to the bucket; all that stays does."""
+"""Segments that expire before upload are skipped, and all others are uploaded."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -12,29 +12,29 @@ from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.upload.scheduler import may_have_expired
 
 
-def _bytes_behind(view: PartitionView, number: int) -> int:
-    """In the log behind its closed segment of this *number*."""
-    return sum(one.size_bytes for one in view.closed[number + 1 :]) + view.active_bytes
+def _bytes_after(view: PartitionView, number: int) -> int:
+    """Return the size of the log after closed segment *number*."""
+    return sum(segment.size_bytes for segment in view.closed[number + 1 :]) + view.active_bytes
 
 
-def test_only_what_size_lets_stay_is_copied(tmp_path: Path) -> None:
+def test_segments_beyond_retention_bytes_are_not_uploaded(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
-        bench.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_behind(view, 1)))
+        bench.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_after(view, 1)))
         await bench.open(who())
         assert (await bench.copy()).outcome is Outcome.DONE
-        stays = [one.base for one in view.closed[2:]]
-        assert bench.local.views[view.id].log_start == stays[0]
-        assert [row.remote.base for row in bench.catalog.segments(view.id)] == stays
-        assert len([key for key in bench.objects() if key.endswith(".log")]) == len(stays)
+        retained = [segment.base for segment in view.closed[2:]]
+        assert bench.local.views[view.id].log_start == retained[0]
+        assert [row.remote.base for row in bench.catalog.segments(view.id)] == retained
+        assert len([key for key in bench.objects() if key.endswith(".log")]) == len(retained)
 
     drive(tmp_path, work)
 
 
-def test_what_time_has_passed_is_not_copied_when_the_bucket_comes_back(tmp_path: Path) -> None:
+def test_segments_beyond_retention_ms_are_not_uploaded(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
-        age_ms = bench.clock.now_ms() - max(one.age_anchor_ms for one in view.closed)
+        age_ms = bench.clock.now_ms() - max(segment.age_anchor_ms for segment in view.closed)
         bench.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_ms=max(0, age_ms) + DAY_MS))
         bench.clock.advance(2 * DAY_MS + abs(age_ms))
         await bench.open(who())
@@ -45,7 +45,7 @@ def test_what_time_has_passed_is_not_copied_when_the_bucket_comes_back(tmp_path:
     drive(tmp_path, work)
 
 
-def test_while_the_clock_cannot_be_trusted_all_is_copied(tmp_path: Path) -> None:
+def test_everything_is_uploaded_while_the_clock_is_untrusted(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         bench.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_bytes=0))
@@ -59,17 +59,17 @@ def test_while_the_clock_cannot_be_trusted_all_is_copied(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("more", [-1, 0, 1])
-def test_the_border_of_size(tmp_path: Path, more: int) -> None:
+def test_size_limit_boundary(tmp_path: Path, more: int) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
-        view = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_behind(view, 0) + more))
+        view = replace(view, settings=replace(SETTINGS, retention_bytes=_bytes_after(view, 0) + more))
         assert may_have_expired(view, None, 0) is (more <= 0)
 
     drive(tmp_path, work)
 
 
 @pytest.mark.parametrize("more", [0, 1])
-def test_the_border_of_time(tmp_path: Path, more: int) -> None:
+def test_time_limit_boundary(tmp_path: Path, more: int) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0", replace(SETTINGS, retention_ms=1000))
         assert may_have_expired(view, None, view.closed[0].age_anchor_ms + 1000 + more) is (more > 0)

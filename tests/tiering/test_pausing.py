@@ -1,4 +1,4 @@
-"""Copying that is paused: nothing goes to the bucket, also after a restart, until it is resumed; then all does."""
+"""`tierd pause` stops uploads, also across restarts, until `tierd resume`."""
 
 import asyncio
 from dataclasses import replace
@@ -20,7 +20,7 @@ from tierd.tiering.model.command_results import Outcome
 PAUSE = Pause(since_ms=1_700_000_000_000, why="the line is needed")
 
 
-def test_a_pause_holds_all_copies_and_outlasts_a_restart(tmp_path: Path) -> None:
+def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         found = await bench.tierer.pause(PAUSE, dry=False)
@@ -49,7 +49,7 @@ def test_a_pause_holds_all_copies_and_outlasts_a_restart(tmp_path: Path) -> None
     drive(tmp_path, work)
 
 
-def test_a_dry_run_changes_nothing_and_a_second_pause_keeps_the_first(tmp_path: Path) -> None:
+def test_dry_run_changes_nothing_and_a_second_pause_keeps_the_first(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         await bench.open(who())
         for dry, before, after in ((True, None, PAUSE), (False, None, PAUSE)):
@@ -64,12 +64,12 @@ def test_a_dry_run_changes_nothing_and_a_second_pause_keeps_the_first(tmp_path: 
     drive(tmp_path, work)
 
 
-def test_pauses_and_resumes_at_once_leave_file_and_memory_agreed(tmp_path: Path) -> None:
+def test_concurrent_pauses_and_resumes_keep_file_and_memory_consistent(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         await bench.open(who())
         for last in (PAUSE, None):
-            asked = [None if number % 3 else replace(PAUSE, since_ms=number) for number in range(30)]
-            await asyncio.gather(*(bench.tierer.pause(one, dry=False) for one in [*asked, last]))
+            requests = [None if number % 3 else replace(PAUSE, since_ms=number) for number in range(30)]
+            await asyncio.gather(*(bench.tierer.pause(pause, dry=False) for pause in [*requests, last]))
             assert bench.tierer.context.paused == read_pause(tmp_path / "state" / PAUSED)
             assert (bench.tierer.context.paused is None) is (last is None)
 
@@ -77,7 +77,7 @@ def test_pauses_and_resumes_at_once_leave_file_and_memory_agreed(tmp_path: Path)
 
 
 class _Interrupted(MemoryStore):
-    """Somebody pauses while a `.log` is on its way."""
+    """Pauses uploads while a `.log` is in flight."""
 
     bench: Bench | None = None
 
@@ -87,7 +87,7 @@ class _Interrupted(MemoryStore):
         return super().put(key, *args, **how)
 
 
-def test_a_copy_under_way_is_given_up_and_begun_anew(tmp_path: Path) -> None:
+def test_pause_cancels_an_upload_and_resume_restarts_it(tmp_path: Path) -> None:
     async def work(_: Bench) -> None:
         clock = FakeClock()
         store = _Interrupted(clock)
@@ -109,7 +109,7 @@ def test_a_copy_under_way_is_given_up_and_begun_anew(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b'{"since_ms": "x", "why": ""}', b"\xff"])
-def test_a_file_that_cannot_be_read_holds_copies_too(tmp_path: Path, raw: bytes) -> None:
+def test_corrupt_pause_file_counts_as_paused(tmp_path: Path, raw: bytes) -> None:
     path = tmp_path / PAUSED
     path.write_bytes(raw)
     found = read_pause(path)
@@ -119,7 +119,7 @@ def test_a_file_that_cannot_be_read_holds_copies_too(tmp_path: Path, raw: bytes)
     assert read_pause(path) is None
 
 
-def test_a_pause_is_durable_when_it_is_said(tmp_path: Path) -> None:
+def test_saved_pause_is_durable(tmp_path: Path) -> None:
     disk = ModelDisk(tmp_path)
     save_pause(tmp_path / PAUSED, PAUSE, disk)
     disk.cut()

@@ -116,18 +116,18 @@ def test_retention_frees_a_full_bucket(tmp_path, restart):
                 claim = (await bench.open(who())).claim
                 assert claim.state is ClaimState.PENDING
                 assert "QuotaExceeded; to free space" in claim.detail
-            keep_bytes = sum(one.size_bytes for one in view.closed[2:]) + view.active_bytes
+            keep_bytes = sum(segment.size_bytes for segment in view.closed[2:]) + view.active_bytes
             bench.local.set(view.id, settings=replace(NO_DELAY, retention_bytes=keep_bytes))
             await bench.tierer.retention.tick()
             await bench.tierer.delete_expired()
-            assert bases(bench) == [one.base for one in view.closed[2:]]
-            assert any("to free space" in one.error for one in bench.tierer.context.failures.current())
+            assert bases(bench) == [segment.base for segment in view.closed[2:]]
+            assert any("to free space" in failure.error for failure in bench.tierer.context.failures.current())
 
             recover(bench.store)
             await until_claim(bench, lambda claim: claim.state is ClaimState.HELD)
             assert (await bench.copy()).outcome is Outcome.DONE
             head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0).head
-            assert (head.log_start, [one.base for one in head.entries]) == (view.closed[2].base, bases(bench))
+            assert (head.log_start, [entry.base for entry in head.entries]) == (view.closed[2].base, bases(bench))
 
     asyncio.run(work())
 
@@ -164,7 +164,7 @@ def test_full_bucket_is_not_freed_when_unsafe(tmp_path, obstacle):
                 bench.clock.step_wall(DAY_MS)
             await bench.local.move_log_start(view.id, view.closed[2].base)
             await bench.tierer.delete_expired()
-            assert bases(bench) == [one.base for one in view.closed]
+            assert bases(bench) == [segment.base for segment in view.closed]
             if obstacle == "other owner":
                 await until_claim(bench, lambda claim: claim.state is ClaimState.LOST)
 

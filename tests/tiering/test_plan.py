@@ -1,4 +1,4 @@
-"""The planner: what it may never do, for any partition; and copying, total and local retention by example."""
+"""The tiering policy: safety properties for arbitrary partitions, and examples of uploads and retention."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +25,7 @@ NOW_MS = 1_700_000_000_000
 HELD = UploadInputs(claim=ClaimState.HELD, copied_to=None, loaded=True)
 
 
-def view(*sizes: int, **facts: object) -> PartitionView:
+def view(*sizes: int, **overrides: object) -> PartitionView:
     """Closed segments of ten offsets each, a day old, then an active one of one byte."""
     closed = tuple(
         SegmentView(
@@ -54,11 +54,11 @@ def view(*sizes: int, **facts: object) -> PartitionView:
         active_bytes=1,
         active_append_ms=NOW_MS,
     )
-    return replace(base, **facts)  # type: ignore[arg-type]
+    return replace(base, **overrides)  # type: ignore[arg-type]
 
 
-def settings(**facts: object) -> TopicSettings:
-    return replace(TopicSettings(local_retention_ms=None), **facts)  # type: ignore[arg-type]
+def settings(**overrides: object) -> TopicSettings:
+    return replace(TopicSettings(local_retention_ms=None), **overrides)  # type: ignore[arg-type]
 
 
 def ranges(partition: PartitionView, count: int) -> list[SegmentView]:
@@ -69,20 +69,20 @@ def ranges(partition: PartitionView, count: int) -> list[SegmentView]:
 def partitions(draw: st.DrawFn) -> tuple[PartitionView, int]:
     """Any partition, and how many of its closed segments are in the bucket."""
     sizes = draw(st.lists(st.integers(0, 1000), max_size=8))
-    made = view(*sizes)
+    log_view = view(*sizes)
     ages = st.integers(-10_000, 10_000)
     closed = tuple(
         replace(
-            one,
+            segment,
             largest_timestamp_ms=draw(st.none() | ages.map(lambda age: NOW_MS - age)),
             append_ms=NOW_MS - draw(ages),
         )
-        for one in made.closed
+        for segment in log_view.closed
     )
-    end = made.log_end
+    end = log_view.log_end
     limits = st.none() | st.integers(0, 4000)
     return replace(
-        made,
+        log_view,
         closed=closed,
         log_start=draw(st.integers(0, end)),
         last_stable=draw(st.integers(0, end)),
@@ -97,7 +97,7 @@ def partitions(draw: st.DrawFn) -> tuple[PartitionView, int]:
 
 
 @given(partitions())
-def test_copies_are_closed_stable_flushed_and_contiguous(case: tuple[PartitionView, int]) -> None:
+def test_uploads_are_closed_stable_flushed_and_contiguous(case: tuple[PartitionView, int]) -> None:
     partition, copied = case
     copied_to = partition.closed[copied - 1].next_base if copied else None
     state = replace(HELD, copied_to=copied_to)
@@ -114,106 +114,114 @@ def test_copies_are_closed_stable_flushed_and_contiguous(case: tuple[PartitionVi
 
 
 @given(partitions(), st.booleans())
-def test_local_segments_go_only_when_all_below_are_committed(case: tuple[PartitionView, int], everything: bool) -> None:
+def test_eviction_requires_all_earlier_segments_to_be_committed(
+    case: tuple[PartitionView, int], everything: bool
+) -> None:
     partition, copied = case
-    committed = [(one.base, one.next_base) for one in partition.closed[:copied]]
+    committed = [(segment.base, segment.next_base) for segment in partition.closed[:copied]]
     target = local_start_target(partition, committed, now_ms=NOW_MS, everything=everything)
     assert target >= partition.local_start
     for segment in partition.closed:
         if partition.log_start < segment.next_base <= target:
             assert (segment.base, segment.next_base) in committed
-    first = next((one.base for one in partition.closed if one.next_base > partition.log_start), None)
-    hole = [one for one in committed if one[0] != first]
+    first = next((segment.base for segment in partition.closed if segment.next_base > partition.log_start), None)
+    hole = [item for item in committed if item[0] != first]
     if first is not None:
         assert local_start_target(partition, hole, now_ms=NOW_MS, everything=True) <= first
 
 
 @given(partitions())
-def test_total_retention_keeps_what_its_limits_promise(case: tuple[PartitionView, int]) -> None:
+def test_total_retention_respects_its_limits(case: tuple[PartitionView, int]) -> None:
     partition, copied = case
     remote = ranges(partition, copied)
     target = log_start_target(partition, remote, now_ms=NOW_MS)
     assert partition.log_start <= target <= max(partition.log_start, partition.last_stable)
-    gone = [one for one in partition.closed if partition.log_start < one.next_base <= target]
-    kept = sum(one.size_bytes for one in partition.closed if one.next_base > target) + partition.active_bytes
+    gone = [segment for segment in partition.closed if partition.log_start < segment.next_base <= target]
+    kept = (
+        sum(segment.size_bytes for segment in partition.closed if segment.next_base > target) + partition.active_bytes
+    )
     keep_ms, keep_bytes = partition.settings.retention_ms, partition.settings.retention_bytes
     if keep_ms is None and gone:
         assert keep_bytes is not None
         assert kept >= keep_bytes
     if keep_bytes is None:
-        assert all(keep_ms is not None and one.append_ms < NOW_MS for one in gone if one.largest_timestamp_ms is None)
+        assert all(
+            keep_ms is not None and item.append_ms < NOW_MS for item in gone if item.largest_timestamp_ms is None
+        )
     assert target == log_start_target(partition, [], now_ms=NOW_MS)  # both tiers or one: no byte counts twice
-    above = [one for one in remote if one.next_base > partition.log_start]
-    remote_bytes = sum(one.size_bytes for one in above)
+    above = [segment for segment in remote if segment.next_base > partition.log_start]
+    remote_bytes = sum(item.size_bytes for item in above)
     if not may_have_expired_segments(partition, above[0] if above else None, remote_bytes, now_ms=NOW_MS):
-        assert target == partition.log_start, "the quick look misses nothing"
+        assert target == partition.log_start, "the quick test has no false negatives"
 
 
-def test_a_future_timestamp_pins_nothing() -> None:
-    made = view(100, 100, settings=settings(local_retention_ms=1000, retention_ms=1000))
-    future = tuple(replace(one, largest_timestamp_ms=4_102_444_800_000) for one in made.closed)
-    made = replace(made, closed=future)
-    assert local_start_target(made, [(0, 20)], now_ms=NOW_MS) == 20
-    assert log_start_target(made, ranges(made, 2), now_ms=NOW_MS) == 20
+def test_future_timestamp_does_not_prevent_deletion() -> None:
+    log_view = view(100, 100, settings=settings(local_retention_ms=1000, retention_ms=1000))
+    future = tuple(replace(segment, largest_timestamp_ms=4_102_444_800_000) for segment in log_view.closed)
+    log_view = replace(log_view, closed=future)
+    assert local_start_target(log_view, [(0, 20)], now_ms=NOW_MS) == 20
+    assert log_start_target(log_view, ranges(log_view, 2), now_ms=NOW_MS) == 20
 
 
-def test_a_limit_longer_than_time_itself_keeps_all() -> None:
-    made = view(100, settings=settings(retention_ms=2**62))
-    assert log_start_target(made, [], now_ms=NOW_MS) == 0
+def test_huge_retention_keeps_everything() -> None:
+    log_view = view(100, settings=settings(retention_ms=2**62))
+    assert log_start_target(log_view, [], now_ms=NOW_MS) == 0
 
 
-def test_a_segment_that_log_start_lies_in_is_copied_whole() -> None:
+def test_segment_containing_the_log_start_offset_is_uploaded() -> None:
     plan = plan_uploads(view(100, 100, log_start=15), HELD)
-    assert [one.base for one in plan.segments] == [10]
+    assert [item.base for item in plan.segments] == [10]
 
 
 def test_local_retention_by_bytes_leaves_at_least_the_limit() -> None:
-    made = view(100, 100, 100, settings=settings(local_retention_bytes=150))
-    assert local_start_target(made, [(0, 30)], now_ms=NOW_MS) == 10
+    log_view = view(100, 100, 100, settings=settings(local_retention_bytes=150))
+    assert local_start_target(log_view, [(0, 30)], now_ms=NOW_MS) == 10
 
 
-def test_the_reason_for_waiting_is_one_and_says_what() -> None:
-    made = view(100)
-    assert (why_waiting(made, HELD) or made).__class__.__name__ == "Waiting"
+def test_each_wait_reason_is_reported() -> None:
+    log_view = view(100)
+    assert (why_waiting(log_view, HELD) or log_view).__class__.__name__ == "Waiting"
     reasons = {
-        "copying": why_waiting(made, replace(HELD, copying=0)),
-        "quota": why_waiting(made, replace(HELD, copying=0, quota="remote.requests.per.second")),
-        "retrying": why_waiting(made, replace(HELD, retrying="S3 503")),
-        "active": why_waiting(made, replace(HELD, copied_to=10)),
-        "pinned": why_waiting(replace(made, last_stable=5, pinned_by="producer 7 since T"), HELD),
-        "unflushed": why_waiting(replace(made, recovery_point=5), HELD),
-        "claim": why_waiting(made, replace(HELD, claim=ClaimState.PENDING)),
-        "unknown": why_waiting(made, replace(HELD, loaded=False)),
-        "untiered": why_waiting(replace(made, settings=settings(remote_storage_enable=False)), HELD),
-        "paused": why_waiting(replace(made, settings=settings(remote_log_copy_disable=True)), HELD),
+        "copying": why_waiting(log_view, replace(HELD, copying=0)),
+        "quota": why_waiting(log_view, replace(HELD, copying=0, quota="remote.requests.per.second")),
+        "retrying": why_waiting(log_view, replace(HELD, retrying="S3 503")),
+        "active": why_waiting(log_view, replace(HELD, copied_to=10)),
+        "pinned": why_waiting(replace(log_view, last_stable=5, pinned_by="producer 7 since T"), HELD),
+        "unflushed": why_waiting(replace(log_view, recovery_point=5), HELD),
+        "claim": why_waiting(log_view, replace(HELD, claim=ClaimState.PENDING)),
+        "unknown": why_waiting(log_view, replace(HELD, loaded=False)),
+        "untiered": why_waiting(replace(log_view, settings=settings(remote_storage_enable=False)), HELD),
+        "paused": why_waiting(replace(log_view, settings=settings(remote_log_copy_disable=True)), HELD),
     }
     assert {name: waiting.reason for name, waiting in reasons.items() if waiting} == {name: name for name in reasons}
     pinned = reasons["pinned"]
     assert pinned is not None
     assert "producer 7" in pinned.detail
-    assert why_waiting(replace(made, active_bytes=0), replace(HELD, copied_to=10)) is None
+    assert why_waiting(replace(log_view, active_bytes=0), replace(HELD, copied_to=10)) is None
 
 
-def test_a_lag_holds_a_segment_for_its_time_and_no_longer() -> None:
-    made = view(100, settings=settings(tierd_copy_lag_ms=5_000))
-    at = [why_waiting(made, replace(HELD, now_ms=made.closed[0].append_ms + age)) for age in (-1, 0, 4_999, 5_000)]
-    assert [one and one.reason for one in at] == ["copying", "lag", "lag", "copying"]
+def test_copy_lag_delays_a_segment_exactly_that_long() -> None:
+    log_view = view(100, settings=settings(tierd_copy_lag_ms=5_000))
+    at = [
+        why_waiting(log_view, replace(HELD, now_ms=log_view.closed[0].append_ms + age)) for age in (-1, 0, 4_999, 5_000)
+    ]
+    assert [item and item.reason for item in at] == ["copying", "lag", "lag", "copying"]
 
 
-def test_a_pause_stops_only_what_has_something_to_copy() -> None:
-    made = replace(view(100), active_bytes=7)
-    for paused, facts in (
-        (made, replace(HELD, paused="tierd pause")),
-        (replace(made, settings=settings(remote_log_copy_disable=True)), HELD),
+def test_pause_is_reported_only_if_a_segment_waits() -> None:
+    log_view = replace(view(100), active_bytes=7)
+    for paused, overrides in (
+        (log_view, replace(HELD, paused="tierd pause")),
+        (replace(log_view, settings=settings(remote_log_copy_disable=True)), HELD),
     ):
         reasons = [
             waiting.reason
             for copied_to in (None, 10)
-            if (waiting := why_waiting(paused, replace(facts, copied_to=copied_to)))
+            if (waiting := why_waiting(paused, replace(overrides, copied_to=copied_to)))
         ]
         assert reasons == ["paused", "active"]
-        assert why_waiting(replace(paused, active_bytes=0), replace(facts, copied_to=10)) is None
-        unknown = why_waiting(paused, replace(facts, copied_to=10, loaded=False))
+        assert why_waiting(replace(paused, active_bytes=0), replace(overrides, copied_to=10)) is None
+        unknown = why_waiting(paused, replace(overrides, copied_to=10, loaded=False))
         assert unknown is not None
         assert unknown.reason == "paused"
 
@@ -222,56 +230,56 @@ COMPACTED = settings(cleanup_policy=frozenset({"compact"}), tierd_archive_max_ag
 HOUR_MS = 3_600_000
 
 
-def test_nothing_is_copied_while_segments_are_cleaned() -> None:
+def test_nothing_is_uploaded_during_compaction() -> None:
     plan = plan_uploads(view(100, 100, cleaning=True), HELD)
     assert plan.segments == ()
     assert plan.waiting is not None
     assert plan.waiting.reason == "cleaning"
 
 
-def test_a_compacted_segment_waits_for_its_cleaning() -> None:
-    made = view(100, 100, settings=COMPACTED, cleaned_to=10)
-    soon = replace(HELD, now_ms=made.closed[0].append_ms + HOUR_MS)
-    plan = plan_uploads(made, soon)
+def test_compacted_segment_waits_for_compaction() -> None:
+    log_view = view(100, 100, settings=COMPACTED, cleaned_to=10)
+    soon = replace(HELD, now_ms=log_view.closed[0].append_ms + HOUR_MS)
+    plan = plan_uploads(log_view, soon)
     assert [segment.base for segment in plan.segments] == [0]
     assert plan.waiting is not None
     assert plan.waiting.reason == "uncleaned"
-    assert plan_uploads(replace(made, cleaned_to=20), soon).segments == made.closed
+    assert plan_uploads(replace(log_view, cleaned_to=20), soon).segments == log_view.closed
 
 
-def test_an_uncleaned_segment_is_copied_after_the_smaller_of_two_limits() -> None:
-    made = view(100, settings=COMPACTED)
-    closed_ms = made.closed[0].append_ms
-    assert plan_uploads(made, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS - 1)).segments == ()
-    assert plan_uploads(made, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS)).segments == made.closed
-    sooner = replace(made, settings=replace(COMPACTED, max_compaction_lag_ms=HOUR_MS))
-    assert plan_uploads(sooner, replace(HELD, now_ms=closed_ms + HOUR_MS)).segments == made.closed
-    never = replace(made, settings=replace(COMPACTED, tierd_archive_max_age_ms=None))
+def test_uncompacted_segment_is_uploaded_after_the_smaller_limit() -> None:
+    log_view = view(100, settings=COMPACTED)
+    closed_ms = log_view.closed[0].append_ms
+    assert plan_uploads(log_view, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS - 1)).segments == ()
+    assert plan_uploads(log_view, replace(HELD, now_ms=closed_ms + 2 * HOUR_MS)).segments == log_view.closed
+    sooner = replace(log_view, settings=replace(COMPACTED, max_compaction_lag_ms=HOUR_MS))
+    assert plan_uploads(sooner, replace(HELD, now_ms=closed_ms + HOUR_MS)).segments == log_view.closed
+    never = replace(log_view, settings=replace(COMPACTED, tierd_archive_max_age_ms=None))
     assert plan_uploads(never, replace(HELD, now_ms=closed_ms + 1000 * HOUR_MS)).segments == ()
 
 
-def test_a_topic_that_is_not_compacted_waits_for_no_cleaning() -> None:
+def test_delete_topic_does_not_wait_for_compaction() -> None:
     assert plan_uploads(view(100), HELD).segments
 
 
 def copies(*sizes: int) -> list[SegmentView]:
-    """Of segments of ten offsets each."""
+    """Return remote segments of ten offsets each."""
     return [
         SegmentView(base=10 * n, next_base=10 * n + 10, size_bytes=size, largest_timestamp_ms=None, append_ms=0)
         for n, size in enumerate(sizes)
     ]
 
 
-def test_a_segment_with_fewer_bytes_than_its_copies_is_given_up() -> None:
-    made = view(100, 100, 100)
-    assert truncated_segments_end(made, copies(100, 100, 100)) == 0
-    assert truncated_segments_end(made, copies(100, 101, 100)) == 20
-    assert truncated_segments_end(made, copies(100, 99, 100)) == 0
-    assert truncated_segments_end(made, [copies(100, 100, 101)[0]]) == 0
-    first, _, last = made.closed
-    without = replace(made, closed=(replace(first, next_base=20), last))
+def test_segment_smaller_than_its_remote_copy_is_evicted() -> None:
+    log_view = view(100, 100, 100)
+    assert truncated_segments_end(log_view, copies(100, 100, 100)) == 0
+    assert truncated_segments_end(log_view, copies(100, 101, 100)) == 20
+    assert truncated_segments_end(log_view, copies(100, 99, 100)) == 0
+    assert truncated_segments_end(log_view, [copies(100, 100, 101)[0]]) == 0
+    first, _, last = log_view.closed
+    without = replace(log_view, closed=(replace(first, next_base=20), last))
     assert truncated_segments_end(without, copies(100, 100, 100)) == 20
     assert truncated_segments_end(without, copies(100)) == 0
     everywhere = [(0, 30)]
-    assert local_start_target(made, everywhere, now_ms=NOW_MS, given_up=20) == 20
-    assert local_start_target(made, [(10, 30)], now_ms=NOW_MS, given_up=20) == 0
+    assert local_start_target(log_view, everywhere, now_ms=NOW_MS, given_up=20) == 20
+    assert local_start_target(log_view, [(10, 30)], now_ms=NOW_MS, given_up=20) == 0

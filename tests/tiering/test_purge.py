@@ -1,4 +1,4 @@
-"""A sweep of a versioned bucket on a real server: old versions are told, and go when that is asked for."""
+"""Sweeping a versioned bucket on a real server: old versions are reported, and are purged on request."""
 
 import asyncio
 from dataclasses import replace
@@ -18,16 +18,16 @@ from tierd.tiering.model.command_results import Outcome
 
 
 @pytest.mark.s3
-def test_what_tierd_deleted_goes_for_good_and_what_somebody_else_did_stays(tmp_path: Path, weed_server: Weed) -> None:
-    there = in_weed(weed_server, "purge")
-    store, keys = there.bucket.store, there.bucket.keys
+def test_purges_versions_deleted_by_tierd_and_keeps_those_deleted_by_others(tmp_path: Path, weed_server: Weed) -> None:
+    target = in_weed(weed_server, "purge")
+    store, keys = target.bucket.store, target.bucket.keys
     assert isinstance(store, S3Store)
     store.client.put_bucket_versioning(Bucket=store.bucket, VersioningConfiguration={"Status": "Enabled"})
 
     async def work() -> None:
         clock = FakeClock(SystemClock().now_ms())
         bench = Bench(tmp_path, MemoryStore(clock), clock)
-        bench.tierer.context.bucket = there.bucket
+        bench.tierer.context.bucket = target.bucket
         bench.tierer.context.options = replace(bench.options, age_guard_ms=0)
         view = bench.adopt("codec-none-0", replace(SETTINGS, tierd_delete_delay_ms=0))
         try:
@@ -38,8 +38,8 @@ def test_what_tierd_deleted_goes_for_good_and_what_somebody_else_did_stays(tmp_p
             await bench.tierer.retention.deleter.tick()
             rows = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)
             assert 0 < len(rows) < len(view.closed)
-            robbed = rows[-1].remote
-            store.delete([robbed.indexes_key])
+            damaged = rows[-1].remote
+            store.delete([damaged.indexes_key])
             current = {info.key for info in store.list(keys.prefix)}
 
             plain = await bench.tierer.sweeper.run(dry=False)
@@ -50,9 +50,9 @@ def test_what_tierd_deleted_goes_for_good_and_what_somebody_else_did_stays(tmp_p
             assert dry.versions == plain.versions
             done = await bench.tierer.sweeper.run(dry=False, purge=True)
             assert (done.outcome, done.gone) == (Outcome.DONE, dry.gone), done
-            assert {row.keys for row in done.rows if not row.gone} == {(robbed.indexes_key,)}
+            assert {row.keys for row in done.rows if not row.gone} == {(damaged.indexes_key,)}
             left = [versions for versions in store.list_versions(keys.prefix) if len(versions) > 1]
-            assert [versions[0].key for versions in left] == [robbed.indexes_key]
+            assert [versions[0].key for versions in left] == [damaged.indexes_key]
             assert {info.key for info in store.list(keys.prefix)} == current
             again = await bench.tierer.sweeper.run(dry=False, purge=True)
             assert (again.versions, again.gone) == (2, 0)

@@ -1,4 +1,4 @@
-"""Of a segment whose manifest alone has gone the catalog makes it again, where the disk cannot copy it again."""
+"""A missing manifest is rewritten from the catalog if the segment cannot be uploaded again."""
 
 import asyncio
 from dataclasses import replace
@@ -17,8 +17,8 @@ from tierd.tiering.integrity.checker import lacks_only_manifest
 from tierd.tiering.model.command_results import Outcome
 
 
-async def _bare(bench: Bench) -> tuple[PartitionView, CatalogSegment, bytes]:
-    """All is in the bucket alone, then one manifest is not: its row, and its bytes."""
+async def _lose_manifest(bench: Bench) -> tuple[PartitionView, CatalogSegment, bytes]:
+    """Upload and evict everything, then delete one manifest. Return its row and its content."""
     view = bench.adopt("txn-0")
     await bench.open(who())
     await bench.copy()
@@ -30,37 +30,37 @@ async def _bare(bench: Bench) -> tuple[PartitionView, CatalogSegment, bytes]:
     return bench.local.views[view.id], row, raw
 
 
-def _same(bench: Bench, row: CatalogSegment, raw: bytes) -> None:
+def _assert_manifest_restored(bench: Bench, row: CatalogSegment, raw: bytes) -> None:
     key = row.remote.manifest_key
     before, now = parse_manifest(raw, key), parse_manifest(bench.store.get(key), key)
     assert replace(now, written_ms=before.written_ms) == before
 
 
-def test_it_is_there_again_and_nothing_counts_as_lost(tmp_path: Path) -> None:
+def test_manifest_is_rewritten_and_no_loss_is_recorded(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
-        view, row, raw = await _bare(bench)
+        view, row, raw = await _lose_manifest(bench)
         objects = bench.objects()
         bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
         await bench.tierer.retention.tick()
         assert bench.objects() == {*objects, row.remote.manifest_key}
-        _same(bench, row, raw)
+        _assert_manifest_restored(bench, row, raw)
         assert bench.local.remotes[view.id].lost == ()
         assert await bench.tierer.retention.verify_remote_range(view.id, view.log_start, view.local_start)
 
     drive(tmp_path, work)
 
 
-def test_a_start_that_looks_at_the_whole_bucket_tells_nobody_of_a_loss(tmp_path: Path) -> None:
+def test_full_load_rewrites_the_manifest_before_reporting_a_loss(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         first = Bench(tmp_path, MemoryStore(clock), clock)
-        view, row, raw = await _bare(first)
+        view, row, raw = await _lose_manifest(first)
         await first.close()
         again = Bench(tmp_path, first.store, clock, "no catalog")
         again.local.views.update(first.local.views)
         report = await again.open(who())
         assert (report.remotes[view.id].start, report.remotes[view.id].lost) == (view.log_start, ())
-        _same(again, row, raw)
+        _assert_manifest_restored(again, row, raw)
         await again.close()
         third = Bench(tmp_path, first.store, clock, "no catalog again")
         third.local.views.update(first.local.views)
@@ -68,13 +68,13 @@ def test_a_start_that_looks_at_the_whole_bucket_tells_nobody_of_a_loss(tmp_path:
         known = third.catalog.segments(view.id)[1].remote
         assert replace(known, log_etag=None, indexes_etag=None) == replace(
             row.remote, log_etag=None, indexes_etag=None
-        ), "what is beside the manifest in the bucket is there again, too"
+        ), "the manifest's user metadata is restored too"
         await third.close()
 
     asyncio.run(run())
 
 
-def test_what_the_disk_has_is_copied_again_and_what_only_the_manifest_knew_stays_lost(tmp_path: Path) -> None:
+def test_rewrite_requires_a_plain_segment_without_a_local_copy(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("txn-0")
         await bench.open(who())
@@ -91,9 +91,9 @@ def test_what_the_disk_has_is_copied_again_and_what_only_the_manifest_knew_stays
     drive(tmp_path, work)
 
 
-def test_who_has_lost_the_bucket_writes_none(tmp_path: Path) -> None:
+def test_fenced_owner_does_not_rewrite(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
-        view, row, _ = await _bare(bench)
+        view, row, _ = await _lose_manifest(bench)
         other = who("other")
         later = OwnerClaim(epoch=99, incarnation=other.incarnation, holder=other.holder, host="b", claimed_ms=1)
         bench.store.keep(KEYS.owner(99), CLAIM.encode(later), None)
@@ -105,14 +105,16 @@ def test_who_has_lost_the_bucket_writes_none(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_a_torn_local_segment_makes_way_for_it(tmp_path: Path) -> None:
+def test_truncated_local_segment_is_evicted_after_the_rewrite(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("txn-0")
         await bench.open(who())
         await bench.copy()
         row = bench.catalog.segments(view.id)[1]
         bench.store.delete([row.remote.manifest_key])
-        torn = [replace(one, size_bytes=1) if one.base == row.remote.base else one for one in view.closed]
+        torn = [
+            replace(segment, size_bytes=1) if segment.base == row.remote.base else segment for segment in view.closed
+        ]
         bench.local.set(view.id, closed=tuple(torn))
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.views[view.id].local_start == view.active_base

@@ -1,4 +1,4 @@
-"""Deletes that the bucket refuses: kept over a restart, told until when, tried again in a day and not before."""
+"""Refused deletes are reported with their lock expiry, survive a restart, and are retried after a day."""
 
 import asyncio
 from collections.abc import Sequence
@@ -20,8 +20,8 @@ from tierd.tiering.model.command_results import Outcome
 UNTIL_MS = 1_800_000_000_000
 
 
-class Guarded(MemoryStore):
-    """Refuses to delete what ends with one of `locked`; counts the requests."""
+class LockingStore(MemoryStore):
+    """Refuses to delete keys that end with one of `locked`, and counts the requests."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__(clock)
@@ -38,8 +38,8 @@ class Guarded(MemoryStore):
         )
 
 
-async def _released(root: Path, store: Guarded, clock: FakeClock) -> tuple[Bench, PartitionId]:
-    """All that is copied is released, and its delay over."""
+async def _released(root: Path, store: LockingStore, clock: FakeClock) -> tuple[Bench, PartitionId]:
+    """Upload everything, release it, and let the delete delay elapse."""
     bench = Bench(root, store, clock)
     view = bench.adopt("codec-none-0")
     await bench.open(who())
@@ -50,27 +50,27 @@ async def _released(root: Path, store: Guarded, clock: FakeClock) -> tuple[Bench
     return bench, view.id
 
 
-def test_what_is_locked_stays_is_told_and_tried_again_in_a_day(tmp_path: Path) -> None:
+def test_locked_segment_is_reported_and_retried_after_a_day(tmp_path: Path) -> None:
     async def work() -> None:
         clock = FakeClock()
-        store = Guarded(clock)
+        store = LockingStore(clock)
         store.locked = (".log",)
         bench, part = await _released(tmp_path, store, clock)
         await bench.tierer.retention.deleter.tick()
         stuck = bench.catalog.in_state(CopyState.DELETE_STARTED)
         assert stuck
         assert {key.rpartition(".")[2] for key in bench.objects()} == {"log"}, "manifests went first, then indexes"
-        (told,) = bench.tierer.context.refusals.current()
-        assert (told.where, told.objects) == ("codec-none-0", f"{len(stuck)} segments")
-        assert (told.why, told.until_ms) == ("AccessDenied: locked", UNTIL_MS)
-        assert told.again_ms == clock.now_ms() + DAY_MS
-        assert told.bytes == sum(row.remote.size_bytes for row in stuck)
-        asked = store.deletes
+        (refusal,) = bench.tierer.context.refusals.current()
+        assert (refusal.where, refusal.objects) == ("codec-none-0", f"{len(stuck)} segments")
+        assert (refusal.why, refusal.until_ms) == ("AccessDenied: locked", UNTIL_MS)
+        assert refusal.again_ms == clock.now_ms() + DAY_MS
+        assert refusal.bytes == sum(row.remote.size_bytes for row in stuck)
+        latest = store.deletes
         for _ in range(50):
             clock.advance(60_000)
             await bench.tierer.retention.deleter.tick()
-        assert store.deletes == asked, "a minute's tick asks nothing of what is refused"
-        assert RefusedDeletes(bench.catalog).current() == [told], "a restart knows it, too"
+        assert store.deletes == latest, "refused deletes are not retried every minute"
+        assert RefusedDeletes(bench.catalog).current() == [refusal], "the refusal survives a restart"
         store.locked = ()
         clock.advance(DAY_MS)
         await bench.tierer.retention.deleter.tick()
@@ -82,19 +82,19 @@ def test_what_is_locked_stays_is_told_and_tried_again_in_a_day(tmp_path: Path) -
     asyncio.run(work())
 
 
-def test_a_sweep_tells_what_is_refused_and_tries_it_at_once(tmp_path: Path) -> None:
+def test_sweep_reports_refusals_and_retries_them_on_request(tmp_path: Path) -> None:
     async def work() -> None:
         clock = FakeClock()
-        store = Guarded(clock)
+        store = LockingStore(clock)
         store.locked = (".log", "probe-1")
         bench, _ = await _released(tmp_path, store, clock)
         await bench.tierer.retention.deleter.tick()
         store.put("p/tierd/probe-1", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(DAY_MS // 2)
         before = store.deletes
-        by_clock = await bench.tierer.sweeper.run(dry=False)
-        assert store.deletes == before, "the sweep by the clock leaves refused segments alone; the probe is too young"
-        assert [one.where for one in by_clock.refused] == ["codec-none-0"]
+        scheduled = await bench.tierer.sweeper.run(dry=False)
+        assert store.deletes == before, "a scheduled sweep skips refused segments, and the probe is too young"
+        assert [refused.where for refused in scheduled.refused] == ["codec-none-0"]
         clock.advance(DAY_MS // 2 - 1)
         store.put("p/tierd/probe-2", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(1)
@@ -103,11 +103,11 @@ def test_a_sweep_tells_what_is_refused_and_tries_it_at_once(tmp_path: Path) -> N
         assert [(row.keys, row.refused, row.until_ms) for row in swept.rows if row.refused] == [
             (("p/tierd/probe-1",), "AccessDenied: locked", UNTIL_MS)
         ]
-        assert {one.where for one in swept.refused} == {"codec-none-0", "the sweep"}
+        assert {refused.where for refused in swept.refused} == {"codec-none-0", "the sweep"}
         store.locked = ()
-        asked = await bench.tierer.sweeper.run(dry=False, retry=True)
-        assert (asked.outcome, asked.gone) == (Outcome.DONE, 1)
-        assert asked.refused == (), "what was refused is due now"
+        latest = await bench.tierer.sweeper.run(dry=False, retry=True)
+        assert (latest.outcome, latest.gone) == (Outcome.DONE, 1)
+        assert latest.refused == (), "the refused segments are due now"
         await bench.tierer.retention.deleter.tick()
         assert bench.objects() == set()
         await bench.close()

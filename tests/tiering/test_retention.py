@@ -1,4 +1,4 @@
-"""What leaves the disk and the bucket, and in which order."""
+"""Local and total retention: what is deleted from disk and bucket, and in which order."""
 
 import asyncio
 import threading
@@ -13,7 +13,7 @@ from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.model.command_results import Outcome
 
 
-def test_local_retention_drops_only_what_a_list_confirms(tmp_path: Path) -> None:
+def test_evicts_only_segments_that_a_listing_confirms(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -29,7 +29,7 @@ def test_local_retention_drops_only_what_a_list_confirms(tmp_path: Path) -> None
     drive(tmp_path, work)
 
 
-def test_copies_that_local_retention_waited_for_go_at_once(tmp_path: Path) -> None:
+def test_segment_past_local_retention_is_evicted_right_after_upload(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0", replace(SETTINGS, local_retention_ms=0))
         bench.clock.advance(1000)
@@ -41,7 +41,7 @@ def test_copies_that_local_retention_waited_for_go_at_once(tmp_path: Path) -> No
     drive(tmp_path, work)
 
 
-def test_what_the_disk_has_lost_since_it_was_copied_is_left_to_the_bucket(tmp_path: Path) -> None:
+def test_local_segment_that_lost_records_is_evicted(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -50,7 +50,7 @@ def test_what_the_disk_has_lost_since_it_was_copied_is_left_to_the_bucket(tmp_pa
         hole = (replace(first, next_base=gone.next_base), *others)
         bench.local.set(view.id, closed=hole)
         await bench.tierer.retention.tick()
-        assert bench.local.views[view.id].closed == hole  # it has not begun: it may be of another history
+        assert bench.local.views[view.id].closed == hole  # not reconciled yet, so it may have diverged
         bench.local.set(view.id, closed=hole, leader_epoch=bench.tierer.context.claim.epoch)
         await bench.local.until(lambda: bench.local.views[view.id].closed == tuple(others))
         assert bench.local.views[view.id].local_start == gone.next_base
@@ -68,8 +68,8 @@ def test_total_retention_moves_log_start_first_and_deletes_after_the_delay(tmp_p
         await bench.tierer.retention.tick()
         log_start = bench.local.views[view.id].log_start
         assert log_start > 0
-        kept = [one for one in view.closed if one.next_base > log_start]
-        assert sum(one.size_bytes for one in kept) + view.active_bytes >= 10_000
+        kept = [segment for segment in view.closed if segment.next_base > log_start]
+        assert sum(backup.size_bytes for backup in kept) + view.active_bytes >= 10_000
         remote = bench.local.remotes[view.id]
         assert (remote.start, remote.log_start) == (log_start, log_start)
         assert remote.deleting_bytes > 0
@@ -89,7 +89,7 @@ def test_total_retention_moves_log_start_first_and_deletes_after_the_delay(tmp_p
     drive(tmp_path, work)
 
 
-def test_nothing_goes_while_the_clock_is_in_doubt(tmp_path: Path) -> None:
+def test_nothing_is_deleted_after_a_clock_jump(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0", replace(SETTINGS, local_retention_ms=10**9))
         await bench.open(who())
@@ -107,7 +107,7 @@ def test_nothing_goes_while_the_clock_is_in_doubt(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_deletes_that_were_begun_go_on_after_a_failure(tmp_path: Path) -> None:
+def test_interrupted_delete_is_resumed(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -132,8 +132,8 @@ def test_deletes_that_were_begun_go_on_after_a_failure(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_a_copy_that_log_start_has_passed_meanwhile_is_released(tmp_path: Path) -> None:
-    """Else it would stay in the bucket until log start moves once more, perhaps for ever."""
+def test_segment_that_expires_during_upload_is_released(tmp_path: Path) -> None:
+    """Otherwise it would stay in the bucket until the log start offset moves again, which may be never."""
 
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")

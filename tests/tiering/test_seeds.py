@@ -1,4 +1,4 @@
-"""A disk that has fallen behind goes on at the copied end, also when the bucket has lost what it knew of producers."""
+"""Producer state is restored from the bucket even if the last segment's snapshot is lost."""
 
 import logging
 from collections.abc import Callable
@@ -17,7 +17,7 @@ def _delete(store: MemoryStore, key: str) -> None:
     store.delete([key])
 
 
-def _become(change: Callable[[bytes], bytes]) -> Callable[[MemoryStore, str], None]:
+def _rewrite(change: Callable[[bytes], bytes]) -> Callable[[MemoryStore, str], None]:
     def work(store: MemoryStore, key: str) -> None:
         raw = change(store.get(key))
         store.delete([key])
@@ -27,27 +27,27 @@ def _become(change: Callable[[bytes], bytes]) -> Callable[[MemoryStore, str], No
 
 
 @pytest.mark.parametrize(
-    "harm",
+    "corrupt",
     [
         pytest.param(_delete, id="deleted"),
-        pytest.param(_become(lambda raw: raw[:1]), id="cut off"),
-        pytest.param(_become(lambda raw: raw[:-1]), id="a byte short"),
-        pytest.param(_become(lambda raw: bytes(len(raw))), id="zeros"),
+        pytest.param(_rewrite(lambda raw: raw[:1]), id="cut off"),
+        pytest.param(_rewrite(lambda raw: raw[:-1]), id="a byte short"),
+        pytest.param(_rewrite(lambda raw: bytes(len(raw))), id="zeros"),
     ],
 )
-def test_lost_indexes_cost_no_producer_and_no_start(
-    tmp_path: Path, harm: Callable[[MemoryStore, str], None], caplog: pytest.LogCaptureFixture
+def test_producer_state_is_replayed_if_the_last_indexes_are_lost(
+    tmp_path: Path, corrupt: Callable[[MemoryStore, str], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("idempotent-0")
         await bench.open(who())
         await bench.copy()
-        whole = await bench.tierer.seed(view.id)
-        assert parse_snapshot(whole.snapshot)
-        harm(bench.store, bench.catalog.segments(view.id)[-1].remote.indexes_key)
+        intact = await bench.tierer.seed(view.id)
+        assert parse_snapshot(intact.snapshot)
+        corrupt(bench.store, bench.catalog.segments(view.id)[-1].remote.indexes_key)
         seed = await bench.tierer.seed(view.id)
-        assert parse_snapshot(seed.snapshot) == parse_snapshot(whole.snapshot)
-        assert parse_epochs(seed.leader_epochs) == parse_epochs(whole.leader_epochs)
+        assert parse_snapshot(seed.snapshot) == parse_snapshot(intact.snapshot)
+        assert parse_epochs(seed.leader_epochs) == parse_epochs(intact.leader_epochs)
         assert "cannot restore producer state" in caplog.text
 
     with caplog.at_level(logging.ERROR):

@@ -1,4 +1,4 @@
-"""Bytes that changed in the bucket: once they are suspected they are read, named, and copied again from the disk."""
+"""Suspected segments are read in full. Corrupt ones are reported and uploaded again from local disk."""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,7 +16,7 @@ from tierd.tiering.model.command_results import Outcome
 
 
 def _flip(bench: Bench, key: str) -> bytes:
-    """Other bytes of the same size, user metadata and all; gives what was there."""
+    """Flip one bit, keeping the size and the user metadata. Return the original content."""
     info, raw = bench.store.get_with_info(key)
     bench.store.keep(key, raw[:-1] + bytes([raw[-1] ^ 1]), info.metadata)
     return raw
@@ -38,7 +38,7 @@ def with_copy(
 
 
 @pytest.mark.parametrize("kind", [".log", ".indexes"])
-def test_a_broken_object_is_copied_again_while_the_disk_has_it(
+def test_corrupt_object_is_uploaded_again_from_local_disk(
     tmp_path: Path, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
@@ -61,16 +61,16 @@ def test_a_broken_object_is_copied_again_while_the_disk_has_it(
     with_copy(tmp_path, work)
 
 
-def test_without_the_disk_it_stays_named_until_the_bytes_are_back(tmp_path: Path) -> None:
+def test_corruption_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
         good = _flip(bench, row.remote.log_key)
         bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
         lost = ((row.remote.base, row.remote.next_base),)
         for _ in range(3):
             await bench.tierer.retention.tick()
-            assert bench.local.remotes[view.id].lost == lost, "a LIST that shows all sizes right says nothing"
+            assert bench.local.remotes[view.id].lost == lost, "a listing with correct sizes does not clear the loss"
             bench.clock.advance(60_000)
-        assert LostSegments(bench.catalog).ranges(view.id) == lost, "a start knows it"
+        assert LostSegments(bench.catalog).ranges(view.id) == lost, "the loss survives a restart"
         bench.store.keep(row.remote.log_key, good, bench.store.head(row.remote.log_key).metadata)
         bench.clock.advance(DAY_MS)
         await bench.tierer.retention.tick()
@@ -80,7 +80,7 @@ def test_without_the_disk_it_stays_named_until_the_bytes_are_back(tmp_path: Path
     with_copy(tmp_path, work, evict=True)
 
 
-def test_what_is_sound_is_read_once_however_often_it_is_suspected(tmp_path: Path) -> None:
+def test_intact_segment_is_read_once_despite_repeated_reports(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
         gets: list[str] = []
         bench.store.before = lambda operation, key: gets.append(key) if operation == "get" else None
@@ -93,16 +93,16 @@ def test_what_is_sound_is_read_once_however_often_it_is_suspected(tmp_path: Path
     with_copy(tmp_path, work)
 
 
-def test_a_bucket_that_is_away_meanwhile_does_not_make_it_forgotten(tmp_path: Path) -> None:
+def test_suspicion_survives_a_bucket_outage(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
         _flip(bench, row.remote.log_key)
         bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
 
-        def away(operation: str, key: str) -> None:
+        def unavailable(operation: str, key: str) -> None:
             if operation == "get":
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = away
+        bench.store.before = unavailable
         await bench.tierer.retention.tick()
         assert bench.local.remotes[view.id].lost == ()
         bench.store.before = lambda operation, key: None
@@ -112,7 +112,7 @@ def test_a_bucket_that_is_away_meanwhile_does_not_make_it_forgotten(tmp_path: Pa
     with_copy(tmp_path, work, evict=True)
 
 
-def test_ranges_that_somebody_found_damaged_are_looked_into_at_once(tmp_path: Path) -> None:
+def test_reported_range_is_checked_immediately(tmp_path: Path) -> None:
     async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
         _flip(bench, row.remote.log_key)
         last = bench.catalog.segments(view.id)[-1].remote.next_base
@@ -124,7 +124,7 @@ def test_ranges_that_somebody_found_damaged_are_looked_into_at_once(tmp_path: Pa
     with_copy(tmp_path, work, evict=True)
 
 
-def test_damage_that_a_reader_reports_is_checked_without_waiting_for_retention(tmp_path):
+def test_corruption_reported_by_a_reader_is_checked_immediately(tmp_path):
     async def work(bench, view, row):
         _flip(bench, row.remote.log_key)
         bench.tierer.recheck_object(view.id, row.remote.log_key)

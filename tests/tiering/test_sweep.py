@@ -1,4 +1,4 @@
-"""The sweep at a bucket: what it deletes, in which order, when it does not, and that it comes by itself."""
+"""The sweep: what it deletes, in which order, when it refuses to run, and its schedule."""
 
 import asyncio
 from dataclasses import replace
@@ -45,8 +45,8 @@ def _stem(view: PartitionView, base: int, last: str = "A") -> str:
     return f"{folder}{base:020d}-{'B' * 21}{last}"
 
 
-def _day(bench: Bench) -> None:
-    """Time goes by for the bucket's clock and ours alike; the claim is asked for again."""
+def _advance_a_day(bench: Bench) -> None:
+    """Advance both the local and the bucket's clock by a day."""
     bench.clock.advance(DAY_MS)
 
 
@@ -54,32 +54,32 @@ async def _sweep(bench: Bench, *, dry: bool = False) -> SweepResult:
     return await bench.tierer.sweeper.run(dry=dry)
 
 
-def test_orphans_uploads_and_remains_go_and_nothing_else(tmp_path: Path) -> None:
+def test_deletes_only_orphans_and_abandoned_uploads(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = await _copied(bench)
         before = {info.key for info in bench.store.list("p/")}
         stem = _stem(view, view.closed[1].base)
         orphan = {_put(bench.store, stem + LOG), _put(bench.store, stem + INDEXES)}
         bench.store.begin_upload(_stem(view, view.closed[2].base, "Q") + LOG)
-        stranger = _put(bench.store, "p/readme.txt")
+        foreign = _put(bench.store, "p/readme.txt")
         young = await _sweep(bench)
         assert (young.outcome, young.gone, young.found) == (Outcome.DONE, 0, 3)
         assert [row.kind for row in young.rows] == [LeftoverKind.UNEXPLAINED, LeftoverKind.YOUNG, LeftoverKind.YOUNG]
-        _day(bench)
+        _advance_a_day(bench)
         dry = await _sweep(bench, dry=True)
         assert (dry.gone, dry.unexplained) == (2, 1)
-        assert {info.key for info in bench.store.list("p/")} == before | orphan | {stranger}
+        assert {info.key for info in bench.store.list("p/")} == before | orphan | {foreign}
         assert len(bench.store.uploads) == 1
         done = await _sweep(bench)
         assert (done.gone, done.bytes, done.unexplained) == (2, 8, 1)
-        assert {info.key for info in bench.store.list("p/")} == before | {stranger}
+        assert {info.key for info in bench.store.list("p/")} == before | {foreign}
         assert bench.store.uploads == {}
         assert (await _sweep(bench)).gone == 0
 
     drive(tmp_path, work)
 
 
-def test_manifests_go_before_their_data(tmp_path: Path) -> None:
+def test_manifests_are_deleted_before_their_data(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         await _copied(bench)
         gone_id = Uuid(bytes(16))
@@ -93,7 +93,7 @@ def test_manifests_go_before_their_data(tmp_path: Path) -> None:
         ).encode()
         bench.store.put(KEYS.topic_file("gone", gone_id), raw, crc32c=crc.crc32c(raw))
         head = _put(bench.store, KEYS.head("gone", gone_id, 0))
-        _day(bench)
+        _advance_a_day(bench)
         assert [row.kind for row in (await _sweep(bench, dry=True)).rows] == [LeftoverKind.UNEXPLAINED], (
             "no tombstone is known"
         )
@@ -113,8 +113,8 @@ def _deleted(name: str, topic_id: Uuid) -> TopicState:
     return TopicState(topic=name, topic_id=topic_id, partitions=1, config={}, created_ms=1, deleted_ms=2)
 
 
-def test_a_segment_whose_manifest_is_lost_is_never_an_orphan(tmp_path: Path) -> None:
-    """Not even for a catalog that knows nothing of it: the head names it, or nothing else has its offsets."""
+def test_segment_with_a_lost_manifest_is_never_an_orphan(tmp_path: Path) -> None:
+    """This holds even without a catalog row: the head lists it, or it is the only copy of its offsets."""
 
     async def work(bench: Bench) -> None:
         view = await _copied(bench)
@@ -124,7 +124,7 @@ def test_a_segment_whose_manifest_is_lost_is_never_an_orphan(tmp_path: Path) -> 
         bench.catalog.mark_delete_finished(row)
         bench.local.views[view.id] = view = replace(view, local_start=view.active_base, closed=())
         bench.tierer.partition_changed(view)
-        _day(bench)
+        _advance_a_day(bench)
         (found,) = (await _sweep(bench)).rows
         assert (found.kind, found.gone) == (LeftoverKind.UNEXPLAINED, False)
         assert "listed in the head" in found.why
@@ -136,7 +136,7 @@ def test_a_segment_whose_manifest_is_lost_is_never_an_orphan(tmp_path: Path) -> 
     drive(tmp_path, work)
 
 
-def test_only_the_owner_sweeps_and_only_by_a_clock_to_be_trusted(tmp_path: Path) -> None:
+def test_sweep_requires_ownership_and_a_trusted_clock(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         bench.adopt("codec-none-0")
         assert (await _sweep(bench)).outcome is Outcome.UNAVAILABLE, "nothing is claimed yet"
@@ -153,22 +153,22 @@ def test_only_the_owner_sweeps_and_only_by_a_clock_to_be_trusted(tmp_path: Path)
     drive(tmp_path, work)
 
 
-def test_a_bucket_that_is_away_and_one_that_refuses(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_reports_an_unreachable_bucket_and_refused_deletes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def work(bench: Bench) -> None:
         view = await _copied(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        _day(bench)
+        _advance_a_day(bench)
 
-        def away(operation: str, key: str) -> None:
+        def unavailable(operation: str, key: str) -> None:
             if operation == "list_uploads":
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = away
+        bench.store.before = unavailable
         result = await _sweep(bench)
         assert (result.outcome, result.gone) == (Outcome.UNAVAILABLE, 0)
         bench.store.before = lambda operation, key: None
         plain = bench.store.delete
-        bench.store.delete = lambda keys: tuple(DeleteOutcome(one, "AccessDenied: locked") for one in keys)  # type: ignore[method-assign]
+        bench.store.delete = lambda keys: tuple(DeleteOutcome(key, "AccessDenied: locked") for key in keys)  # type: ignore[method-assign]
         result = await _sweep(bench)
         assert (result.outcome, result.gone) == (Outcome.FAILED, 0)
         assert [row.refused for row in result.rows] == ["AccessDenied: locked"]
@@ -179,7 +179,7 @@ def test_a_bucket_that_is_away_and_one_that_refuses(tmp_path: Path, caplog: pyte
     drive(tmp_path, work)
 
 
-def test_it_comes_by_itself_once_a_day(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_scheduled_sweep_runs_once_a_day(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def work(bench: Bench) -> None:
         view = await _copied(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
@@ -196,11 +196,11 @@ def test_it_comes_by_itself_once_a_day(tmp_path: Path, caplog: pytest.LogCapture
     drive(tmp_path, work)
 
 
-def test_it_can_be_left_to_the_verb(tmp_path: Path) -> None:
+def test_scheduled_sweep_can_be_disabled(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = await _copied(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        _day(bench)
+        _advance_a_day(bench)
         remote = bench.options.remote.model_copy(update={"sweep_interval_ms": 0})
         bench.tierer.context.options = replace(bench.options, remote=remote)
         await bench.tierer.sweeper.tick()
@@ -210,12 +210,12 @@ def test_it_can_be_left_to_the_verb(tmp_path: Path) -> None:
     drive(tmp_path, work)
 
 
-def test_it_is_among_the_scheduled_jobs(tmp_path: Path) -> None:
+def test_sweep_is_a_scheduled_job(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = await _copied(bench)
-        _day(bench)
+        _advance_a_day(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        _day(bench)
+        _advance_a_day(bench)
         bench.tierer.context.options = replace(bench.options, sweep_poll_ms=20)
         gone = asyncio.Event()
         loop = asyncio.get_running_loop()
@@ -233,19 +233,19 @@ def test_it_is_among_the_scheduled_jobs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("where", ["file", pytest.param("s3", marks=pytest.mark.s3)])
-def test_on_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequest) -> None:
-    """Orphans and uploads of a directory and of a server, found by the same rules."""
+def test_sweeps_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequest) -> None:
+    """The same rules apply to a file store and to an S3 server."""
     if where == "file":
-        there: Remotely = in_folder(tmp_path / "bucket")
+        target: Remotely = in_folder(tmp_path / "bucket")
     else:
         server: Weed = request.getfixturevalue("weed_server")
-        there = in_weed(server, "sweep")
+        target = in_weed(server, "sweep")
 
     async def work() -> None:
         clock = FakeClock(SystemClock().now_ms())
         bench = Bench(tmp_path, MemoryStore(clock), clock)
-        store, keys = there.bucket.store, there.bucket.keys
-        bench.tierer.context.bucket = there.bucket
+        store, keys = target.bucket.store, target.bucket.keys
+        bench.tierer.context.bucket = target.bucket
         view = bench.adopt("codec-none-0")
         try:
             await bench.open(who())
@@ -266,7 +266,7 @@ def test_on_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequ
     asyncio.run(work())
 
 
-def test_a_page_goes_once_its_head_has_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_is_deleted_once_its_head_omits_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 2)
 
     async def work(bench: Bench) -> None:
@@ -276,7 +276,7 @@ def test_a_page_goes_once_its_head_has_another(tmp_path: Path, monkeypatch: pyte
         assert len(named) == len(view.closed) // 2 > 0
         _put(bench.store, KEYS.page(*where, 0, 9, view.id.topic_id))
         assert (await _sweep(bench)).gone == 0
-        _day(bench)
+        _advance_a_day(bench)
         assert (await _sweep(bench)).gone == 1
         assert list(bench.store.list(KEYS.pages_folder(*where))) == named
 

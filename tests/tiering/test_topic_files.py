@@ -1,4 +1,4 @@
-"""Topic files, tombstones and heads: written, kept, and gone for good."""
+"""Writing and deleting topic files, tombstones and heads."""
 
 import asyncio
 import logging
@@ -19,7 +19,7 @@ from tierd.remote.status.views import ClaimState
 from tierd.tiering.model.options import TopicState
 
 
-def test_a_deleted_topic_goes_from_the_bucket_after_its_tombstone_and_delay(tmp_path: Path) -> None:
+def test_deleted_topic_is_removed_after_its_tombstone_and_delay(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
@@ -31,7 +31,7 @@ def test_a_deleted_topic_goes_from_the_bucket_after_its_tombstone_and_delay(tmp_
         assert (dict(stored.config), stored.epoch) == ({"a": "b"}, 5)
         head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
         assert head is not None
-        assert [entry.base for entry in head.head.entries] == [one.base for one in view.closed]
+        assert [entry.base for entry in head.head.entries] == [segment.base for segment in view.closed]
         assert bench.catalog.dirty_heads() == []
 
         del bench.local.views[view.id]
@@ -51,13 +51,13 @@ def test_a_deleted_topic_goes_from_the_bucket_after_its_tombstone_and_delay(tmp_
         stored = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
         assert stored is not None
         assert stored.deleted_ms is not None
-        bench.tierer.topic_changed(replace(topic, deleted_ms=1))  # told again by a broker that did not hear it
+        bench.tierer.topic_changed(replace(topic, deleted_ms=1))  # resent by a broker that missed the confirmation
         assert bench.local.tombstones == [view.id.topic_id] * 2
 
     drive(tmp_path, work)
 
 
-def test_a_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None:
+def test_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
@@ -77,7 +77,7 @@ def test_a_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None
     drive(tmp_path, work)
 
 
-def test_a_head_on_its_way_does_not_come_back_behind_its_removal(tmp_path: Path) -> None:
+def test_head_write_in_flight_does_not_recreate_a_deleted_head(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
@@ -93,24 +93,24 @@ def test_a_head_on_its_way_does_not_come_back_behind_its_removal(tmp_path: Path)
     drive(tmp_path, work)
 
 
-def test_a_head_that_changes_again_costs_no_read_unless_somebody_else_wrote_it(tmp_path: Path) -> None:
+def test_head_update_needs_no_read_unless_another_writer_changed_it(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
         await bench.copy_only()
         key = KEYS.head("codec-none", view.id.topic_id, 0)
-        asked: list[str] = []
-        bench.store.before = lambda operation, about: asked.append(operation) if about == key else None
+        requests: list[str] = []
+        bench.store.before = lambda operation, about: requests.append(operation) if about == key else None
 
         async def moved(log_start: int) -> list[str]:
-            asked.clear()
+            requests.clear()
             bench.local.set(view.id, log_start=log_start)
             await bench.tierer.publisher.tick()
             head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
             assert head is not None
             assert head.head.log_start == log_start
             assert len(head.head.entries) == len(view.closed)
-            return asked[:-1]
+            return requests[:-1]
 
         assert await moved(10) == ["get_with_info", "put"]
         assert await moved(20) == ["put"]
@@ -121,7 +121,7 @@ def test_a_head_that_changes_again_costs_no_read_unless_somebody_else_wrote_it(t
     drive(tmp_path, work)
 
 
-def test_a_start_confirms_a_tombstone_that_an_earlier_run_wrote(tmp_path: Path) -> None:
+def test_startup_confirms_a_tombstone_from_an_earlier_run(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         gone = TopicState(
             topic="t", topic_id=Uuid(b"t" * 16), partitions=1, config={}, created_ms=1, deleted_ms=bench.clock.now_ms()
@@ -131,13 +131,13 @@ def test_a_start_confirms_a_tombstone_that_an_earlier_run_wrote(tmp_path: Path) 
         report = await bench.open(identity, topics=(gone,))
         await bench.tierer.publisher.tick()
         assert bench.local.tombstones == [gone.topic_id]
-        await bench.open(identity, topics=(gone,), claimed=report.claim)  # the broker did not hear it
+        await bench.open(identity, topics=(gone,), claimed=report.claim)  # the broker missed the confirmation
         assert bench.local.tombstones == [gone.topic_id] * 2
 
     drive(tmp_path, work)
 
 
-def test_a_topic_that_an_older_registry_brings_back_stays_deleted(tmp_path: Path) -> None:
+def test_topic_in_a_restored_registry_stays_deleted(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -161,49 +161,45 @@ def test_a_topic_that_an_older_registry_brings_back_stays_deleted(tmp_path: Path
     asyncio.run(run())
 
 
-def test_one_that_does_not_parse_is_set_aside_and_written_again(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_corrupt_topic_file_is_quarantined_and_rewritten(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
         key, identity = KEYS.topic_file("codec-none", view.id.topic_id), who()
 
-        def kept() -> list[bytes]:
+        def quarantined() -> list[bytes]:
             return [path.read_bytes() for path in bench.options.state_dir.glob("set-aside/codec-none-0/topic.json*")]
 
         await bench.open(identity, topics=(topic,))
         await bench.tierer.publisher.tick()
-        whole = bench.store.get(key)
+        intact = bench.store.get(key)
 
-        bench.store.keep(key, whole[:-9], None)
-        report = await bench.open(identity, topics=(topic,))  # nothing has changed but that
+        bench.store.keep(key, intact[:-9], None)
+        report = await bench.open(identity, topics=(topic,))  # only the file has changed
         await bench.tierer.publisher.tick()
-        assert (bench.store.get(key), kept()) == (whole.replace(b'"epoch":5', b'"epoch":6'), [whole[:-9]])
+        assert (bench.store.get(key), quarantined()) == (intact.replace(b'"epoch":5', b'"epoch":6'), [intact[:-9]])
         assert key in caplog.text
 
         bench.store.keep(key, b"while it runs", None)
         bench.tierer.topic_changed(replace(topic, config={}, deleted_ms=1))
         await bench.tierer.publisher.tick()
         assert bench.local.tombstones == [view.id.topic_id]
-        assert sorted(kept()) == sorted([whole[:-9], b"while it runs"])
+        assert sorted(quarantined()) == sorted([intact[:-9], b"while it runs"])
 
         newer = b'{"version":99}'
         bench.store.keep(key, newer, None)
         await bench.open(identity, topics=(topic,), claimed=report.claim)
         await bench.tierer.publisher.tick()
-        assert bench.store.get(key) == newer, "a later tierd wrote it: nothing of it is wrong"
+        assert bench.store.get(key) == newer, "a file in a newer format is not corrupt"
 
     with caplog.at_level(logging.ERROR):
         drive(tmp_path, work)
 
 
-def test_a_topic_file_that_does_not_parse_keeps_no_start_from_the_other_topics(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_corrupt_topic_file_does_not_prevent_startup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
-        key = KEYS.topic_file("rotten", Uuid(b"r" * 16))
+        key = KEYS.topic_file("corrupt", Uuid(b"r" * 16))
         bench.store.put(key, b"garbage", crc32c=crc32c(b"garbage"))
         assert (await bench.open(who())).claim.state is ClaimState.HELD
         assert key in caplog.text

@@ -1,4 +1,4 @@
-"""Segments that are compressed or encrypted on their way into the bucket: what lands there, and who reads it."""
+"""Compressed and encrypted uploads: the objects written, and reading them back."""
 
 import os
 from dataclasses import replace
@@ -48,7 +48,7 @@ def decoded(bench: Bench, stem: str) -> aiven_decoder.Decoded:
 
 
 async def read_back(bench: Bench, view: PartitionView, directory: Path) -> bytes:
-    """All that is committed, through the reader."""
+    """Read all committed data through the remote reader."""
     reader = RemoteReader(bench.store, bench.catalog, directory, FakeClock(), OPTIONS, bench.tierer.context.bucket.ring)
     data, offset = b"", view.closed[0].base
     try:
@@ -61,11 +61,11 @@ async def read_back(bench: Bench, view: PartitionView, directory: Path) -> bytes
 
 
 def logs(view: PartitionView) -> list[bytes]:
-    return [(view.directory / file_names.log_file(one.base)).read_bytes() for one in view.closed]
+    return [(view.directory / file_names.log_file(segment.base)).read_bytes() for segment in view.closed]
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_the_decoder_reads_the_recordings(variant: str) -> None:
+def test_reference_decoder_reads_aivens_recordings(variant: str) -> None:
     keys = {"key1": aiven_decoder.private_key(golden("aiven") / "keys" / "private.pem")}
     for path in manifests(variant):
         stem = path.with_suffix("")
@@ -78,7 +78,7 @@ def test_the_decoder_reads_the_recordings(variant: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0", "timestamps-0"])
-def test_compressed_segments_are_smaller_and_come_back_byte_for_byte(tmp_path: Path, name: str) -> None:
+def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: str) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt(name)
         await bench.open(who())
@@ -101,14 +101,14 @@ def test_compressed_segments_are_smaller_and_come_back_byte_for_byte(tmp_path: P
         assert bench.catalog.remote_partition(view.id).size_bytes == sum(map(len, logs(view)))
         listed = list_segments(bench.store, KEYS, "p/")
         for named in ({}, {row.remote.segment_id: to_head_entry(row) for row in rows}):
-            taken = [load_row(bench.store, KEYS, found, named) for found in listed]
-            assert [one.remote.stored_bytes for one in taken if one] == [row.remote.stored_bytes for row in rows]
+            loaded = [load_row(bench.store, KEYS, found, named) for found in listed]
+            assert [item.remote.stored_bytes for item in loaded if item] == [row.remote.stored_bytes for row in rows]
 
     drive(tmp_path, work, ZSTD)
 
 
 @pytest.mark.parametrize("name", ["codec-zstd-0", "codec-lz4-0", "codec-gzip-0", "codec-snappy-0"])
-def test_what_producers_compressed_is_stored_as_it_is(tmp_path: Path, name: str) -> None:
+def test_producer_compressed_segments_are_stored_unchanged(tmp_path: Path, name: str) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt(name)
         await bench.open(who())
@@ -126,9 +126,7 @@ def test_what_producers_compressed_is_stored_as_it_is(tmp_path: Path, name: str)
 
 @pytest.mark.parametrize("remote", [REMOTE, ZSTD], ids=["plain", "compressed"])
 @pytest.mark.parametrize("name", ["txn-0", "codec-zstd-0"])
-def test_encrypted_segments_come_back_byte_for_byte_to_who_has_the_key(
-    tmp_path: Path, name: str, remote: RemoteSettings
-) -> None:
+def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, remote: RemoteSettings) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt(name)
         await bench.open(who())
@@ -157,7 +155,7 @@ def test_encrypted_segments_come_back_byte_for_byte_to_who_has_the_key(
     drive(tmp_path, work, remote, KeyRing({"k": KEY}, "k"))
 
 
-def test_without_the_setting_nothing_is_looked_at_or_changed(tmp_path: Path) -> None:
+def test_compression_is_off_by_default(tmp_path: Path) -> None:
     async def work(bench: Bench) -> None:
         view = bench.adopt("codec-none-0")
         await bench.open(who())
@@ -167,8 +165,10 @@ def test_without_the_setting_nothing_is_looked_at_or_changed(tmp_path: Path) -> 
     drive(tmp_path, work)
 
 
-def made(directory: Path, sizes: list[tuple[int, Codec]], *, indexed: bool = True) -> tuple[PartitionView, SegmentView]:
-    """A partition of which the closed segment has one batch per (bytes of its value, codec)."""
+def create_partition(
+    directory: Path, sizes: list[tuple[int, Codec]], *, indexed: bool = True
+) -> tuple[PartitionView, SegmentView]:
+    """Create a partition whose closed segment has one batch for each (value size, codec)."""
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
     directory.mkdir()
     raw, entries = b"", []
@@ -185,7 +185,7 @@ def made(directory: Path, sizes: list[tuple[int, Codec]], *, indexed: bool = Tru
 
 
 @pytest.mark.parametrize("indexed", [True, False])
-def test_the_batches_decide_not_the_first_one(tmp_path: Path, indexed: bool) -> None:
+def test_compression_decision_samples_the_whole_segment(tmp_path: Path, indexed: bool) -> None:
     plain, packed = (100, Codec.NONE), (100, Codec.ZSTD)
     cases = {
         (plain,) * 20: True,
@@ -194,16 +194,16 @@ def test_the_batches_decide_not_the_first_one(tmp_path: Path, indexed: bool) -> 
         (packed, *(plain,) * 20): True,
     }
     for number, (sizes, worth) in enumerate(cases.items()):
-        view, segment = made(tmp_path / str(number), list(sizes), indexed=indexed)
+        view, segment = create_partition(tmp_path / str(number), list(sizes), indexed=indexed)
         assert is_worth_compressing(view.directory, segment) is worth
     index = view.directory / file_names.index_file(0)
-    index.write_bytes(b"\0\0\0\1\0\0\0\3")  # leads nowhere
+    index.write_bytes(b"\0\0\0\1\0\0\0\3")  # points to no batch
     assert is_worth_compressing(view.directory, segment)
 
 
-def test_parts_are_cut_wherever_they_are_full(tmp_path: Path) -> None:
-    """An object of several parts whose size nobody knew before; its CRC-32C is that of the whole."""
-    view, segment = made(tmp_path / "t-0", [(30 * KIB, Codec.NONE)] * 40)
+def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
+    """A multipart object of initially unknown size gets the CRC-32C of its whole content."""
+    view, segment = create_partition(tmp_path / "t-0", [(30 * KIB, Codec.NONE)] * 40)
 
     async def work(bench: Bench) -> None:
         await bench.open(who())
@@ -226,8 +226,8 @@ def test_parts_are_cut_wherever_they_are_full(tmp_path: Path) -> None:
     drive(tmp_path, work, ZSTD)
 
 
-def test_a_rotten_segment_is_not_committed(tmp_path: Path) -> None:
-    view, segment = made(tmp_path / "t-0", [(10 * KIB, Codec.NONE)] * 30)
+def test_corrupt_segment_is_not_committed(tmp_path: Path) -> None:
+    view, segment = create_partition(tmp_path / "t-0", [(10 * KIB, Codec.NONE)] * 30)
     path = view.directory / file_names.log_file(0)
     raw = bytearray(path.read_bytes())
     raw[-5] ^= 1

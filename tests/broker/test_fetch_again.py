@@ -104,7 +104,11 @@ def test_fast_and_normal_path_agree(served: Running, seed: int) -> None:
             contents(normal_path(served, frame_of(0, **kind), connection))
             for number in range(20):
                 frame = frame_of(rng.choice([-1, 0, end - 1, end, end + 1, rng.randrange(end)]), **kind, number=number)
-                fast = None if connection.fetched is None else contents(connection.fetched.answer(frame, NO_SESSION))
+                fast = (
+                    None
+                    if connection.fetch_fast_path is None
+                    else contents(connection.fetch_fast_path.answer(frame, NO_SESSION))
+                )
                 if fast is not None:
                     fast_hits += 1
                     assert fast == contents(
@@ -131,8 +135,8 @@ def test_different_request_takes_the_normal_path(served: Running) -> None:
             first[:-1],
             first[:40],
         ]
-        assert contents(connection.fetched.answer(first, NO_SESSION)) is not None
-        return [connection.fetched.answer(other, NO_SESSION) is None for other in others]
+        assert contents(connection.fetch_fast_path.answer(first, NO_SESSION)) is not None
+        return [connection.fetch_fast_path.answer(other, NO_SESSION) is None for other in others]
 
     assert all(served.call(declined))
 
@@ -147,7 +151,7 @@ def test_mutated_requests_agree_or_are_declined(served: Running) -> None:
             mutated = memoryview(bytearray(original))
             for _ in range(rng.randint(1, 2)):
                 mutated[rng.randrange(len(mutated))] = rng.choice([0, 0x7F, 0x80, 0xFF, rng.randrange(256)])
-            fast = contents(connection.fetched.answer(mutated, NO_SESSION))
+            fast = contents(connection.fetch_fast_path.answer(mutated, NO_SESSION))
             if fast is not None:
                 fast_hits += 1
                 assert fast == contents(

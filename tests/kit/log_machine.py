@@ -36,7 +36,7 @@ PART = st.floats(0, 1)
 BOUNDED = settings(max_examples=25, stateful_step_count=40, deadline=None)
 
 
-def reboot_on_power_cut(work: Callable[..., None]) -> Callable[..., None]:
+def until_the_power_goes(work: Callable[..., None]) -> Callable[..., None]:
     """Reboot if the power is cut during *work*."""
 
     @wraps(work)
@@ -120,7 +120,7 @@ class LogModel(RuleBasedStateMachine):
         codec=st.sampled_from([0, 0, 0, 1, 4]),
         producer=PRODUCERS,
     )
-    @reboot_on_power_cut
+    @until_the_power_goes
     def append(self, keys: list[int], size: int, late_ms: int, codec: int, producer: int | None) -> None:
         producer = None if producer in self.model.strangers else producer
         sequence = 0 if producer is None else self.model.next_sequence(producer)
@@ -148,13 +148,13 @@ class LogModel(RuleBasedStateMachine):
     # -- file operations --
 
     @rule()
-    @reboot_on_power_cut
+    @until_the_power_goes
     def roll(self) -> None:
         empty = not self.log.view().active_bytes
         assert self.log.roll() != empty
 
     @rule(active=st.booleans())
-    @reboot_on_power_cut
+    @until_the_power_goes
     def flush(self, active: bool) -> None:
         job = self.log.unflushed(active=active)
         if job is not None:
@@ -164,7 +164,7 @@ class LogModel(RuleBasedStateMachine):
         assert self.log.recovery_point >= self.log.view().active_base or job is None
 
     @rule(part=PART)
-    @reboot_on_power_cut
+    @until_the_power_goes
     def evict(self, part: float) -> None:
         before, target = self.log.local_start, int(self.model.end * part)
         self.local_limit = max(self.local_limit, target)
@@ -174,7 +174,7 @@ class LogModel(RuleBasedStateMachine):
         self.local_limit = now
 
     @rule(part=PART)
-    @reboot_on_power_cut
+    @until_the_power_goes
     def delete_records(self, part: float) -> None:
         self.move_log_start(max(self.model.log_start, int(self.model.end * part)))
 
@@ -186,7 +186,7 @@ class LogModel(RuleBasedStateMachine):
         self.local_limit = self.log.local_start
 
     @rule(keep_bytes=st.integers(0, 4000))
-    @reboot_on_power_cut
+    @until_the_power_goes
     def retain(self, keep_bytes: int) -> None:
         view = self.log.view()
         start = log_start_after_retention(
@@ -202,17 +202,17 @@ class LogModel(RuleBasedStateMachine):
         assert not view.closed or self.log.size_bytes - view.closed[0].size_bytes < keep_bytes
 
     @rule()
-    @reboot_on_power_cut
+    @until_the_power_goes
     def purge(self) -> None:
         self.directory.purge()
 
     @rule()
-    @reboot_on_power_cut
+    @until_the_power_goes
     def write_checkpoints(self) -> None:
         self.directory.write_checkpoints()
 
     @rule(clean=st.booleans())
-    @reboot_on_power_cut
+    @until_the_power_goes
     def restart(self, clean: bool) -> None:
         local_start, views, points = self.log.local_start, self.log.closed(), self.log.recovery_point
         self.directory.close(clean=clean)
@@ -289,7 +289,7 @@ class CompactedModel(LogModel):
         self.copied_to: int | None = None
 
     @rule()
-    @reboot_on_power_cut
+    @until_the_power_goes
     def clean(self) -> None:
         copied_to = self.log.local_start
         plan = compaction.plan(self.log, T0, copied_to)

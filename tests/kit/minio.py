@@ -1,6 +1,6 @@
 """MinIO for tests: a real S3 server on a loopback port, stopped by its process id.
 
-It accepts the same credentials as `kit.weed`, so `weed.options` and the fault proxy (`kit.bad_s3`) work with it.
+It accepts the same credentials as the SeaweedFS server, so its client options and the S3 fault proxy work with it.
 """
 
 import os

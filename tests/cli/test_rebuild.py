@@ -111,7 +111,7 @@ def test_differences_are_listed_and_corrected(capsys: pytest.CaptureFixture[str]
         db.execute("UPDATE segments SET size_bytes = 1 WHERE base = ?", (original[2][0],))
     db.close()
     found = rebuilt(capsys, state_dir)
-    assert [(one["start"], one["stop"], one["what"]) for one in found["differences"]] == [
+    assert [(item["start"], item["stop"], item["what"]) for item in found["differences"]] == [
         (original[0][0], original[0][1], "not in the catalog"),
         (original[1][0], original[1][1], "not in the catalog"),
         (original[1][0], original[1][1], "not in the bucket"),

@@ -106,7 +106,7 @@ def test_metadata_lists_topics_with_read_only_operations(client: Client) -> None
 
 
 def test_fetch_by_topic_id(client: Client) -> None:
-    (topic,) = (one for one in client.call(3, 12, topics=None).topics if one.name == "txn")
+    (topic,) = (item for item in client.call(3, 12, topics=None).topics if item.name == "txn")
     request = [{"partition": 0, "fetch_offset": 0, "partition_max_bytes": 1 << 20, "current_leader_epoch": -1}]
 
     def attempt() -> Any:

@@ -1,4 +1,4 @@
-"""A whole tierd over several real disks."""
+"""Helpers that run the daemon on several real disks."""
 
 import json
 from collections.abc import Iterator
@@ -11,8 +11,8 @@ from kit import tiers
 from kit.daemon import Daemon
 
 
-class Beside(Daemon):
-    """Its log lies beside the state directory: the disk of the data may fail."""
+class DaemonWithSeparateLog(Daemon):
+    """Writes its log next to the state directory, because the data disk may fail."""
 
     @property
     def log(self) -> Path:
@@ -28,7 +28,7 @@ def sets(**settings: str) -> list[str]:
 def tierd(*data: Path, state: Path, remote: Path | None = None, extra: list[str] | None = None) -> Iterator[Daemon]:
     more = [word for path in data[1:] for word in ("--data", str(path))]
     more += sets(tierd_disk_reserve_bytes="1MiB")  # the disks here are small
-    daemon = Beside(data[0], f"file:{remote}" if remote else None, state, [*more, *(extra or [])])
+    daemon = DaemonWithSeparateLog(data[0], f"file:{remote}" if remote else None, state, [*more, *(extra or [])])
     try:
         yield daemon.start()
     finally:
@@ -43,15 +43,15 @@ def connect(daemon: Daemon) -> Client:
 def read_all(client: Client, topic: str, number: int, end: int) -> list[int]:
     found: list[int] = []
     while not found or found[-1] < end - 1:
-        answer = client.fetch(topic, found[-1] + 1 if found else 0, number, max_wait=2000)
-        assert answer.error_code == 0
-        found += offsets_of(answer.records)
+        response = client.fetch(topic, found[-1] + 1 if found else 0, number, max_wait=2000)
+        assert response.error_code == 0
+        found += offsets_of(response.records)
     return found
 
 
 def health(daemon: Daemon) -> dict[str, Any]:
-    answer: dict[str, Any] = json.loads(tiers.http(daemon, "/health"))
-    return answer
+    response: dict[str, Any] = json.loads(tiers.http(daemon, "/health"))
+    return response
 
 
 def directories(daemon: Daemon) -> dict[str, dict[str, Any]]:

@@ -212,7 +212,7 @@ def test_compressed_and_encrypted_buckets_are_served(variant: str, tmp_path: Pat
 def test_missing_key_is_reported(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "enc", "plain")
     with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
-        assert "lacks key1" in until("trouble", lambda: archive.link.problem)
+        assert "encrypted with key1" in until("trouble", lambda: archive.link.problem)
         assert fetched(client, "plain", 0)
 
 

@@ -1,4 +1,4 @@
-"""The cluster is gone: one tierd goes on with the topics that others have archived beside it."""
+"""Migration: a single tierd takes over the topics that watch mode archived from a Kafka cluster."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ TOPIC = "orders"
 COUNT = 3_000
 
 
-def test_one_tierd_goes_on_with_the_topics(tmp_path: Path) -> None:
+def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
     bucket = f"file:{tmp_path / 'beside' / 'bucket'}"
     sent = list(traffic.stream(TOPIC, 0, COUNT, 1000))
     with kafka_running(tmp_path / "kafka", {"log.segment.bytes": str(1024 * 1024)}) as kafka:
@@ -28,19 +28,19 @@ def test_one_tierd_goes_on_with_the_topics(tmp_path: Path) -> None:
             kafka.stop()
             end = max(int(path.stem) for path in (kafka.data / f"{TOPIC}-0").glob("*.log"))
             assert end > COUNT // 2
-            watcher.start().verb("copy", "--wait")  # by what Kafka's own files say
+            watcher.start().verb("copy", "--wait")  # checked against Kafka's own files
             assert watcher.stop() == 0
     with pytest.raises(DidNotStart, match="--recover"):
         running(tmp_path / "own", bucket).__enter__()
-    with running(tmp_path / "own", bucket, "--recover") as own:
-        with Asker(own.address) as asker:
-            assert asker.list_offsets(TOPIC, LATEST).offset == end
+    with running(tmp_path / "own", bucket, "--recover") as daemon:
+        with Asker(daemon.address) as client:
+            assert client.list_offsets(TOPIC, LATEST).offset == end
         more = list(traffic.stream(TOPIC, end, end + 100, 1000))
-        traffic.produce_confluent(own.address, TOPIC, more)
-        read = traffic.consume_confluent(own.address, TOPIC, 0, end + len(more))
+        traffic.produce_confluent(daemon.address, TOPIC, more)
+        read = traffic.consume_confluent(daemon.address, TOPIC, 0, end + len(more))
         assert traffic.digest(read) == traffic.digest([*sent[:end], *more])
-        own.verb("copy", "--wait", "--roll")
-        assert own.partition(TOPIC)["copied_to"] == end + len(more)
-        assert own.stop() == 0
-    with pytest.raises(DidNotStart, match="prefix of its own"):
+        daemon.verb("copy", "--wait", "--roll")
+        assert daemon.partition(TOPIC)["copied_to"] == end + len(more)
+        assert daemon.stop() == 0
+    with pytest.raises(DidNotStart, match="use a separate prefix"):
         watcher.start()

@@ -1,4 +1,4 @@
-"""Where the log begins does not depend on a checkpoint or a setting that is gone for one start."""
+"""The log start offset survives a lost checkpoint, a wrong setting and an unmounted bucket."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +25,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def archive(place: Path) -> Iterator[tuple[Daemon, list[traffic.Message]]]:
-    """A daemon that does not run, and what it has in the bucket alone."""
+    """A stopped daemon and its records, all of which are only in the bucket."""
     with running(place / "data", f"file:{place / 'bucket'}", *SETTINGS) as tierd:
         sent = tiers.fill(tierd, "t", 3)
         tiers.copy(tierd, roll=True)
@@ -36,14 +36,14 @@ def archive(place: Path) -> Iterator[tuple[Daemon, list[traffic.Message]]]:
 
 
 @pytest.fixture(autouse=True)
-def _ended(archive: tuple[Daemon, list[traffic.Message]]) -> Iterator[None]:
-    """A test that fails leaves the next one a daemon that does not run."""
+def _stop_daemon(archive: tuple[Daemon, list[traffic.Message]]) -> Iterator[None]:
+    """Leave the daemon stopped for the next test, even after a failure."""
     yield
     archive[0].kill()
 
 
-def _all_is_there(tierd: Daemon, place: Path, sent: list[traffic.Message]) -> None:
-    """Also after the tierer has told the bucket, and looked for what may go."""
+def _assert_log_intact(tierd: Daemon, place: Path, sent: list[traffic.Message]) -> None:
+    """Wait for this run's head to be published, then check that no records were deleted."""
     bases = tiers.bases(place / "bucket", "t")
     epoch = tierd.status()["epoch"]
     head = tiers.until("the head", lambda: (found := tiers.head(place / "bucket", "t")).get("epoch") == epoch and found)
@@ -54,28 +54,30 @@ def _all_is_there(tierd: Daemon, place: Path, sent: list[traffic.Message]) -> No
     tiers.read_back(tierd, "t", sent)
 
 
-def test_a_lost_log_start_checkpoint_costs_nothing(archive: tuple[Daemon, list[traffic.Message]], place: Path) -> None:
+def test_lost_checkpoint_is_recovered_from_the_bucket(
+    archive: tuple[Daemon, list[traffic.Message]], place: Path
+) -> None:
     tierd, sent = archive
     (place / "data" / "log-start-offset-checkpoint").unlink()
     tierd.start()
-    _all_is_there(tierd, place, sent)
+    _assert_log_intact(tierd, place, sent)
     assert tierd.stop() == 0
     assert "log start was lost, taken from the bucket" in tierd.log.read_text()
 
 
-def test_a_topic_that_lies_in_the_bucket_alone_stays_tiered(
+def test_tiering_cannot_be_disabled_for_evicted_topic(
     archive: tuple[Daemon, list[traffic.Message]], place: Path
 ) -> None:
     tierd, sent = archive
     untiered = Daemon(tierd.data, tierd.remote, None, (*SETTINGS, "--set", "remote.storage.enable=false"))
-    said = tiers.refused(untiered)
-    assert f"remote.storage.enable=false for t-0, but its offsets 0 to {len(sent) - 1} lie only in the bucket" in said
+    output = tiers.refused(untiered)
+    assert f"remote.storage.enable=false for t-0, but its offsets 0 to {len(sent) - 1} are only in the bucket" in output
     tierd.start()
-    _all_is_there(tierd, place, sent)
+    _assert_log_intact(tierd, place, sent)
     assert tierd.stop() == 0
 
 
-def test_a_bucket_that_is_not_mounted_is_no_new_bucket(
+def test_unmounted_bucket_is_not_treated_as_a_new_one(
     archive: tuple[Daemon, list[traffic.Message]], place: Path
 ) -> None:
     tierd, sent = archive
@@ -83,10 +85,10 @@ def test_a_bucket_that_is_not_mounted_is_no_new_bucket(
         path.unlink()
     (place / "bucket").rename(place / "elsewhere")
     (place / "bucket").mkdir()
-    assert "holds no archive, the state directory belongs to archive" in tiers.refused(tierd)
+    assert "but the state directory belongs to archive" in tiers.refused(tierd)
     assert not list((place / "bucket").rglob("*.log"))
     (place / "bucket").rmdir()
     (place / "elsewhere").rename(place / "bucket")
     tierd.start()
-    _all_is_there(tierd, place, sent)
+    _assert_log_intact(tierd, place, sent)
     assert tierd.stop() == 0

@@ -1,4 +1,4 @@
-"""Damage in the bucket, from finding it to living with it, by the verbs alone: verify, heal, gaps, sweep."""
+"""Finding and handling damage in the bucket with `verify`, `verify --heal`, `gaps` and `sweep`."""
 
 import json
 from pathlib import Path
@@ -16,13 +16,13 @@ SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1", "--set
 
 
 @pytest.mark.full
-def test_what_is_damaged_is_healed_and_what_is_lost_is_accepted(
+def test_damage_is_healed_and_permanent_loss_is_accepted(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
 ) -> None:
     store, config = remotely.bucket.store, remotely.config(tmp_path / "tierd.toml")
 
-    def verb(daemon: Daemon, *words: str, code: int = 0) -> Any:
-        ended = cli.tierd(capsys, *words, "--data", daemon.data, *config, "--json")
+    def verb(daemon: Daemon, *args: str, code: int = 0) -> Any:
+        ended = cli.tierd(capsys, *args, "--data", daemon.data, *config, "--json")
         assert ended.code == code, ended
         return json.loads(ended.out)
 
@@ -48,7 +48,7 @@ def test_what_is_damaged_is_healed_and_what_is_lost_is_accepted(
         verb(tierd, "evict")
         end = sent[-1].offset + 1
         got = traffic.consume_confluent(tierd.address, "t", gap["start"], end)
-        assert [one.offset for one in got] == list(range(gap["stop"], end)), "a reader goes on behind it"
+        assert [item.offset for item in got] == list(range(gap["stop"], end)), "consumers skip the accepted gap"
         swept = verb(tierd, "sweep", "--dry-run")
         assert (swept["outcome"], swept["deleted"]) == ("done", 0)
-        assert {one["kind"] for one in swept["leftovers"]} <= {"young", "unexplained"}
+        assert {item["kind"] for item in swept["leftovers"]} <= {"young", "unexplained"}

@@ -1,4 +1,4 @@
-"""A host is lost with all its disks: another one goes on from the bucket alone (`serve --recover`)."""
+"""Disaster recovery: `serve --recover` continues from the bucket after a host and all its disks are lost."""
 
 import os
 import re
@@ -50,8 +50,8 @@ def commit(daemon: Daemon, group: str, topic: str, offset: int) -> None:
         consumer.close()
 
 
-def go_on(daemon: Daemon, group: str, topic: str, count: int) -> list[int]:
-    """The offsets of the next *count* records that the group gets."""
+def consume_offsets(daemon: Daemon, group: str, topic: str, count: int) -> list[int]:
+    """Return the offsets of the next *count* records the group consumes."""
     settings = {"bootstrap.servers": daemon.address, "group.id": group, "auto.offset.reset": "error"}
     consumer = confluent_kafka.Consumer(settings)
     got: list[int] = []
@@ -78,27 +78,29 @@ def config(daemon: Daemon, topic: str) -> dict[str, str]:
     return {name: entry.value for name, entry in found.items()}
 
 
-def kept(remotely: Remotely) -> set[str]:
-    """The groups of the newest group file."""
+def backed_up_groups(remotely: Remotely) -> set[str]:
+    """Return the groups in the newest group backup."""
     raw = read_groups_backup(remotely.bucket)
     return set() if raw is None else {group.group for group in parse_groups(raw, "the newest").groups}
 
 
-def fall_silent(folder: Path) -> None:
-    """As if the owner had written nothing for an hour."""
+def backdate_owner(folder: Path) -> None:
+    """Make the owner appear to have written nothing for an hour."""
     for path in (folder / "tierd").rglob("*"):
         if path.is_file():
             os.utime(path, (path.stat().st_mtime - 3600,) * 2)
 
 
-def lose(daemon: Daemon) -> None:
+def destroy_host(daemon: Daemon) -> None:
     daemon.kill()
     shutil.rmtree(daemon.data)
     shutil.rmtree(tiers.state_of(daemon))
 
 
 @pytest.mark.parametrize("kind", ["file", pytest.param("s3", marks=[pytest.mark.s3, pytest.mark.full])])
-def test_another_host_goes_on_where_the_bucket_ends(tmp_path: Path, kind: str, request: pytest.FixtureRequest) -> None:
+def test_new_host_continues_from_the_end_of_the_archive(
+    tmp_path: Path, kind: str, request: pytest.FixtureRequest
+) -> None:
     if kind == "file":
         remotely = bucket.in_folder(tmp_path / "bucket")
     else:
@@ -114,26 +116,26 @@ def test_another_host_goes_on_where_the_bucket_ends(tmp_path: Path, kind: str, r
         sent = tiers.fill(first, "t", 2)
         tiers.copy(first, roll=True)
         tiers.delete(first, "gone")
-        lost = traffic.stream("lost", len(sent), len(sent) + 20, 100)  # never copied
+        lost = traffic.stream("lost", len(sent), len(sent) + 20, 100)  # never uploaded
         traffic.produce_confluent(first.address, "t", lost)
         commit(first, "slow", "t", len(sent) - 10)
         commit(first, "quick", "t", len(sent) + 20)
-        tiers.until("the group file", lambda: kept(remotely) == {"slow", "quick"})
+        tiers.until("the group file", lambda: backed_up_groups(remotely) == {"slow", "quick"})
         tiers.until("the tombstone", lambda: not first.status()["problems"] and "gone" not in tiers.topics(first))
         before, epoch = config(first, "t"), first.status()["epoch"]
-        lose(first)
+        destroy_host(first)
 
         if remotely.folder is not None:
-            assert "`tierd serve --recover` goes on" in tiers.refused(second)
-            fall_silent(remotely.folder)
+            assert "recover from the bucket with `tierd serve --recover`" in tiers.refused(second)
+            backdate_owner(remotely.folder)
             second.extra = host(tmp_path, "", remotely, "--recover").extra
         else:
             second.extra = host(tmp_path, "", remotely, "--recover", "--take-over").extra
         second.start()
-        told = second.log.read_text()
-        assert "consumer groups taken from the bucket groups=2 offsets=2" in told
+        log_text = second.log.read_text()
+        assert "restored consumer group offsets from the bucket groups=2 offsets=2" in log_text
         assert second.status()["set_aside"] == 0
-        assert not re.findall(r"(?:warning|error) +(?:storage|broker)\..*", told), "nothing was lost on this disk"
+        assert not re.findall(r"(?:warning|error) +(?:storage|broker)\..*", log_text), "nothing was lost on this disk"
         assert tiers.topics(second) >= {"t", "empty"}
         assert "gone" not in tiers.topics(second)
         assert config(second, "t") == before
@@ -145,8 +147,8 @@ def test_another_host_goes_on_where_the_bucket_ends(tmp_path: Path, kind: str, r
 
         recovered = len(sent)
         sent += tiers.fill(second, "t", 2, start=recovered)
-        assert go_on(second, "slow", "t", 15) == list(range(recovered - 10, recovered + 5))
-        assert go_on(second, "quick", "t", 5) == list(range(recovered, recovered + 5))
+        assert consume_offsets(second, "slow", "t", 15) == list(range(recovered - 10, recovered + 5))
+        assert consume_offsets(second, "quick", "t", 5) == list(range(recovered, recovered + 5))
         tiers.read_back(second, "t", sent)
         assert second.stop() == 0
     finally:
@@ -154,7 +156,7 @@ def test_another_host_goes_on_where_the_bucket_ends(tmp_path: Path, kind: str, r
         second.kill()
 
 
-def test_access_rules_come_back_and_nothing_opens_without_them(tmp_path: Path) -> None:
+def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
     remotely = bucket.in_folder(tmp_path / "bucket")
     closed = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
     first = host(tmp_path, "first", remotely, *closed)
@@ -176,10 +178,10 @@ def test_access_rules_come_back_and_nothing_opens_without_them(tmp_path: Path) -
         tiers.create(first, "t")
         admin = AdminClient({"bootstrap.servers": first.address})
         admin.create_acls([rule])[rule].result(60)
-        tiers.until("the access file", lambda: _rules(remotely) == 1)
-        lose(first)
+        tiers.until("the access file", lambda: _acl_count(remotely) == 1)
+        destroy_host(first)
         assert remotely.folder is not None
-        fall_silent(remotely.folder)
+        backdate_owner(remotely.folder)
         assert "authorizer.enable=true" in tiers.refused(second)
         second.extra = host(tmp_path, "", remotely, "--recover", *closed).extra
         second.start()
@@ -190,7 +192,7 @@ def test_access_rules_come_back_and_nothing_opens_without_them(tmp_path: Path) -
         second.kill()
 
 
-def _rules(remotely: Remotely) -> int:
-    """How many the bucket has."""
+def _acl_count(remotely: Remotely) -> int:
+    """Return the number of ACLs in the bucket."""
     raw = read_access_backup(remotely.bucket)
     return 0 if raw is None else len(parse_access(raw, "the newest").acls)

@@ -1,4 +1,4 @@
-"""The whole state directory is deleted, and the next start answers as before."""
+"""The broker gives the same responses after its state directory is deleted."""
 
 import shutil
 from pathlib import Path
@@ -22,31 +22,31 @@ KAFKA = ("codec-zstd-0", "compacted-txn-0", "txn-0")
 NOT_CHANGING = ("--set", "local.retention.ms=-1", "--set", "log.retention.check.interval.ms=1h")
 
 
-def answers(daemon: Daemon, names: list[str]) -> dict[str, Any]:
-    """Offsets, every byte of both isolation levels, settings, and what a group has committed."""
+def collect_responses(daemon: Daemon, names: list[str]) -> dict[str, Any]:
+    """Collect offsets, fetched bytes at both isolation levels, topic configs and committed offsets."""
     found: dict[str, Any] = {"topics": sorted(tiers.topics(daemon) - {"__consumer_offsets"})}
     admin = AdminClient({"bootstrap.servers": daemon.address})
     resources = [ConfigResource(ConfigResource.Type.TOPIC, topic) for topic in found["topics"]]
     for resource, future in admin.describe_configs(resources).items():
         entries = future.result(60).values()
-        found[f"settings of {resource.name}"] = sorted((one.name, one.value, one.is_default) for one in entries)
-    with Asker(daemon.address) as asker:
+        found[f"settings of {resource.name}"] = sorted((item.name, item.value, item.is_default) for item in entries)
+    with Asker(daemon.address) as client:
         for topic in names:
-            asked = [(when, level) for level in (0, 1) for when in (EARLIEST, LARGEST, *TIMES)]
-            offsets = [asker.list_offsets(topic, when, level) for when, level in asked]
-            end = asker.list_offsets(topic, LATEST)
-            found[topic] = offsets, end.offset, end.error, [bytes_of(asker, topic, level) for level in (0, 1)]
+            queries = [(when, level) for level in (0, 1) for when in (EARLIEST, LARGEST, *TIMES)]
+            offsets = [client.list_offsets(topic, when, level) for when, level in queries]
+            end = client.list_offsets(topic, LATEST)
+            found[topic] = offsets, end.offset, end.error, [fetch_all(client, topic, level) for level in (0, 1)]
     found["group"] = committed(daemon, "made")
     return found
 
 
-def bytes_of(asker: Asker, topic: str, isolation: int) -> tuple[bytes, set[tuple[int, int]]]:
-    """All that a reader gets, and the aborted transactions that it is told of."""
-    offset, raw, aborted = asker.list_offsets(topic, EARLIEST).offset, b"", set[tuple[int, int]]()
-    stop = asker.list_offsets(topic, LATEST, isolation).offset
+def fetch_all(client: Asker, topic: str, isolation: int) -> tuple[bytes, set[tuple[int, int]]]:
+    """Return the fetched bytes and the aborted transactions reported with them."""
+    offset, raw, aborted = client.list_offsets(topic, EARLIEST).offset, b"", set[tuple[int, int]]()
+    stop = client.list_offsets(topic, LATEST, isolation).offset
 
     def more() -> Fetched | None:
-        got = asker.fetch(topic, offset, 1 << 20, isolation)
+        got = client.fetch(topic, offset, 1 << 20, isolation)
         assert got.error == 0, (topic, offset, got.error)
         return got if got.records else None
 
@@ -64,13 +64,13 @@ def committed(daemon: Daemon, topic: str, offset: int | None = None) -> list[Any
         if offset is not None:
             consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 0, offset, "m")], asynchronous=False)
         found = consumer.committed([confluent_kafka.TopicPartition(topic, 0)], 60)
-        return [(one.offset, one.metadata) for one in found]
+        return [(item.offset, item.metadata) for item in found]
     finally:
         consumer.close()
 
 
-def test_no_answer_changes(tmp_path: Path, remotely: Remotely) -> None:
-    """Of topics that were made here, with settings and without, and of those that Kafka wrote."""
+def test_responses_are_unchanged_after_state_is_lost(tmp_path: Path, remotely: Remotely) -> None:
+    """Covers topics created here, with and without configs, and topics adopted from Kafka."""
     for name in KAFKA:
         shutil.copytree(golden("kafka") / "clean" / name, tmp_path / "data" / name)
     quick = ("--set", "remote.head.interval.ms=100", "--set", "segment.bytes=1MiB", *NOT_CHANGING)
@@ -83,11 +83,11 @@ def test_no_answer_changes(tmp_path: Path, remotely: Remotely) -> None:
         daemon.verb("copy", "--wait", "--roll", expect=None)
         daemon.verb("evict", expect=None)
         tiers.until("topic files", lambda: len(remotely.named("tierd/topics/*")) == len(names) + 2, timeout_s=20)
-        before = answers(daemon, [*names, "made"])
+        before = collect_responses(daemon, [*names, "made"])
         assert daemon.stop() == 0
         shutil.rmtree(tmp_path / "data.tierd")
         daemon.start()
-        after = answers(daemon, [*names, "made"])
+        after = collect_responses(daemon, [*names, "made"])
         assert daemon.stop() == 0
     for what in before:
         assert after[what] == before[what], what

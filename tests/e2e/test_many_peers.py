@@ -1,4 +1,4 @@
-"""A whole tierd with ten thousand peers that say nothing, with half a word, and beside readers that want everything."""
+"""The daemon stays responsive under many idle connections and under greedy consumers."""
 
 import os
 import resource
@@ -45,14 +45,14 @@ def at(daemon: Daemon) -> tuple[str, int]:
 
 @pytest.fixture
 def many_files() -> Iterator[int]:
-    """How many peers there can be."""
+    """Raise the open file limit and provide the number of connections it allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     yield min(IDLE, hard - SPARE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_ten_thousand_idle_connections_cost_little_and_keep_nobody_out(tmp_path: Path, many_files: int) -> None:
+def test_idle_connections_are_cheap_and_do_not_block_clients(tmp_path: Path, many_files: int) -> None:
     with (
         running(tmp_path / "data", None, f"--set=listener.max.connections={IDLE + SPARE}") as daemon,
         ExitStack() as stack,
@@ -63,29 +63,29 @@ def test_ten_thousand_idle_connections_cost_little_and_keep_nobody_out(tmp_path:
         for number in range(many_files):
             peer = stack.enter_context(socket.create_connection(at(daemon)))
             if number % 4 == 0:
-                peer.sendall(b"\0\0")  # half of a length
+                peer.sendall(b"\0\0")  # half of a length prefix
             if number % 100 == 0:
                 assert honest.produce("orders", batch(1)).error_code == 0
         assert (memory(daemon) - before) / many_files < BYTES_EACH
         began = cpu_s(daemon)
         honest.send_fetch([("orders", 0, many_files, MIB)], max_wait=1000)
         assert not honest.fetched()[0].records
-        assert cpu_s(daemon) - began < 0.5, "peers that say nothing are work"
+        assert cpu_s(daemon) - began < 0.5, "idle connections must not use CPU"
         with Client(at(daemon)) as another:
             assert another.produce("orders", batch(1)).error_code == 0
         stack.close()
         assert daemon.stop() == 0
 
 
-def everything() -> dict[str, Any]:
+def fetch_all_fields() -> dict[str, Any]:
     row = {"partition": 0, "fetch_offset": 0, "partition_max_bytes": 48 * MIB, "current_leader_epoch": -1}
     topics = [{"topic": "large", "partitions": [row]}]
     limits = {"max_wait": 0, "min_bytes": 1, "max_bytes": 48 * MIB, "isolation_level": 0}
     return {"replica_id": -1, "session_epoch": -1, "topics": topics, **limits}
 
 
-class Greedy(threading.Thread):
-    """Reads all of a topic again and again, as fast as it can."""
+class GreedyConsumer(threading.Thread):
+    """Fetches a whole topic repeatedly, as fast as possible."""
 
     def __init__(self, address: tuple[str, int], over: threading.Event) -> None:
         super().__init__()
@@ -94,32 +94,32 @@ class Greedy(threading.Thread):
         self.bytes = 0
 
     def run(self) -> None:
-        asked = request_frame(ApiKey.FETCH, 12, 1, **everything())
+        frame = request_frame(ApiKey.FETCH, 12, 1, **fetch_all_fields())
         room = memoryview(bytearray(64 * MIB))
         with socket.create_connection(self._address) as sock:
             while not self._over.is_set():
-                sock.sendall(asked)
+                sock.sendall(frame)
                 size = int.from_bytes(sock.recv(4, socket.MSG_WAITALL), "big")
                 self.bytes += sock.recv_into(room, size, socket.MSG_WAITALL)
 
 
-def test_greedy_readers_starve_nobody(tmp_path: Path) -> None:
+def test_greedy_consumers_do_not_starve_other_clients(tmp_path: Path) -> None:
     with running(tmp_path / "data") as daemon, Client(at(daemon)) as honest:
         for topic in ("large", "small"):
             assert honest.create(topic, **{"max_message_bytes": str(2 * MIB)}).error_code == 0
         for _ in range(48):
             assert honest.produce("large", batch(1, size=MIB)).error_code == 0
         over = threading.Event()
-        readers = [Greedy(at(daemon), over) for _ in range(GREEDY)]
+        readers = [GreedyConsumer(at(daemon), over) for _ in range(GREEDY)]
         for reader in readers:
             reader.start()
         took = []
         try:
             for number in range(ASKED):
-                begun = time.monotonic()
+                sent_at = time.monotonic()
                 assert honest.produce("small", batch(1)).error_code == 0
                 assert honest.fetch("small", number).records
-                took.append(time.monotonic() - begun)
+                took.append(time.monotonic() - sent_at)
         finally:
             over.set()
             for reader in readers:

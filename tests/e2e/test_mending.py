@@ -1,4 +1,4 @@
-"""A killed daemon whose disk was harmed meanwhile: what the bucket has comes from there, and nothing is lost."""
+"""Damage in one tier is repaired from the other, and reported if neither has the records."""
 
 import os
 from pathlib import Path
@@ -23,7 +23,7 @@ def logs_of(daemon: Daemon, topic: str) -> list[Path]:
     return sorted((daemon.data / f"{topic}-0").glob("*.log"))
 
 
-def test_a_torn_middle_is_read_from_the_bucket(tmp_path: Path) -> None:
+def test_corrupt_segment_is_read_from_the_bucket(tmp_path: Path) -> None:
     sent = list(traffic.stream("torn", 0, RECORDS, 1000))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         traffic.produce_confluent(tierd.address, "torn", sent)
@@ -33,7 +33,7 @@ def test_a_torn_middle_is_read_from_the_bucket(tmp_path: Path) -> None:
         raw = bytearray(second.read_bytes())
         raw[len(raw) // 2] ^= 1
         second.write_bytes(raw)
-        (tierd.data / file_names.RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)  # everything is read again
+        (tierd.data / file_names.RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)  # forces a full recovery
         tierd.start()
         row = tierd.partition("torn")
         assert row["gaps"] == []
@@ -44,8 +44,8 @@ def test_a_torn_middle_is_read_from_the_bucket(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_a_torn_older_segment_is_read_from_the_bucket(tmp_path: Path, clean: bool) -> None:
-    """It lies below the recovery point: no start reads it again."""
+def test_truncated_older_segment_is_read_from_the_bucket(tmp_path: Path, clean: bool) -> None:
+    """The segment is below the recovery point, so startup does not check it."""
     sent = list(traffic.stream("torn", 0, RECORDS, 1000))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         traffic.produce_confluent(tierd.address, "torn", sent)
@@ -59,13 +59,16 @@ def test_a_torn_older_segment_is_read_from_the_bucket(tmp_path: Path, clean: boo
         assert traffic.consume_confluent(tierd.address, "torn", 0, RECORDS) == sent
         tiers.until("nothing counts as lost", lambda: tierd.partition("torn")["gaps"] == [])
         assert tierd.partition("torn")["local_start"] > int(second.stem)
-        said = tierd.log.read_text()  # by whoever was first: the copies are looked at, or a reader comes
-        assert "the disk has lost records that the bucket has" in said or "lost offsets are in the bucket" in said
+        logged = tierd.log.read_text()  # either the retention check or the consumer finds it first
+        assert (
+            "local segments are smaller than their remote copies" in logged
+            or "lost offsets are in the bucket" in logged
+        )
         assert tierd.stop() == 0
 
 
-def test_a_segment_that_is_gone_without_a_trace_is_read_from_the_bucket(tmp_path: Path) -> None:
-    """Nothing on the disk tells it from a hole that compaction has left: the copies do."""
+def test_deleted_segment_is_read_from_the_bucket(tmp_path: Path) -> None:
+    """Only the remote copies distinguish a missing segment from a gap left by compaction."""
     sent = list(traffic.stream("gone", 0, RECORDS, 1000))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         traffic.produce_confluent(tierd.address, "gone", sent)
@@ -75,13 +78,15 @@ def test_a_segment_that_is_gone_without_a_trace_is_read_from_the_bucket(tmp_path
         for path in second.parent.glob(f"{second.stem}.*"):
             path.unlink()
         tierd.start()
-        tiers.until("the bucket's turn", lambda: tierd.partition("gone")["local_start"] > int(second.stem))
+        tiers.until(
+            "the local log starts after the gap", lambda: tierd.partition("gone")["local_start"] > int(second.stem)
+        )
         assert traffic.consume_confluent(tierd.address, "gone", 0, RECORDS) == sent
         assert tierd.partition("gone")["log_start"] == 0
         assert tierd.stop() == 0
 
 
-def test_without_a_bucket_what_is_lost_is_shown(tmp_path: Path) -> None:
+def test_loss_is_reported_without_a_bucket(tmp_path: Path) -> None:
     sent = list(traffic.stream("torn", 0, RECORDS, 1000))
     with running(tmp_path / "data", None, *SMALL) as tierd:
         traffic.produce_confluent(tierd.address, "torn", sent)
@@ -96,17 +101,17 @@ def test_without_a_bucket_what_is_lost_is_shown(tmp_path: Path) -> None:
         assert 0 < start < stop < tierd.partition("torn")["log_end"] == RECORDS
         assert f"torn-0: offsets {start} to {stop - 1} are lost" in tierd.verb("status").stdout
         assert tierd.stop() == 0
-        assert tierd.partition("torn")["gaps"] == [[start, stop]], "without a daemon, too"
+        assert tierd.partition("torn")["gaps"] == [[start, stop]], "also reported offline"
 
 
-def test_forgotten_producers_and_epochs_come_from_the_bucket(tmp_path: Path) -> None:
+def test_producer_state_and_epochs_are_recovered_from_the_bucket(tmp_path: Path) -> None:
     sent = list(traffic.stream("gone", 0, RECORDS, 1000))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         traffic.produce_confluent(tierd.address, "gone", sent)
         tiers.copy(tierd)
         tiers.evict(tierd)
         folder = tierd.data / "gone-0"
-        begun = parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
+        epochs = parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
         tierd.kill()
         known = {entry.producer_id for path in folder.glob("*.snapshot") for entry in parse_snapshot(path.read_bytes())}
         assert known
@@ -115,13 +120,13 @@ def test_forgotten_producers_and_epochs_come_from_the_bucket(tmp_path: Path) -> 
         (folder / file_names.LEADER_EPOCH_CHECKPOINT).unlink()
         tierd.start()
         assert "older producers and epochs were taken from the bucket" in tierd.log.read_text()
-        assert parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())[: len(begun)] == begun
+        assert parse_epochs((folder / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())[: len(epochs)] == epochs
         assert tierd.stop() == 0
         newest = max(folder.glob("*.snapshot"))
         assert {entry.producer_id for entry in parse_snapshot(newest.read_bytes())} == known
 
 
-def _harm(remotely: bucket.Remotely, key: str, how: str) -> None:
+def _damage(remotely: bucket.Remotely, key: str, how: str) -> None:
     store = remotely.bucket.store
     raw = store.get(key)
     store.delete([key])
@@ -131,7 +136,7 @@ def _harm(remotely: bucket.Remotely, key: str, how: str) -> None:
 
 @pytest.mark.parametrize("how", ["deleted", "truncated"])
 @pytest.mark.parametrize("kind", ["file", pytest.param("s3", marks=pytest.mark.s3)])
-def test_what_the_bucket_has_lost_is_said_and_copied_again(
+def test_damaged_object_is_reported_and_uploaded_again(
     tmp_path: Path, kind: str, how: str, request: pytest.FixtureRequest
 ) -> None:
     if kind == "file":
@@ -143,10 +148,9 @@ def test_what_the_bucket_has_lost_is_said_and_copied_again(
         sent = tiers.fill(tierd, "t", 4)
         tiers.copy(tierd, roll=True)
         key = sorted(key for key in remotely.objects() if key.endswith(".log"))[1]
-        _harm(remotely, key, how)
+        _damage(remotely, key, how)
         base = int(key.rpartition("/")[2][:20])
-        said = tierd.verb("evict", expect=3)
-        assert key in said.stderr
+        assert key in tierd.verb("evict", expect=3).stderr
         assert key in tierd.log.read_text()
         tiers.read_back(tierd, "t", sent)
         tiers.until("the second copy", lambda: "segment copied again" in tierd.log.read_text())
@@ -155,21 +159,21 @@ def test_what_the_bucket_has_lost_is_said_and_copied_again(
         assert tierd.partition("t")["local_start"] > base
         tiers.read_back(tierd, "t", sent)
         assert tierd.stop() == 0
-        (tmp_path / "data.tierd" / "catalog.sqlite").unlink()  # who knows the bucket alone reads the same
+        (tmp_path / "data.tierd" / "catalog.sqlite").unlink()  # a catalog rebuilt from the bucket uses the new copy
         tierd.start()
         tiers.read_back(tierd, "t", sent)
         assert tierd.stop() == 0
 
 
-def test_what_neither_tier_has_is_named(tmp_path: Path) -> None:
+def test_loss_in_both_tiers_is_reported(tmp_path: Path) -> None:
     remotely = bucket.in_folder(tmp_path / "bucket")
     with running(tmp_path / "data", remotely.url, *SMALL, *HEALTH) as tierd:
         tiers.fill(tierd, "t", 3)
         tiers.copy(tierd, roll=True)
         tiers.evict(tierd)
         key = sorted(key for key in remotely.objects() if key.endswith(".log"))[1]
-        _harm(remotely, key, "deleted")
-        assert "cannot be read from it" in tierd.verb("evict", expect=3).stderr
+        _damage(remotely, key, "deleted")
+        assert "cannot be read from the bucket" in tierd.verb("evict", expect=3).stderr
         for _ in range(2):
             (problem,) = tierd.status()["problems"]
             assert (problem["kind"], problem["where"]) == ("lost in bucket", "t-0")

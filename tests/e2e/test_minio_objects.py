@@ -31,35 +31,40 @@ def upload_as_multipart(store, key):
 
 
 def test_archive_stays_usable_after_every_object_gets_a_new_etag(tmp_path, minio_bucket):
-    there = minio_bucket.below("new-etags")
-    with running(tmp_path / "data", there.url, *there.sets, env=there.env) as daemon:
+    remotely = minio_bucket.below("new-etags")
+    with running(tmp_path / "data", remotely.url, *remotely.sets, env=remotely.env) as daemon:
         tiers.create(daemon, "t")
         sent = tiers.fill(daemon, "t", 1)
         tiers.copy(daemon, roll=True)
         tiers.evict(daemon)
         sent += tiers.fill(daemon, "t", 1, start=len(sent))
         tiers.copy(daemon, roll=True)
-        for key in there.objects():
+        for key in remotely.objects():
             if "/probe-" not in key:
-                upload_as_multipart(there.bucket.store, key)
+                upload_as_multipart(remotely.bucket.store, key)
         tiers.evict(daemon)
         tiers.read_back(daemon, "t", sent)
         tiers.alter(daemon, "t", retention_ms="-1")  # rewrites the topic file
         tiers.fill(daemon, "t", 1, start=len(sent))
         tiers.copy(daemon, roll=True)  # rewrites the head
-        assert json.loads(daemon.verb("verify", "--deep", "--json", *there.sets).stdout)["verdict"] == "OK"
+        assert json.loads(daemon.verb("verify", "--deep", "--json", *remotely.sets).stdout)["verdict"] == "OK"
 
 
 def test_topic_names_are_accepted_up_to_the_limit(tmp_path, minio_bucket, capsys, monkeypatch):
-    there, longest = minio_bucket.below("long-names"), "n" * 227
-    for name, value in there.env.items():
+    remotely, longest = minio_bucket.below("long-names"), "n" * 227
+    for name, value in remotely.env.items():
         monkeypatch.setenv(name, value)
 
     def restored_partitions(directory):
-        ended = tierd(capsys, "restore", "--json", "--remote", there.url, *there.sets, "--to", tmp_path / directory)
+        ended = tierd(
+            capsys, "restore", "--json", "--remote", remotely.url, *remotely.sets, "--to", tmp_path / directory
+        )
         return [row["topic"] for row in json.loads(ended.out)["partitions"]]
 
-    with running(tmp_path / "data", there.url, *there.sets, env=there.env) as daemon, connect(daemon) as client:
+    with (
+        running(tmp_path / "data", remotely.url, *remotely.sets, env=remotely.env) as daemon,
+        connect(daemon) as client,
+    ):
         for length in (228, 249):
             refused = client.create("n" * length)
             assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
@@ -77,10 +82,10 @@ def test_topic_names_are_accepted_up_to_the_limit(tmp_path, minio_bucket, capsys
 
 @pytest.mark.parametrize("length", [230, 249])
 def test_adopted_topic_with_a_long_name_reports_the_limit(tmp_path, minio_bucket, length):
-    there = minio_bucket.below(f"adopted-{length}")
+    remotely = minio_bucket.below(f"adopted-{length}")
     shutil.copytree(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data" / f"{'n' * length}-0")
     shutil.copytree(golden("kafka") / "clean" / "codec-gzip-0", tmp_path / "data" / "short-0")
-    with running(tmp_path / "data", there.url, *there.sets, env=there.env) as daemon:
+    with running(tmp_path / "data", remotely.url, *remotely.sets, env=remotely.env) as daemon:
         copied = daemon.verb("copy", "--wait", expect=None)
         assert copied.returncode != 0
         assert LIMIT in copied.stdout + copied.stderr

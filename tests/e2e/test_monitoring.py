@@ -1,4 +1,4 @@
-"""/health and /metrics of a running daemon (test_owners.py: of one whose tierer does not answer)."""
+"""/health and /metrics of a running daemon. test_bucket_ownership.py covers an unresponsive tierer."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from kit.tiers import http
 pytestmark = pytest.mark.e2e
 
 
-def test_health_and_metrics_speak_of_both_tiers(tmp_path: Path) -> None:
+def test_health_and_metrics_cover_both_tiers(tmp_path: Path) -> None:
     sets = ("--set", "http.address=127.0.0.1:0", "--set", "segment.bytes=1MiB")
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *sets) as tierd:
         traffic.produce_confluent(tierd.address, "seen", traffic.stream("seen", 0, 3000, 1000))
@@ -31,12 +31,12 @@ def test_health_and_metrics_speak_of_both_tiers(tmp_path: Path) -> None:
 
 
 @pytest.mark.s3
-def test_a_start_says_what_the_bucket_can_do(tmp_path: Path, weed_server: weed.Weed) -> None:
+def test_startup_logs_the_bucket_capabilities(tmp_path: Path, weed_server: weed.Weed) -> None:
     remote = f"s3://{weed_server.bucket('probed')}/tier/"
     sets = ("--set", f"remote.s3.endpoint={weed_server.endpoint}", "--set", "remote.s3.region=us-east-1")
     with running(tmp_path / "data", remote, *sets, env=weed_server.env) as tierd:
         tierd.verb("copy", "--wait")
         tierd.stop()
-        said = tierd.log.read_text()
-    for ability in ("create if absent", "compare and swap", "multipart", "CRC-32C of parts"):
-        assert f"bucket: {ability}: yes" in said
+        log_text = tierd.log.read_text()
+    for capability in ("create if absent", "compare and swap", "multipart", "CRC-32C of parts"):
+        assert f"bucket: {capability}: yes" in log_text

@@ -1,4 +1,4 @@
-"""Topics of every odd name that Kafka allows: made, written, killed, and there again at the next start."""
+"""Unusual but legal topic names, and the reserved name of the KRaft metadata log."""
 
 import sqlite3
 from pathlib import Path
@@ -14,7 +14,7 @@ from tierd.wire.errors import ErrorCode
 pytestmark = pytest.mark.e2e
 
 _HEX = "0123456789abcdef" * 2
-ODD = (
+UNUSUAL_NAMES = (
     "a" * 249,
     "." * 3,
     ".lock",
@@ -44,24 +44,24 @@ def connect(daemon: Daemon) -> Client:
     return Client((host, int(port)))
 
 
-def test_every_legal_name_outlives_a_kill(tmp_path: Path) -> None:
-    assert all(len(name) <= 249 for name in ODD)
+def test_every_legal_name_survives_a_kill(tmp_path: Path) -> None:
+    assert all(len(name) <= 249 for name in UNUSUAL_NAMES)
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}") as daemon:
         with connect(daemon) as client:
-            for name in ODD:
+            for name in UNUSUAL_NAMES:
                 assert client.create(name).error_code == 0, name
                 assert client.produce(name, batch()).error_code == 0, name
         for round in range(2):
             daemon.kill()
             daemon.start()
             with connect(daemon) as client:
-                for name in ODD:
+                for name in UNUSUAL_NAMES:
                     assert offsets_of(client.fetch(name, 0).records) == list(range(3 + round)), name
                     assert client.produce(name, batch(1)).base_offset == 3 + round, name
         tiers.copy(daemon, roll=True)
-        assert {daemon.partition(name)["copied_to"] for name in ODD} == {5}
+        assert {daemon.partition(name)["copied_to"] for name in UNUSUAL_NAMES} == {5}
         with connect(daemon) as client:
-            for name in ODD:
+            for name in UNUSUAL_NAMES:
                 answer = client.call(20, 6, topics=[{"name": name, "topic_id": None}], timeout=1000)
                 assert answer.responses[0].error_code == 0, name
         daemon.kill()
@@ -70,18 +70,18 @@ def test_every_legal_name_outlives_a_kill(tmp_path: Path) -> None:
         assert daemon.stop() == 0
 
 
-def test_nobody_makes_the_metadata_log_of_kafka(tmp_path: Path) -> None:
+def test_kraft_metadata_topic_cannot_be_created(tmp_path: Path) -> None:
     with running(tmp_path / "data") as daemon:
         with connect(daemon) as client:
             assert client.create(KRAFT).error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
-            asked = client.call(3, 9, topics=[{"name": KRAFT}], allow_auto_topic_creation=True)
-            assert asked.topics[0].error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
+            metadata = client.call(3, 9, topics=[{"name": KRAFT}], allow_auto_topic_creation=True)
+            assert metadata.topics[0].error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
         daemon.kill()
         daemon.start()
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["with its id", "without partition.metadata"])
-def test_one_that_an_older_tierd_made_is_served(tmp_path: Path, known: bool) -> None:
+def test_existing_topic_with_the_kraft_name_is_served(tmp_path: Path, known: bool) -> None:
     with running(tmp_path / "data") as daemon:
         with connect(daemon) as client:
             client.create("was")

@@ -1,4 +1,4 @@
-"""A state directory that comes back from a backup, and what of the broker's topics the bucket hears of."""
+"""Topic metadata in the bucket, and its use when the state directory is stale or lost."""
 
 import shutil
 from pathlib import Path
@@ -17,7 +17,7 @@ QUICK = ("--set", "log.retention.check.interval.ms=200", "--set", "remote.head.i
 
 
 @pytest.mark.parametrize("kept", ["older", "none"])
-def test_newer_settings_of_a_topic_come_back_from_the_bucket(tmp_path: Path, kept: str) -> None:
+def test_newer_topic_config_is_recovered_from_the_bucket(tmp_path: Path, kept: str) -> None:
     folder = tmp_path / "bucket"
     with running(tmp_path / "data", f"file:{folder}", *SMALL, *QUICK) as tierd:
         tiers.create(tierd, "kept", retention_bytes="1048576")
@@ -27,7 +27,7 @@ def test_newer_settings_of_a_topic_come_back_from_the_bucket(tmp_path: Path, kep
         shutil.copytree(tmp_path / "data.tierd", tmp_path / "backup")
         tierd.start()
         tiers.alter(tierd, "kept", retention_bytes="-1")
-        tiers.until("the topic file", lambda: b'"retention.bytes":"-1"' in _file(folder, "kept"))
+        tiers.until("the topic file", lambda: b'"retention.bytes":"-1"' in _topic_file(folder, "kept"))
         sent = tiers.fill(tierd, "kept", 3)
         tiers.copy(tierd, roll=True)
         assert tierd.stop() == 0
@@ -42,18 +42,18 @@ def test_newer_settings_of_a_topic_come_back_from_the_bucket(tmp_path: Path, kep
         assert tierd.partition("kept")["log_start"] == 0
         tiers.read_back(tierd, "kept", sent)
         assert tierd.stop() == 0
-        said = tierd.log.read_text().count("older settings of a topic")
-        tierd.start()  # the registry has them for good
+        warnings = tierd.log.read_text().count("older settings of a topic")
+        tierd.start()  # the recovered config is now in the topic registry
         tiers.read_back(tierd, "kept", sent)
-        assert tierd.log.read_text().count("older settings of a topic") == said
+        assert tierd.log.read_text().count("older settings of a topic") == warnings
 
 
-def _file(folder: Path, topic: str) -> bytes:
-    """Of the topic in the bucket; empty when there is none yet."""
+def _topic_file(folder: Path, topic: str) -> bytes:
+    """Return the topic file in the bucket, or empty bytes if there is none yet."""
     return b"".join(path.read_bytes() for path in folder.glob(f"tierd/topics/{topic}-*.json"))
 
 
-def test_a_lost_state_directory_without_the_bucket_says_what_is_missing(tmp_path: Path) -> None:
+def test_lost_state_without_a_bucket_reports_missing_offsets(tmp_path: Path) -> None:
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         tiers.fill(tierd, "t", 2)
         tiers.copy(tierd, roll=True)
@@ -63,13 +63,13 @@ def test_a_lost_state_directory_without_the_bucket_says_what_is_missing(tmp_path
         assert tierd.stop() == 0
     shutil.rmtree(tmp_path / "data.tierd")
     with running(tmp_path / "data") as bare:
-        said = bare.log.read_text()
-        assert "partitions begin above offset 0" in said
-        assert f"t-0 from {start}" in said
+        log_text = bare.log.read_text()
+        assert "partitions begin above offset 0" in log_text
+        assert f"t-0 from {start}" in log_text
         assert bare.stop() == 0
 
 
-def test_only_tiered_partitions_have_heads_and_are_listed(tmp_path: Path) -> None:
+def test_only_tiered_partitions_have_heads(tmp_path: Path) -> None:
     folder = tmp_path / "bucket"
     with running(tmp_path / "data", f"file:{folder}", *SMALL, *QUICK) as tierd:
         tiers.fill(tierd, "t", 2)

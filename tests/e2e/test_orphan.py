@@ -1,4 +1,4 @@
-"""A tierer whose broker is gone still holds its lock: the next start waits for it, and then goes on."""
+"""A tierer that outlives its broker keeps its lock, and the next startup waits for it."""
 
 import os
 import signal
@@ -14,7 +14,7 @@ from tierd.config.state_files import TIERER_LOCK
 pytestmark = pytest.mark.e2e
 
 
-def test_a_start_waits_for_an_orphan_tierer(tmp_path: Path) -> None:
+def test_startup_waits_for_an_orphaned_tierer(tmp_path: Path) -> None:
     with (
         running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--set", "segment.bytes=1MiB") as tierd,
         ThreadPoolExecutor(1) as beside,
@@ -26,7 +26,7 @@ def test_a_start_waits_for_an_orphan_tierer(tmp_path: Path) -> None:
         try:
             tierd.kill()
             starting = beside.submit(tierd.start)
-            tiers.until("the next tierer is at the lock", lambda: not starting.done() and _opened(tierd, lock))
+            tiers.until("the next tierer is at the lock", lambda: not starting.done() and _has_open(tierd, lock))
             assert not starting.done()
         finally:
             os.kill(orphan, signal.SIGCONT)
@@ -38,7 +38,7 @@ def test_a_start_waits_for_an_orphan_tierer(tmp_path: Path) -> None:
         assert tierd.stop() == 0
 
 
-def _opened(daemon: Daemon, path: Path) -> bool:
+def _has_open(daemon: Daemon, path: Path) -> bool:
     """Whether a tierer of *daemon* has *path* open."""
     try:
         folders = [Path(f"/proc/{pid}/fd") for pid in daemon.tierer_pids()]

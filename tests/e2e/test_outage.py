@@ -1,4 +1,4 @@
-"""The bucket goes away in the middle of an upload and comes back; SeaweedFS behind a proxy that can be cut."""
+"""An S3 outage during an upload, simulated by a proxy in front of SeaweedFS."""
 
 from pathlib import Path
 
@@ -22,28 +22,28 @@ SETS = (
 )
 
 
-def test_an_outage_in_the_middle_of_a_copy(tmp_path: Path, weed_server: Weed, line: Proxy) -> None:
+def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: Weed, line: Proxy) -> None:
     remotely = bucket.in_weed(weed_server, "outage")
     sets = (*SETS, "--set", f"remote.s3.endpoint={line.endpoint}", "--set", "remote.s3.region=us-east-1")
     with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
         sent = tiers.fill(tierd, "cut", 13)
         first = tiers.until("one segment is copied", lambda: tierd.partition("cut")["copied_to"])
-        tiers.until("it has left", lambda: tierd.partition("cut")["local_start"] == first)
+        tiers.until("the segment is evicted", lambda: tierd.partition("cut")["local_start"] == first)
 
         line.cut_after(7 * MIB)  # inside the second part of the next segment
         sent += tiers.fill(tierd, "cut", 12, start=len(sent))
-        tiers.until("the line is cut", lambda: line.is_cut)
+        tiers.until("the connection is cut", lambda: line.is_cut)
         tiers.until("the copy is tried again", lambda: tiers.reason(tierd, "cut") == "retrying")
         assert tierd.verb("copy", "--wait", "--json", expect=5).stdout.startswith("{")
         assert "bucket" in tierd.verb("evict", expect=5).stderr
         sent += tiers.fill(tierd, "cut", 1, start=len(sent))
         row = tierd.partition("cut")
-        assert row["copied_to"] == row["local_start"] == first, "what is not copied stays"
+        assert row["copied_to"] == row["local_start"] == first, "segments that are not uploaded must stay on disk"
         assert tierd.status()["claim"] == "held"
         tiers.read_back(tierd, "cut", sent[first:])
 
         line.join()
-        tiers.until("the copies go on by themselves", lambda: tierd.partition("cut")["copied_to"] > first)
+        tiers.until("uploads resume", lambda: tierd.partition("cut")["copied_to"] > first)
         tiers.copy(tierd, roll=True)
         tiers.evict(tierd)
         row = tierd.partition("cut")

@@ -1,4 +1,4 @@
-"""One bucket, one writer: who may start, who must not, and what the loser says (exit code 4)."""
+"""A bucket has a single writer. Any other daemon is refused with exit code 4, or fenced."""
 
 import json
 import os
@@ -18,13 +18,13 @@ from kit.daemon import Daemon, running
 pytestmark = pytest.mark.e2e
 
 
-def test_a_second_daemon_on_the_same_data_is_refused(tmp_path: Path) -> None:
+def test_second_daemon_on_the_same_data_is_refused(tmp_path: Path) -> None:
     bucket = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "data", bucket):
         assert ".lock" in tiers.refused(Daemon(tmp_path / "data", bucket, tmp_path / "other-state"))
 
 
-def test_an_empty_data_directory_on_a_prefix_that_holds_an_archive_is_refused(tmp_path: Path) -> None:
+def test_empty_data_directory_is_refused_on_an_existing_archive(tmp_path: Path) -> None:
     bucket = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "data", bucket) as tierd:
         traffic.produce_confluent(tierd.address, "t", traffic.stream("t", 0, 100, 100))
@@ -33,17 +33,17 @@ def test_an_empty_data_directory_on_a_prefix_that_holds_an_archive_is_refused(tm
     assert str(tmp_path / "bucket") in tiers.refused(Daemon(tmp_path / "new", bucket))
 
 
-def test_the_remote_is_part_of_the_archive(tmp_path: Path, remotely: Remotely) -> None:
-    one, two = remotely.below("one").url, remotely.below("two").url
-    with running(tmp_path / "data", one, *remotely.sets) as tierd:
+def test_changing_the_remote_is_refused(tmp_path: Path, remotely: Remotely) -> None:
+    first_url, second_url = remotely.below("one").url, remotely.below("two").url
+    with running(tmp_path / "data", first_url, *remotely.sets) as tierd:
         tierd.stop()
-    said = tiers.refused(Daemon(tmp_path / "data", two, extra=remotely.sets))
-    assert one in said
-    assert two in said
-    assert one in tiers.refused(Daemon(tmp_path / "data"))
+    output = tiers.refused(Daemon(tmp_path / "data", second_url, extra=remotely.sets))
+    assert first_url in output
+    assert second_url in output
+    assert first_url in tiers.refused(Daemon(tmp_path / "data"))
 
 
-def test_a_copied_host_is_refused_and_the_bucket_keeps_one_history(tmp_path: Path) -> None:
+def test_cloned_host_is_refused(tmp_path: Path) -> None:
     bucket = f"file:{tmp_path / 'bucket'}"
     sent = list(traffic.stream("t", 0, 3000, 1000))
     with running(tmp_path / "data", bucket, "--set", "segment.bytes=1MiB") as tierd:
@@ -53,8 +53,8 @@ def test_a_copied_host_is_refused_and_the_bucket_keeps_one_history(tmp_path: Pat
         shutil.copytree(tmp_path / "data", tmp_path / "copy" / "data")
         shutil.copytree(tmp_path / "data.tierd", tmp_path / "copy" / "data.tierd")
         tierd.start()
-        said = tiers.refused(Daemon(tmp_path / "copy" / "data", bucket))
-        assert "claim" in said
+        output = tiers.refused(Daemon(tmp_path / "copy" / "data", bucket))
+        assert "claim" in output
         traffic.produce_confluent(tierd.address, "t", sent[2000:])
         tiers.copy(tierd, roll=True)
         tiers.evict(tierd)
@@ -62,7 +62,7 @@ def test_a_copied_host_is_refused_and_the_bucket_keeps_one_history(tmp_path: Pat
         assert tierd.status()["claim"] == "held"
 
 
-def test_a_refused_bucket_is_not_remembered(tmp_path: Path, remotely: Remotely) -> None:
+def test_refused_bucket_is_not_remembered(tmp_path: Path, remotely: Remotely) -> None:
     taken, right = remotely.below("taken"), remotely.below("right")
     with running(tmp_path / "other", taken.url, *taken.sets) as tierd:
         traffic.produce_confluent(tierd.address, "t", traffic.stream("t", 0, 10, 100))
@@ -73,7 +73,7 @@ def test_a_refused_bucket_is_not_remembered(tmp_path: Path, remotely: Remotely) 
         assert tierd.status()["claim"] == "held"
 
 
-def test_a_hanging_tierer_keeps_no_verb_and_health_says_so(tmp_path: Path) -> None:
+def test_hung_tierer_fails_commands_and_degrades_health(tmp_path: Path) -> None:
     sets = ("--set", "http.address=127.0.0.1:0", "--set", "segment.bytes=1MiB")
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *sets) as tierd:
         sent = list(traffic.stream("t", 0, 100, 100))
@@ -82,13 +82,13 @@ def test_a_hanging_tierer_keeps_no_verb_and_health_says_so(tmp_path: Path) -> No
         os.kill(tierer, signal.SIGSTOP)
         try:
             assert tierd.partition("t")["waiting"]["reason"] == "unknown"
-            # its time is up, or it has been silent for so long already that nobody waits
+            # the command times out, or fails at once if the tierer is already known to hang
             assert tierd.verb("copy", "--wait", "--timeout", "1", expect=None, timeout_s=60).returncode in (1, 5)
-            assert "the tierer has not answered for" in tierd.verb("evict", expect=5, timeout_s=60).stderr
-            assert "the tierer has not answered for" in tierd.verb("status").stdout
+            assert "the tierer has not responded for" in tierd.verb("evict", expect=5, timeout_s=60).stderr
+            assert "the tierer has not responded for" in tierd.verb("status").stdout
             health = json.loads(tiers.http(tierd, "/health"))
             assert health["status"] == "degraded"
-            assert any("the tierer has not answered for" in reason for reason in health["reasons"])
+            assert any("the tierer has not responded for" in reason for reason in health["reasons"])
             metrics = tiers.http(tierd, "/metrics")
             assert "tierd_tierer_up 0.0" in metrics
             assert re.search(r"tierd_tierer_silent_milliseconds [1-9]", metrics)
@@ -100,7 +100,7 @@ def test_a_hanging_tierer_keeps_no_verb_and_health_says_so(tmp_path: Path) -> No
         assert tierd.stop() == 0
 
 
-def test_an_old_owner_that_runs_on_commits_nothing_behind_the_take_over(tmp_path: Path) -> None:
+def test_previous_owner_commits_nothing_after_a_takeover(tmp_path: Path) -> None:
     remote, small = f"file:{tmp_path / 'bucket'}", ("--set", "segment.bytes=1MiB")
     with running(tmp_path / "data", remote, *small) as tierd:
         tiers.fill(tierd, "t", 2)
@@ -110,13 +110,13 @@ def test_an_old_owner_that_runs_on_commits_nothing_behind_the_take_over(tmp_path
             shutil.copytree(tmp_path / name, tmp_path / "copy" / name)
         tierd.start()
         with running(tmp_path / "copy" / "data", remote, *small, "--take-over"):
-            begun_s = time.monotonic()
-            tiers.until("the second in which it may still commit", lambda: time.monotonic() - begun_s > 1)
+            started_s = time.monotonic()
+            tiers.until("the second in which it may still commit", lambda: time.monotonic() - started_s > 1)
             before = set((tmp_path / "bucket").rglob("*.rsm-manifest"))
             producer = confluent_kafka.Producer({"bootstrap.servers": tierd.address, "retries": 0, "log_level": 0})
-            for _ in range(3 * tiers.PER_MIB):  # three segments, or fewer when it has learned of it meanwhile
+            for _ in range(3 * tiers.PER_MIB):  # three segments, or fewer if it is fenced in the meantime
                 producer.produce("t", bytes(tiers.RECORD_BYTES), partition=0)
             producer.flush(30)
-            tiers.until("the loss", lambda: tierd.status()["claim"] == "lost")
+            tiers.until("the claim is lost", lambda: tierd.status()["claim"] == "lost")
             assert set((tmp_path / "bucket").rglob("*.rsm-manifest")) == before
         assert tierd.stop() == 0

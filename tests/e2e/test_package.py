@@ -1,4 +1,4 @@
-"""The package as its users get it: sdist, the wheel out of it, that wheel at work in a venv of its own, elsewhere."""
+"""Builds the sdist, builds the wheel from it, and runs that wheel in a fresh virtual environment."""
 
 import subprocess
 import sys
@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-def test_the_wheel_is_whole_and_runs_the_demo_from_another_folder() -> None:
+def test_wheel_is_complete_and_runs_the_demo_outside_the_source_tree() -> None:
     done = subprocess.run([sys.executable, ROOT / ".ci" / "package.py"], capture_output=True, text=True, check=False)
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr

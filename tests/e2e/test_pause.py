@@ -1,4 +1,4 @@
-"""`tierd pause` and `tierd resume` with a whole daemon: what they say, and what goes on meanwhile."""
+"""`tierd pause` and `tierd resume` against a running daemon."""
 
 import json
 from pathlib import Path
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.e2e
 SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1")
 
 
-def test_reads_go_on_while_copying_is_paused_also_after_a_kill(
+def test_reads_continue_while_paused_and_pause_survives_a_kill(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
 ) -> None:
-    def verb(*words: str, code: int = 0) -> cli.Ended:
-        ended = cli.tierd(capsys, *words, "--data", tierd.data)
+    def verb(*args: str, code: int = 0) -> cli.Ended:
+        ended = cli.tierd(capsys, *args, "--data", tierd.data)
         assert ended.code == code, ended
         return ended
 
@@ -29,18 +29,18 @@ def test_reads_go_on_while_copying_is_paused_also_after_a_kill(
         copied = remotely.named("t-*.rsm-manifest")
         assert "would be paused" in verb("pause", "--dry-run").out
         assert json.loads(verb("resume", "--json").out)["changed"] is False
-        said = json.loads(verb("pause", "--why", "the line is needed", "--json").out)
-        assert (said["paused"], said["changed"], said["why"]) == (True, True, "the line is needed")
+        response = json.loads(verb("pause", "--why", "network maintenance", "--json").out)
+        assert (response["paused"], response["changed"], response["why"]) == (True, True, "network maintenance")
         more = tiers.fill(tierd, "t", 3, start=3 * tiers.PER_MIB)
         tierd.kill()
         tierd.start()
         tiers.read_back(tierd, "t", [*sent, *more])
         left = verb("copy", "--wait", code=3)
-        assert "tierd pause holds all copies" in left.err
+        assert "uploads are paused by `tierd pause`" in left.err
         assert remotely.named("t-*.rsm-manifest") == copied
-        assert "bucket: tierd pause holds all copies" in verb("status").out
+        assert "bucket: uploads are paused by `tierd pause`" in verb("status").out
         assert "tierd resume" in verb("why", "t-0").out
         assert "resumed" in verb("resume").out
         verb("copy", "--wait")
         assert len(remotely.named("t-*.rsm-manifest")) > len(copied)
-        assert "bucket: tierd pause" not in verb("status").out
+        assert "bucket: uploads are paused" not in verb("status").out

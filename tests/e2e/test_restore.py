@@ -1,4 +1,4 @@
-"""A restored directory serves what the archive's broker did: in tierd to the last answer, and in a real Kafka."""
+"""A restored directory serves the same data as the original broker, in tierd and in a real Kafka."""
 
 import re
 import shutil
@@ -28,14 +28,14 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 def restore(bucket: Path, to: Path, *how: str) -> None:
-    words = ["-m", "tierd", "restore", "--remote", f"file:{bucket}", "--to", str(to), *how]
-    done = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=120, check=False)
+    args = ["-m", "tierd", "restore", "--remote", f"file:{bucket}", "--to", str(to), *how]
+    done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=120, check=False)
     unexpected = [line for line in done.stderr.splitlines() if not re.match(r"compacted[-\w]*: WARNING: ", line)]
     assert (done.returncode, unexpected) == (0, []), done
 
 
-def test_a_tierd_answers_as_kafka_did(tmp_path: Path, figure: Callable[[str], None]) -> None:
-    """All but the topic whose end is held back by a transaction that hangs: its last records are in no bucket."""
+def test_restored_directory_matches_recorded_kafka_responses(tmp_path: Path, figure: Callable[[str], None]) -> None:
+    """Excludes the topic with a hanging transaction, whose last records were never uploaded."""
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     bucket = tmp_path / "bucket"
     with running(tmp_path / "data", f"file:{bucket}", "--set", "remote.head.interval.ms=100") as owner:
@@ -57,19 +57,19 @@ def test_a_tierd_answers_as_kafka_did(tmp_path: Path, figure: Callable[[str], No
         assert report.agreed == report.asked >= 3_500, str(report)
         assert " segments=0 bytes=0 " in next(
             line for line in daemon.log.read_text().splitlines() if "logs opened" in line
-        ), "nothing was read again"
+        ), "no segment needed recovery"
         assert daemon.stop() == 0
 
 
-def test_with_its_old_ids_it_goes_on_in_the_same_bucket(tmp_path: Path) -> None:
-    """Nothing is copied again, and what is written now lies behind what is there."""
+def test_restore_with_original_ids_continues_in_the_same_bucket(tmp_path: Path) -> None:
+    """Nothing is uploaded twice, and new records follow the archived ones."""
     bucket = aiven_bucket(tmp_path / "bucket", "plain")
-    committed_of(bucket, "readers", plain=100)
+    back_up_offsets(bucket, "readers", plain=100)
     before = {name: content for name, content in tree(bucket).items() if name.startswith("plain-")}
     restore(bucket, tmp_path / "restored", "--keep-ids")
     with running(tmp_path / "restored", f"file:{bucket}") as daemon:
         assert position(daemon.address, "readers", "plain") == {"plain": 100}
-        written(daemon.address, "plain", 240)
+        produce_one(daemon.address, "plain", 240)
         daemon.verb("copy", "--wait", "--roll")
         row = next(row for row in daemon.status()["partitions"] if row["topic"] == "plain")
         assert (row["log_start"], row["log_end"], row["copied_to"]) == (0, 241, 241)
@@ -80,38 +80,38 @@ def test_with_its_old_ids_it_goes_on_in_the_same_bucket(tmp_path: Path) -> None:
 
 
 @pytest.mark.kafka
-def test_a_freshly_formatted_kafka_goes_on(tmp_path: Path) -> None:
-    """As after a clean stop nothing is recovered or rebuilt; it serves all to the end, and writes behind."""
+def test_freshly_formatted_kafka_serves_and_appends(tmp_path: Path) -> None:
+    """Kafka treats the directory as cleanly shut down, so it recovers and rebuilds nothing."""
     bucket = aiven_bucket(tmp_path / "bucket", "plain", "txn")
-    committed_of(bucket, "readers", plain=500, txn=50)
-    asked = tmp_path / "ends.json"
-    asked.write_text('{"partitions": [{"topic": "txn", "partition": 0, "offset": 104}]}')
+    back_up_offsets(bucket, "readers", plain=500, txn=50)
+    ends_file = tmp_path / "ends.json"
+    ends_file.write_text('{"partitions": [{"topic": "txn", "partition": 0, "offset": 104}]}')
     ends = {"plain": 240, "txn": 96}
     with kafka.formatted(tmp_path / "kafka") as broker:
-        restore(bucket, broker.data, "--kafka", "--offsets", str(asked))
+        restore(bucket, broker.data, "--kafka", "--offsets", str(ends_file))
         folders = {topic: broker.data / f"{topic}-0" for topic in ends}
         ids = {topic: (folder / file_names.PARTITION_METADATA).read_bytes() for topic, folder in folders.items()}
         broker.start()
-        with Asker(broker.address) as asker:
-            until("leads", lambda: all(asker.list_offsets(topic, LATEST).leader_epoch > 1 for topic in ends))
+        with Asker(broker.address) as client:
+            until("leads", lambda: all(client.list_offsets(topic, LATEST).leader_epoch > 1 for topic in ends))
             assert broker.recovered_nothing(len(ends) + 1)
             assert broker.complaints() == []
             for topic, end in ends.items():
-                assert asker.list_offsets(topic, LATEST).offset == end
-                assert read(asker, topic, end) == b"".join(path.read_bytes() for path in logs(folders[topic]))
+                assert client.list_offsets(topic, LATEST).offset == end
+                assert read(client, topic, end) == b"".join(path.read_bytes() for path in logs(folders[topic]))
         assert {
             topic: (folder / file_names.PARTITION_METADATA).read_bytes() for topic, folder in folders.items()
         } == ids
         settings = config_of(broker.address, "plain")
         assert (settings["retention.ms"], settings["retention.bytes"]) == ("-1", "-1")
         assert position(broker.address, "readers", *ends) == {"plain": 240, "txn": 50}
-        written(broker.address, "plain", 240)
+        produce_one(broker.address, "plain", 240)
         for topic in ends:
-            assert consumed(broker.address, topic, ends[topic]) == committed(folders[topic], ends[topic])
+            assert consume_committed(broker.address, topic, ends[topic]) == committed(folders[topic], ends[topic])
 
 
-def committed_of(bucket: Path, group: str, **offsets: int) -> None:
-    """As a tierd keeps them in the bucket."""
+def back_up_offsets(bucket: Path, group: str, **offsets: int) -> None:
+    """Write a backup of committed offsets to the bucket, as tierd would."""
     rows = tuple(GroupOffset(topic, None, 0, offset, None, "", 1_000) for topic, offset in offsets.items())
     path = bucket / "tierd" / "groups" / "0000000001-0000000000.zst"
     path.parent.mkdir(parents=True)
@@ -119,7 +119,7 @@ def committed_of(bucket: Path, group: str, **offsets: int) -> None:
 
 
 def position(address: str, group: str, *topics: str) -> dict[str, int]:
-    """Where the group goes on. Asked again while its coordinator, which has just started, is still at work."""
+    """Return the group's committed offsets, retrying while its coordinator is loading."""
     consumer = confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": group})
     parts = [confluent_kafka.TopicPartition(topic, 0) for topic in topics]
 
@@ -132,20 +132,20 @@ def position(address: str, group: str, *topics: str) -> dict[str, int]:
             raise
 
     try:
-        return {one.topic: one.offset for one in until("the coordinator", look)}
+        return {item.topic: item.offset for item in until("the coordinator", look)}
     finally:
         consumer.close()
 
 
 def config_of(address: str, topic: str) -> dict[str, str]:
     resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
-    admin = AdminClient({"bootstrap.servers": address})  # what was asked ends with it
-    (asked,) = admin.describe_configs([resource]).values()
-    return {name: entry.value for name, entry in asked.result(30).items()}
+    admin = AdminClient({"bootstrap.servers": address})  # pending requests end with the client
+    (ends_file,) = admin.describe_configs([resource]).values()
+    return {name: entry.value for name, entry in ends_file.result(30).items()}
 
 
-def written(address: str, topic: str, offset: int) -> None:
-    """One more record, which gets *offset*."""
+def produce_one(address: str, topic: str, offset: int) -> None:
+    """Produce one record and check that it gets *offset*."""
     got: list[Message] = []
     producer = confluent_kafka.Producer({"bootstrap.servers": address})
     producer.produce(topic, b"more", on_delivery=lambda _, message: got.append(message))
@@ -153,8 +153,8 @@ def written(address: str, topic: str, offset: int) -> None:
     assert [message.offset() for message in got] == [offset]
 
 
-def consumed(address: str, topic: str, stop: int) -> list[tuple[int, bytes | None]]:
-    """Offsets and values below *stop* as a consumer of committed records gets them."""
+def consume_committed(address: str, topic: str, stop: int) -> list[tuple[int, bytes | None]]:
+    """Return the offsets and values below *stop* that a read_committed consumer sees."""
     config = {"bootstrap.servers": address, "group.id": "g", "enable.partition.eof": True}
     consumer = confluent_kafka.Consumer(config | {"isolation.level": "read_committed", "enable.auto.commit": False})
     consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
@@ -166,25 +166,25 @@ def consumed(address: str, topic: str, stop: int) -> list[tuple[int, bytes | Non
             error = message.error()
             if error is not None:
                 assert error.code() == KafkaError._PARTITION_EOF, error
-                return [one for one in found if one[0] < stop]
+                return [item for item in found if item[0] < stop]
             found.append((message.offset(), message.value()))
     finally:
         consumer.close()
 
 
 def committed(folder: Path, stop: int) -> list[tuple[int, bytes | None]]:
-    """The same out of the files."""
-    aborted = [one for path in folder.glob("*.txnindex") for one in parse_txn_index(path.read_bytes())]
+    """Return the committed records, read directly from the segment files."""
+    aborted = [item for path in folder.glob("*.txnindex") for item in parse_txn_index(path.read_bytes())]
     found: list[tuple[int, bytes | None]] = []
     for raw in (path.read_bytes() for path in logs(folder)):
         for at, header in iter_batches(raw):
             hidden = any(
-                one.producer_id == header.producer_id and one.first_offset <= header.base_offset < one.marker_offset
-                for one in aborted
+                item.producer_id == header.producer_id and item.first_offset <= header.base_offset < item.marker_offset
+                for item in aborted
             )
             if not header.control and not (hidden and header.transactional) and header.base_offset < stop:
                 batch = raw[at : at + header.size_bytes]
-                found += [(one.offset, one.value) for one in iter_records(batch, header)]
+                found += [(item.offset, item.value) for item in iter_records(batch, header)]
     return found
 
 
@@ -192,10 +192,10 @@ def logs(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.log"))
 
 
-def read(asker: Asker, topic: str, end: int) -> bytes:
+def read(client: Asker, topic: str, end: int) -> bytes:
     data, offset = b"", 0
     while offset < end:
-        got = asker.fetch(topic, offset, 1_000_000)
+        got = client.fetch(topic, offset, 1_000_000)
         data += got.records
         *_, (_, last) = iter_batches(got.records)
         offset = last.next_offset

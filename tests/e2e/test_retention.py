@@ -1,5 +1,4 @@
-"""What leaves when: the local disk after a committed copy, the bucket after total retention and its delay, and an
-active segment that nobody writes to any more. One tierd with one bucket for all of it."""
+"""Local and remote retention, and time-based rolling. All tests share one daemon and bucket."""
 
 import time
 from collections.abc import Iterator
@@ -29,7 +28,7 @@ AHEAD_MS = 50 * 60_000
 class Tiered:
     daemon: Daemon
     bucket: Path
-    begun: list[traffic.Message]
+    started: list[traffic.Message]
     """The few records of `quiet`, written at the start."""
 
     def row(self, topic: str) -> dict[str, int]:
@@ -37,7 +36,7 @@ class Tiered:
         return found
 
     def segments(self, topic: str) -> int:
-        """On the local disk, the active one included."""
+        """Count the local segments, including the active one."""
         return len(list((self.daemon.data / f"{topic}-0").glob("*.log")))
 
 
@@ -52,26 +51,26 @@ def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tiered]:
         assert daemon.stop() == 0
 
 
-def test_local_segments_wait_for_their_copies_whatever_the_limits_say(tierd: Tiered) -> None:
-    daemon, away = tierd.daemon, tierd.bucket.with_name("away")
+def test_segments_are_not_evicted_before_upload(tierd: Tiered) -> None:
+    daemon, unmounted = tierd.daemon, tierd.bucket.with_name("away")
     tiers.create(daemon, "local-bytes", local_retention_bytes=str(2 * MIB), local_retention_ms="-1")
     tiers.create(daemon, "local-time", local_retention_ms="1000")
     tiers.create(daemon, "local-ahead", local_retention_ms="1000")
     in_an_hour = int(time.time() * 1000) + AHEAD_MS
     names = ("local-bytes", "local-time", "local-ahead")
-    tierd.bucket.rename(away)
+    tierd.bucket.rename(unmounted)
     sent = {
         name: tiers.fill(daemon, name, 5, timestamp_ms=in_an_hour if name == "local-ahead" else None) for name in names
     }
     for name in names:
-        tiers.until(f"{name} was tried twice", lambda name=name: _tries(tierd, name) >= 2)  # type: ignore[misc]
+        tiers.until(f"{name} was tried twice", lambda name=name: _attempts(tierd, name) >= 2)  # type: ignore[misc]
         row = tierd.row(name)
         assert (row["local_start"], row["copied_to"]) == (0, None)
         assert row["local_bytes"] > 5 * MIB * 0.9
-    away.rename(tierd.bucket)
+    unmounted.rename(tierd.bucket)
     tiers.copy(daemon)
     for name in names:
-        tiers.until(f"{name} leaves", lambda name=name: tierd.row(name)["local_start"] > 0)  # type: ignore[misc]
+        tiers.until(f"{name} is evicted", lambda name=name: tierd.row(name)["local_start"] > 0)  # type: ignore[misc]
     for name in ("local-time", "local-ahead"):
         end = len(sent[name])
         tiers.until(f"all of {name} is evicted", lambda name=name, end=end: tierd.row(name)["local_start"] == end)
@@ -85,12 +84,12 @@ def test_local_segments_wait_for_their_copies_whatever_the_limits_say(tierd: Tie
         tiers.read_back(daemon, name, sent[name])
 
 
-def _tries(tierd: Tiered, topic: str) -> int:
+def _attempts(tierd: Tiered, topic: str) -> int:
     waiting = tierd.daemon.partition(topic)["waiting"]
     return int(waiting["detail"].split()[1]) if waiting and waiting["reason"] == "retrying" else 0
 
 
-def test_a_shortened_total_limit_moves_log_start_and_deletes_after_the_delay(tierd: Tiered) -> None:
+def test_shorter_retention_advances_log_start_and_deletes_after_the_delay(tierd: Tiered) -> None:
     daemon = tierd.daemon
     delays = {"total-soon": str(int(DELAY_S * 1000)), "total-late": "86400000"}
     for name, delay_ms in delays.items():
@@ -98,42 +97,42 @@ def test_a_shortened_total_limit_moves_log_start_and_deletes_after_the_delay(tie
         tiers.fill(daemon, name, 6)
     tiers.copy(daemon)
     tiers.evict(daemon)
-    whole = {name: tiers.bases(tierd.bucket, name) for name in delays}
-    assert all(len(bases) >= 5 for bases in whole.values())
+    all_bases = {name: tiers.bases(tierd.bucket, name) for name in delays}
+    assert all(len(bases) >= 5 for bases in all_bases.values())
     before = time.monotonic()
     for name in delays:
         tiers.alter(daemon, name, retention_bytes=str(2 * MIB))
-    starts = {name: _moved(tierd, name) for name in delays}
+    starts = {name: _wait_for_log_start(tierd, name) for name in delays}
     for name, start in starts.items():
         row = tierd.row(name)
-        kept = [base for base in whole[name] if base >= start]
-        assert kept[0] == start, "log start lies between segments"
+        kept = [base for base in all_bases[name] if base >= start]
+        assert kept[0] == start, "the log start offset is at a segment boundary"
         assert 2 * MIB <= row["remote_bytes"] + row["local_bytes"] < 3 * MIB
         assert traffic.offset_at_confluent(daemon.address, name, 0) == start
-    kept = [base for base in whole["total-soon"] if base >= starts["total-soon"]]
-    tiers.until("objects leave after the delay", lambda: tiers.bases(tierd.bucket, "total-soon") == kept)
+    kept = [base for base in all_bases["total-soon"] if base >= starts["total-soon"]]
+    tiers.until("objects are deleted after the delay", lambda: tiers.bases(tierd.bucket, "total-soon") == kept)
     assert time.monotonic() - before >= DELAY_S
     tiers.until("each of their objects", lambda: tiers.bases(tierd.bucket, "total-soon", ".log") == kept)
     assert tiers.head(tierd.bucket, "total-soon")["log_start"] == starts["total-soon"]
-    assert tiers.bases(tierd.bucket, "total-late") == whole["total-late"], "these have a day"
+    assert tiers.bases(tierd.bucket, "total-late") == all_bases["total-late"], "these have a deletion delay of one day"
     rest = traffic.consume_confluent(daemon.address, "total-soon", starts["total-soon"], 6 * tiers.PER_MIB)
     assert rest == list(traffic.stream("total-soon", starts["total-soon"], 6 * tiers.PER_MIB, tiers.RECORD_BYTES))
 
 
-def _moved(tierd: Tiered, topic: str) -> int:
+def _wait_for_log_start(tierd: Tiered, topic: str) -> int:
     return tiers.until(f"log start of {topic} moves", lambda: tierd.row(topic)["log_start"] or None)
 
 
-def test_a_timestamp_in_the_future_pins_nothing(tierd: Tiered) -> None:
+def test_future_timestamp_does_not_block_retention(tierd: Tiered) -> None:
     keep_s = 3.0
     tiers.create(tierd.daemon, "total-time", retention_ms=str(int(keep_s * 1000)), tierd_delete_delay_ms="0")
-    begun = time.monotonic()
+    started = time.monotonic()
     tiers.fill(tierd.daemon, "total-time", 3, timestamp_ms=int(time.time() * 1000) + AHEAD_MS)
     end = tierd.row("total-time")["log_end"]
     tiers.until("the copies", lambda: len(tiers.bases(tierd.bucket, "total-time")) >= 2)
     tiers.until("all records have expired", lambda: _only_active(tierd, "total-time") == end)
-    assert time.monotonic() - begun >= keep_s
-    tiers.until("the objects leave", lambda: not tiers.bases(tierd.bucket, "total-time", ".log"))
+    assert time.monotonic() - started >= keep_s
+    tiers.until("the objects are deleted", lambda: not tiers.bases(tierd.bucket, "total-time", ".log"))
 
 
 def _only_active(tierd: Tiered, topic: str) -> int | None:
@@ -141,10 +140,10 @@ def _only_active(tierd: Tiered, topic: str) -> int | None:
     return int(names[0].stem) if len(names) == 1 and tierd.row(topic)["log_start"] == int(names[0].stem) else None
 
 
-def test_a_quiet_partition_is_rolled_and_copied_by_its_age(tierd: Tiered) -> None:
+def test_idle_partition_is_rolled_and_uploaded_by_age(tierd: Tiered) -> None:
     tiers.until("quiet is in the bucket", lambda: tierd.row("quiet")["copied_to"] == len(tierd.begun))
     assert tiers.bases(tierd.bucket, "quiet") == [0]
     assert tierd.row("quiet")["waiting"] is None
     tiers.evict(tierd.daemon)
-    tiers.until("quiet has left the disk", lambda: tierd.row("quiet")["local_start"] == len(tierd.begun))
+    tiers.until("quiet is evicted", lambda: tierd.row("quiet")["local_start"] == len(tierd.begun))
     tiers.read_back(tierd.daemon, "quiet", tierd.begun)

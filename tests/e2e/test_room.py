@@ -1,4 +1,4 @@
-"""A real small disk that gets short of room: what the bucket has leaves it, nobody asks for it, and status says so."""
+"""Early eviction and emergency drops on a real, small file system that runs low on space."""
 
 import json
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from tierd.config.topic_settings import MIB
 pytestmark = pytest.mark.e2e
 
 
-def test_a_short_disk_lets_go_what_the_bucket_has(tmp_path: Path, remotely: Remotely) -> None:
+def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remotely: Remotely) -> None:
     options = sets(
         segment_bytes="1MiB", local_retention_ms="-1", file_delete_delay_ms="0", tierd_disk_evict_bytes="23MiB"
     )
@@ -35,22 +35,22 @@ def test_a_short_disk_lets_go_what_the_bucket_has(tmp_path: Path, remotely: Remo
             end = answer.base_offset + 50
         until("an early eviction", lambda: daemon.partition("t")["local_start"] or None)
         assert read_all(client, "t", 0, end) == list(range(end))
-        (said,) = [one for one in daemon.status()["bucket"]["notes"] if str(disk) in one]
-        assert "what the bucket has leaves this disk early" in said
+        (note,) = [note for note in daemon.status()["bucket"]["notes"] if str(disk) in note]
+        assert "evicting uploaded segments early" in note
 
 
 def breakable(
     remotely: Remotely, request: pytest.FixtureRequest
 ) -> tuple[Remotely, Callable[[], object], Callable[[], object]]:
-    """The bucket, what makes it go away, and what brings it back."""
-    if remotely.folder is not None:  # a directory without its notes is an unmounted one
+    """Return a bucket, a function that starts an outage, and one that ends it."""
+    if remotely.folder is not None:  # a directory without tierd's metadata looks unmounted
         notes, aside = remotely.folder / META, remotely.folder.with_name("meta")
         return remotely, lambda: notes.rename(aside), lambda: aside.rename(notes)
     line: Proxy = request.getfixturevalue("line")
     return remotely.through(line.endpoint), line.cut, line.join
 
 
-def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(
+def test_outage_drops_the_oldest_records_only_if_configured(
     tmp_path: Path, remotely: Remotely, request: pytest.FixtureRequest
 ) -> None:
     options = sets(
@@ -61,7 +61,7 @@ def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(
         tierd_disk_evict_bytes="20MiB",
         tierd_disk_drop_bytes="20MiB",
     )
-    bucket, go_away, come_back = breakable(remotely, request)
+    bucket, start_outage, end_outage = breakable(remotely, request)
     options += ["--remote", bucket.url, *bucket.sets]
     with (
         mounts.small_disk(tmp_path / "disk", 32 * MIB) as disk,
@@ -80,16 +80,16 @@ def test_an_outage_costs_the_oldest_records_only_where_that_is_asked_for(
 
         produce(3 * MIB)
         first = until("a copy", lambda: daemon.partition("t")["copied_to"])
-        go_away()
+        start_outage()
         end = produce(14 * MIB)
-        until("room", lambda: daemon.partition("t")["local_start"] > first or None)
+        until("free space", lambda: daemon.partition("t")["local_start"] > first or None)
         (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
         assert (gap["accepted"], gap["who"]) == (True, "tierd.disk.drop.bytes")
-        assert any("dropped before they were copied" in one for one in daemon.status()["bucket"]["notes"])
+        assert any("dropped before upload" in note for note in daemon.status()["bucket"]["notes"])
         assert "dropped" in daemon.verb("why", "t-0").stdout
         assert read_from(client, gap["start"], end) == list(range(daemon.partition("t")["local_start"], end))
 
-        come_back()
+        end_outage()
         daemon.verb("copy", "--wait", "--roll")
         (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
         daemon.verb("evict")

@@ -49,10 +49,10 @@ class Backdated(Provider):
 
 
 @contextmanager
-def daemon_on(data: Path, there: Remotely, *flags: str) -> Iterator[Daemon]:
+def daemon_on(data: Path, remotely: Remotely, *flags: str) -> Iterator[Daemon]:
     """Not started yet; killed at the end."""
     sets = [word for setting in SETTINGS for word in ("--set", setting)]
-    daemon = Daemon(data, there.url, None, (*sets, *there.sets, *flags), there.env)
+    daemon = Daemon(data, remotely.url, None, (*sets, *remotely.sets, *flags), remotely.env)
     try:
         yield daemon
     finally:
@@ -72,13 +72,13 @@ def life_cycle(tmp_path, capsys, monkeypatch):
             monkeypatch.setenv(variable, value)
         direct = in_s3(server, f"life-cycle-{name}")
         with closing(direct.bucket.store), bad_s3(server.endpoint, provider=provider) as proxy:
-            there = direct if provider is None else direct.through(proxy.endpoint)
-            with daemon_on(tmp_path / "first", there, *flags) as daemon:
-                sent, originals = copy_evict_and_expire(daemon.start(), there)
+            remotely = direct if provider is None else direct.through(proxy.endpoint)
+            with daemon_on(tmp_path / "first", remotely, *flags) as daemon:
+                sent, originals = copy_evict_and_expire(daemon.start(), remotely)
                 assert missing_features(daemon) == missing
                 assert daemon.stop() == 0
 
-            remote = ["--remote", there.url, *there.sets]
+            remote = ["--remote", remotely.url, *remotely.sets]
             verified = tierd(capsys, "verify", "--deep", *remote)
             assert (verified.code, verified.out.splitlines()[0]) == (0, f"kept-0: OK: offsets 0 to {len(sent) - 1}")
             assert tierd(capsys, "restore", "--to", tmp_path / "restored", *remote).code == 0
@@ -94,7 +94,7 @@ def life_cycle(tmp_path, capsys, monkeypatch):
     return run
 
 
-def copy_evict_and_expire(daemon: Daemon, there: Remotely) -> tuple[list[traffic.Message], dict[str, bytes]]:
+def copy_evict_and_expire(daemon: Daemon, remotely: Remotely) -> tuple[list[traffic.Message], dict[str, bytes]]:
     """Archive a multipart and a single-part segment, and let another topic expire. Returns records and files."""
     sent = tiers.fill(daemon, "kept", 6)
     tiers.fill(daemon, "expired", 1)
@@ -102,35 +102,35 @@ def copy_evict_and_expire(daemon: Daemon, there: Remotely) -> tuple[list[traffic
     sent += tiers.fill(daemon, "kept", 1, start=len(sent))
     tiers.copy(daemon, roll=True)
     originals = {file.name: file.read_bytes() for file in (daemon.data / "kept-0").glob("*.log") if file.stat().st_size}
-    etags = [there.bucket.store.head(key).etag for key in there.named("kept-*.log")]
+    etags = [remotely.bucket.store.head(key).etag for key in remotely.named("kept-*.log")]
     assert ["-2" in etag for etag in etags] == [True, False], "the first one has two parts"
 
     tiers.evict(daemon)
     assert daemon.partition("kept")["local_start"] == len(sent)
     tiers.read_back(daemon, "kept", sent)
 
-    assert len(there.named("expired-*")) == 3
+    assert len(remotely.named("expired-*")) == 3
     tiers.alter(daemon, "expired", retention_ms="1")
-    tiers.until("the expired objects are deleted", lambda: not there.named("expired-*"))
+    tiers.until("the expired objects are deleted", lambda: not remotely.named("expired-*"))
     assert daemon.status()["claim"] == "held"
     return sent, originals
 
 
-def sweep(daemon: Daemon, there: Remotely, capsys: pytest.CaptureFixture[str]) -> None:
+def sweep(daemon: Daemon, remotely: Remotely, capsys: pytest.CaptureFixture[str]) -> None:
     """It removes an uncommitted object and an abandoned upload, and no segment."""
-    keys, segments = there.bucket.keys, there.named("kept-*")
+    keys, segments = remotely.bucket.keys, remotely.named("kept-*")
     topic_id = keys.parse(segments[0]).name.topic_id
     orphan, abandoned = (
         keys.segment(SegmentName("kept", topic_id, 0, 0, Uuid(bytes([number]) * 16)), ObjectKind.LOG)
         for number in (1, 2)
     )
-    there.put(orphan, b"never committed")
-    there.bucket.store.begin_upload(abandoned)
-    assert len(unowned(there, tiers.state_of(daemon))) == 2
+    remotely.put(orphan, b"never committed")
+    remotely.bucket.store.begin_upload(abandoned)
+    assert len(unowned(remotely, tiers.state_of(daemon))) == 2
     swept = tierd(capsys, "sweep", *daemon.place)
     assert swept.code == 0, swept
-    assert unowned(there, tiers.state_of(daemon)) == []
-    assert there.named("kept-*") == segments
+    assert unowned(remotely, tiers.state_of(daemon)) == []
+    assert remotely.named("kept-*") == segments
 
 
 def test_minio(life_cycle, minio_server):
@@ -155,13 +155,13 @@ def test_ceph_rgw(life_cycle):
 
 
 def test_startup_names_the_opt_in_when_conditional_writes_are_rejected(minio_bucket, minio_server, tmp_path):
-    there = minio_bucket.below("rejected-conditions")
+    remotely = minio_bucket.below("rejected-conditions")
     with (
         bad_s3(minio_server.endpoint, provider=BackblazeB2()) as proxy,
-        daemon_on(tmp_path / "data", there.through(proxy.endpoint)) as daemon,
+        daemon_on(tmp_path / "data", remotely.through(proxy.endpoint)) as daemon,
     ):
         assert OPT_IN in tiers.refused(daemon)
-    assert there.objects() == []
+    assert remotely.objects() == []
 
 
 class NoRangesAndThrottledUploads(Provider):

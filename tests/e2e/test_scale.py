@@ -15,10 +15,10 @@ GROWTH_MIB = 4
 
 
 def memory_mib(place: Path, segments: int) -> int:
-    """The most during start, look-ups, retention and status; heads follow, and fill a bucket that is in memory."""
-    words = [f"--segments={segments}", "--partitions=100", "--idle-s=0", f"--place={place}"]
+    """Return the peak memory before heads are published, since those fill the in-memory bucket."""
+    args = [f"--segments={segments}", "--partitions=100", "--idle-s=0", f"--place={place}"]
     done = subprocess.run(
-        [sys.executable, "-m", "bench.catalog_scale", *words], cwd=ROOT, capture_output=True, text=True, check=False
+        [sys.executable, "-m", "bench.catalog_scale", *args], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
     (row,) = (line for line in done.stdout.splitlines() if line.startswith("| status |"))

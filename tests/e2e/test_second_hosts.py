@@ -1,4 +1,4 @@
-"""Data and state that exist twice, or come back from a backup: one bucket keeps one history, and nothing is lost."""
+"""Cloned or restored data and state directories never fork the history in the bucket."""
 
 import shutil
 from pathlib import Path
@@ -20,9 +20,7 @@ def at(endpoint: str) -> tuple[str, ...]:
     return (*SMALL, "--set", f"remote.s3.endpoint={endpoint}")
 
 
-def test_a_copied_host_that_begins_while_the_bucket_is_away_loses(
-    tmp_path: Path, weed_server: Weed, line: Proxy
-) -> None:
+def test_clone_started_during_an_outage_is_fenced(tmp_path: Path, weed_server: Weed, line: Proxy) -> None:
     remotely = bucket.in_weed(weed_server, "copied-host")
     with running(tmp_path / "data", remotely.url, *at(weed_server.endpoint), env=remotely.env) as tierd:
         sent = tiers.fill(tierd, "t", 3)
@@ -37,12 +35,12 @@ def test_a_copied_host_that_begins_while_the_bucket_is_away_loses(
         try:
             copy.start()
             assert copy.status()["claim"] == "pending"
-            strange = traffic.stream("strange", len(sent), len(sent) + 20, tiers.RECORD_BYTES)
-            traffic.produce_confluent(copy.address, "t", strange)
+            divergent = traffic.stream("strange", len(sent), len(sent) + 20, tiers.RECORD_BYTES)
+            traffic.produce_confluent(copy.address, "t", divergent)
             assert copy.partition("t")["waiting"]["reason"] == "claim"
             line.join()
-            tiers.until("the copy knows that it has lost", lambda: copy.status()["claim"] == "lost")
-            assert "the bucket has another owner now: Produce is refused" in copy.log.read_text()
+            tiers.until("the clone is fenced", lambda: copy.status()["claim"] == "lost")
+            assert "fenced: another instance has claimed the bucket; rejecting Produce" in copy.log.read_text()
             assert traffic.error_of_one(copy.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
             verb = copy.verb("copy", "--wait", "--roll", expect=5)
             assert "claimed by" in verb.stderr
@@ -65,7 +63,7 @@ def test_a_copied_host_that_begins_while_the_bucket_is_away_loses(
         assert bucket.unowned(remotely, tiers.state_of(tierd)) == []
 
 
-def test_an_older_state_directory_forgets_nothing_that_the_bucket_has(tmp_path: Path) -> None:
+def test_stale_state_directory_catches_up_with_the_bucket(tmp_path: Path) -> None:
     folder = tmp_path / "bucket"
     quick = ("--set", "log.retention.check.interval.ms=200", "--set", "remote.head.interval.ms=200")
     with running(tmp_path / "data", f"file:{folder}", *SMALL, *quick) as tierd:
@@ -99,7 +97,7 @@ def test_an_older_state_directory_forgets_nothing_that_the_bucket_has(tmp_path: 
         tiers.read_back(tierd, "old", sent["old"])
         tiers.read_back(tierd, "new", sent["new"])
         tiers.read_back(tierd, "short", sent["short"][log_start:])
-        assert "gone" not in tiers.topics(tierd), "its tombstone lies in the bucket"
+        assert "gone" not in tiers.topics(tierd), "its tombstone is in the bucket"
         more = tiers.fill(tierd, "old", 1, start=len(sent["old"]))
         tiers.copy(tierd, roll=True)
         tiers.read_back(tierd, "old", sent["old"] + more)

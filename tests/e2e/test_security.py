@@ -1,4 +1,4 @@
-"""Real clients through every kind of listener, each with every mechanism; what they are refused, and what is logged."""
+"""Real clients against every listener type and SASL mechanism, including failures and what they log."""
 
 import asyncio
 import re
@@ -20,7 +20,12 @@ from kit import tiers, tools
 from kit.secured import MECHANISMS, PASSWORD, USER, Secured, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
-WAYS = [("TLS", None), ("MUTUAL", None), *(("SASL", one) for one in MECHANISMS), *(("BOTH", one) for one in MECHANISMS)]
+WAYS = [
+    ("TLS", None),
+    ("MUTUAL", None),
+    *(("SASL", item) for item in MECHANISMS),
+    *(("BOTH", item) for item in MECHANISMS),
+]
 Way = tuple[str, str | None]
 LIFETIME_S = 4
 
@@ -30,10 +35,10 @@ def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     with running(tmp_path_factory.mktemp("security"), f'connections.max.reauth.ms = "{LIFETIME_S}s"') as secured:
         yield secured
         assert secured.daemon.stop() == 0
-        said = secured.daemon.log.read_text()
-        assert PASSWORD not in said
-        assert "eyJ" not in said  # no token
-        assert "Traceback" not in said
+        output = secured.daemon.log.read_text()
+        assert PASSWORD not in output
+        assert "eyJ" not in output  # no token
+        assert "Traceback" not in output
 
 
 def ids(way: object) -> str:
@@ -86,7 +91,7 @@ def test_kafka_python(tierd: Secured, way: Way) -> None:
     topic = f"p-{'-'.join(filter(None, way))}"
     producer = KafkaProducer(**conf)
     sent = [producer.send(topic, b"%d" % number * 500) for number in range(50)]
-    assert [one.get(30).offset for one in sent] == list(range(50))
+    assert [item.get(30).offset for item in sent] == list(range(50))
     producer.close()
     consumer = KafkaConsumer(topic, auto_offset_reset="earliest", consumer_timeout_ms=30_000, **conf)
     got = [next(consumer).value for _ in range(50)]
@@ -117,7 +122,7 @@ def test_aiokafka(tierd: Secured, way: Way) -> None:
         named = {"sasl_mechanism": mechanism, "sasl_plain_username": USER, "sasl_plain_password": PASSWORD}
         conf |= named
 
-    async def there_and_back() -> list[bytes | None]:
+    async def round_trip() -> list[bytes | None]:
         topic = f"a-{'-'.join(filter(None, way))}"
         async with AIOKafkaProducer(**conf) as producer:
             for number in range(20):
@@ -125,12 +130,12 @@ def test_aiokafka(tierd: Secured, way: Way) -> None:
         async with AIOKafkaConsumer(topic, auto_offset_reset="earliest", **conf) as consumer:
             return [(await consumer.getone()).value for _ in range(20)]
 
-    got = asyncio.run(asyncio.wait_for(there_and_back(), 60))
+    got = asyncio.run(asyncio.wait_for(round_trip(), 60))
     assert got == [b"%d" % number * 500 for number in range(20)]
 
 
 @pytest.mark.kafka
-def test_kafkas_own_tools(tierd: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kafka_tools(tierd: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     token = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{tierd.folder}/token"
     monkeypatch.setenv("JAVA_TOOL_OPTIONS", token)
     with tools.running(tierd.daemon.address, tmp_path) as kafkas:
@@ -140,69 +145,71 @@ def test_kafkas_own_tools(tierd: Secured, tmp_path: Path, monkeypatch: pytest.Mo
             kafkas.address = tierd.address(listener)
             file = str(tierd.java(listener, mechanism))
             topic = f"j-{listener}-{mechanism}"
-            said = kafkas.run("VerifiableProducer", "--topic", topic, "--max-messages", "20", "--command-config", file)
-            assert '"acked":20' in said.text.replace(" ", ""), (listener, mechanism, said)
+            output = kafkas.run(
+                "VerifiableProducer", "--topic", topic, "--max-messages", "20", "--command-config", file
+            )
+            assert '"acked":20' in output.text.replace(" ", ""), (listener, mechanism, output)
             if mechanism != "SCRAM-SHA-512":
                 continue  # it takes a second each
-            words = ("--topic", topic, "--from-beginning", "--max-messages", "20", "--command-config", file)
-            said = kafkas.run("consumer.ConsoleConsumer", *words)
-            assert re.findall(r"^\d+$", said.text, re.MULTILINE) == [str(number) for number in range(20)], said
+            args = ("--topic", topic, "--from-beginning", "--max-messages", "20", "--command-config", file)
+            output = kafkas.run("consumer.ConsoleConsumer", *args)
+            assert re.findall(r"^\d+$", output.text, re.MULTILINE) == [str(number) for number in range(20)], output
         manage_users(tierd, kafkas)
 
 
 def manage_users(tierd: Secured, kafkas: tools.Tools) -> None:
-    """kafka-configs makes, shows and removes a user, through a listener that asks for one."""
+    """Create, describe and delete a user with kafka-configs over an authenticated listener."""
     file = str(tierd.java("BOTH", "SCRAM-SHA-512"))
-    whom = ("--command-config", file, "--entity-type", "users", "--entity-name", "zoe")
-    made = "SCRAM-SHA-256=[iterations=8192,password=zoes]"
-    said = kafkas.run("kafka.admin.ConfigCommand", "--alter", *whom, "--add-config", made)
-    assert said.status == 0, said
+    entity = ("--command-config", file, "--entity-type", "users", "--entity-name", "zoe")
+    created = "SCRAM-SHA-256=[iterations=8192,password=zoes]"
+    output = kafkas.run("kafka.admin.ConfigCommand", "--alter", *entity, "--add-config", created)
+    assert output.status == 0, output
     listed = tierd.daemon.verb("users", "list").stdout
     assert "zoe    SCRAM-SHA-256  8192 iterations" in listed, listed
     zoe = tierd.librdkafka("SASL", "SCRAM-SHA-256") | {"sasl.username": "zoe", "sasl.password": "zoes"}
     assert AdminClient(zoe).list_topics(timeout=20).brokers
-    said = kafkas.run("kafka.admin.ConfigCommand", "--describe", *whom)
-    assert "SCRAM credential configs for user-principal 'zoe' are SCRAM-SHA-256=iterations=8192" in said.text, said
-    said = kafkas.run("kafka.admin.ConfigCommand", "--alter", *whom, "--delete-config", "SCRAM-SHA-256")
-    assert said.status == 0, said
+    output = kafkas.run("kafka.admin.ConfigCommand", "--describe", *entity)
+    assert "SCRAM credential configs for user-principal 'zoe' are SCRAM-SHA-256=iterations=8192" in output.text, output
+    output = kafkas.run("kafka.admin.ConfigCommand", "--alter", *entity, "--delete-config", "SCRAM-SHA-256")
+    assert output.status == 0, output
     assert "zoe" not in tierd.daemon.verb("users", "list").stdout
-    said = kafkas.run("kafka.admin.ConfigCommand", "--alter", *whom, "--delete-config", "SCRAM-SHA-256")
-    assert said.status != 0
+    output = kafkas.run("kafka.admin.ConfigCommand", "--alter", *entity, "--delete-config", "SCRAM-SHA-256")
+    assert output.status != 0
     wrong = str(tierd.java("BOTH", "PLAIN", password="wrong"))
-    said = kafkas.run("kafka.admin.ConfigCommand", "--describe", "--command-config", wrong, "--entity-type", "topics")
-    assert "Authentication failed: Invalid username or password" in said.text, said
+    output = kafkas.run("kafka.admin.ConfigCommand", "--describe", "--command-config", wrong, "--entity-type", "topics")
+    assert "Authentication failed: Invalid username or password" in output.text, output
 
 
-def refusal(conf: dict[str, Any]) -> str:
-    """What librdkafka says first of why it gets nowhere."""
-    said: list[KafkaError] = []
-    client = Producer(conf | {"error_cb": said.append, "log_level": 0})
+def first_error(conf: dict[str, Any]) -> str:
+    """Return the first connection error that librdkafka reports."""
+    output: list[KafkaError] = []
+    client = Producer(conf | {"error_cb": output.append, "log_level": 0})
     deadline = time.monotonic() + 60
-    while not said and time.monotonic() < deadline:
+    while not output and time.monotonic() < deadline:
         client.poll(0.1)
-    return said[0].str()
+    return output[0].str()
 
 
-def test_what_a_user_is_told_who_is_set_up_wrongly(tierd: Secured) -> None:
+def test_misconfigured_clients_get_clear_errors(tierd: Secured) -> None:
     sasl = tierd.librdkafka("SASL", "PLAIN")
-    assert "Invalid username or password" in refusal(sasl | {"sasl.password": "wrong"})
+    assert "Invalid username or password" in first_error(sasl | {"sasl.password": "wrong"})
     scram = tierd.librdkafka("BOTH", "SCRAM-SHA-256")
-    assert "invalid credentials with SASL mechanism SCRAM-SHA-256" in refusal(scram | {"sasl.username": "nobody"})
-    refusal({"bootstrap.servers": tierd.address("TLS")})
-    refusal(tierd.librdkafka("TLS") | {"bootstrap.servers": tierd.address("SASL")})
-    refusal(tierd.librdkafka("TLS") | {"bootstrap.servers": tierd.address("MUTUAL")})
+    assert "invalid credentials with SASL mechanism SCRAM-SHA-256" in first_error(scram | {"sasl.username": "nobody"})
+    first_error({"bootstrap.servers": tierd.address("TLS")})
+    first_error(tierd.librdkafka("TLS") | {"bootstrap.servers": tierd.address("SASL")})
+    first_error(tierd.librdkafka("TLS") | {"bootstrap.servers": tierd.address("MUTUAL")})
     expected = {
-        "no such user, or wrong password",
-        "no such user",
-        "that is no TLS: is the client set to PLAINTEXT or SASL_PLAINTEXT?",
-        "HTTP or TLS spoken to a plain Kafka port?",
-        "the client shows no certificate",
+        "unknown user or wrong password",
+        "unknown user",
+        "the client does not use TLS; is it set to PLAINTEXT or SASL_PLAINTEXT?",
+        "is the client using HTTP or TLS on a plaintext Kafka port?",
+        "the client sent no certificate",
     }
-    for why in expected:  # a client may hear of the end before the log has the reason
+    for why in expected:  # the client may see the disconnect before the reason is logged
         tiers.until(why, lambda why=why: why in tierd.daemon.log.read_text(), timeout_s=30)  # type: ignore[misc]
 
 
-def test_clients_authenticate_again_before_their_time_is_over(tierd: Secured) -> None:
+def test_clients_reauthenticate_before_the_session_expires(tierd: Secured) -> None:
     errors: list[KafkaError] = []
     failed: list[KafkaError] = []
     producer = Producer(tierd.librdkafka("BOTH", "SCRAM-SHA-256") | {"error_cb": errors.append, "log_level": 0})
@@ -214,14 +221,14 @@ def test_clients_authenticate_again_before_their_time_is_over(tierd: Secured) ->
     assert (errors, failed) == ([], [])
 
 
-def test_renewed_certificates_are_taken_up(tierd: Secured) -> None:
+def test_renewed_certificates_are_loaded(tierd: Secured) -> None:
     tierd.authority.sign("renewed", file="server")
-    renewed = "certificates were renewed"
+    renewed = "reloaded credentials or certificates"
     tiers.until(renewed, lambda: renewed in tierd.daemon.log.read_text(), timeout_s=30)
     assert AdminClient(tierd.librdkafka("TLS")).list_topics(timeout=20).brokers
 
 
-def test_a_user_is_removed_while_connected(tierd: Secured, tmp_path: Path) -> None:
+def test_user_is_removed_while_connected(tierd: Secured, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("brief")
     tierd.daemon.verb("users", "add", "brief", "--password-file", str(tmp_path / "password"))
     conf = tierd.librdkafka("SASL", "SCRAM-SHA-512") | {"sasl.username": "brief", "sasl.password": "brief"}

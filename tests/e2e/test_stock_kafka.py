@@ -1,4 +1,4 @@
-"""What tierd wrote, stock Kafka reads: its dump tool finds every batch valid, its broker opens and serves the files."""
+"""Unmodified Kafka can read what tierd writes, with both its dump tool and its broker."""
 
 import re
 from collections import defaultdict
@@ -36,47 +36,49 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
             sent = records_of(codec)
             traffic.produce_confluent(tierd.address, topic_of(codec), sent, **{"compression.type": codec})
         traffic.group_confluent(tierd.address, topic_of("none"), "group", 100)
-        in_transactions(tierd.address)
+        write_transactions(tierd.address)
         assert tierd.stop() == 0
     return data
 
 
 @pytest.fixture(scope="module")
 def dumped(written: Path) -> dict[str, str]:
-    """What Kafka's dump tool says of each topic's files."""
+    """The output of Kafka's dump tool for each partition."""
     kinds = ("*.log", "*.*index", "*.snapshot")
     files = [file for codec in CODECS for kind in kinds for file in sorted(written.glob(f"{topic_of(codec)}-0/{kind}"))]
-    _, *said = re.split("^Dumping (.*)$", kafka.dump_log_segments(*files), flags=re.MULTILINE)
-    assert said[::2] == [str(file) for file in files]
+    _, *output = re.split("^Dumping (.*)$", kafka.dump_log_segments(*files), flags=re.MULTILINE)
+    assert output[::2] == [str(file) for file in files]
     texts: dict[str, str] = defaultdict(str)
-    for file, text in zip(files, said[1::2], strict=True):
+    for file, text in zip(files, output[1::2], strict=True):
         texts[file.parent.name] += text
     return texts
 
 
-def in_transactions(address: str) -> None:
-    """Every third one is aborted; the last is left open over several segments."""
-    made = producer(address, "writer")
+def write_transactions(address: str) -> None:
+    """Write transactions, aborting every third. The last stays open across several segments."""
+    writer = producer(address, "writer")
     for n in range(9):
-        write(made, TRANSACTIONS, [b"x" * 50_000] * 5, commit=n % 3 != 1)
-    made.begin_transaction()
+        write(writer, TRANSACTIONS, [b"x" * 50_000] * 5, commit=n % 3 != 1)
+    writer.begin_transaction()
     place = confluent_kafka.TopicPartition(TRANSACTIONS, 0, 7)
     members = confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": "group"})
-    made.send_offsets_to_transaction([place], members.consumer_group_metadata(), WAIT_S)
+    writer.send_offsets_to_transaction([place], members.consumer_group_metadata(), WAIT_S)
     for _ in range(50):
-        made.produce(TRANSACTIONS, b"y" * 50_000)
-    made.flush(WAIT_S)
+        writer.produce(TRANSACTIONS, b"y" * 50_000)
+    writer.flush(WAIT_S)
 
 
-def test_kafkas_dump_tool_finds_open_committed_and_aborted_transactions(written: Path) -> None:
+def test_dump_tool_finds_open_committed_and_aborted_transactions(written: Path) -> None:
     directory = written / f"{TRANSACTIONS}-0"
     logs = sorted(directory.glob("*.log"))
-    said = kafka.dump_log_segments(*logs, *sorted(directory.glob("*.txnindex")), *sorted(directory.glob("*.snapshot")))
-    lines = said.splitlines()
+    output = kafka.dump_log_segments(
+        *logs, *sorted(directory.glob("*.txnindex")), *sorted(directory.glob("*.snapshot"))
+    )
+    lines = output.splitlines()
     assert len(logs) >= 4
     assert all("isvalid: true" in line for line in lines if line.startswith("baseOffset:"))
-    assert said.count("endTxnMarker: COMMIT") == 6
-    assert said.count("endTxnMarker: ABORT") == 3
+    assert output.count("endTxnMarker: COMMIT") == 6
+    assert output.count("endTxnMarker: ABORT") == 3
     aborted = [re.search(r"firstOffset: (\d+) lastOffset: (\d+) lastStableOffset: (\d+)", line) for line in lines]
     assert [tuple(map(int, found.groups())) for found in aborted if found] == [
         (6, 11, 12),
@@ -85,32 +87,32 @@ def test_kafkas_dump_tool_finds_open_committed_and_aborted_transactions(written:
     ]
     last = [line for line in lines if "currentTxnFirstOffset" in line][-1]
     assert "currentTxnFirstOffset: OptionalLong[54]" in last
-    assert "mismatch" not in said.lower()
+    assert "mismatch" not in output.lower()
     offsets = [path for path in sorted(written.glob("__consumer_offsets-*/*.log")) if path.stat().st_size]
-    said = kafka.java(DUMP, "--offsets-decoder", "--files", ",".join(map(str, offsets)))
-    assert "isTransactional: true" in said
-    assert '"offset":7' in said
+    output = kafka.java(DUMP, "--offsets-decoder", "--files", ",".join(map(str, offsets)))
+    assert "isTransactional: true" in output
+    assert '"offset":7' in output
     state = [path for path in sorted(written.glob("__transaction_state-*/*.log")) if path.stat().st_size]
-    said = kafka.java(DUMP, "--transaction-log-decoder", "--files", ",".join(map(str, state)))
-    assert '"transactionalId":"writer"' in said
+    output = kafka.java(DUMP, "--transaction-log-decoder", "--files", ",".join(map(str, state)))
+    assert '"transactionalId":"writer"' in output
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_kafkas_dump_tool_finds_every_batch_valid(dumped: dict[str, str], codec: str) -> None:
-    said = dumped[f"{topic_of(codec)}-0"]
-    batches = [line for line in said.splitlines() if line.startswith("baseOffset:")]
+def test_dump_tool_finds_every_batch_valid(dumped: dict[str, str], codec: str) -> None:
+    output = dumped[f"{topic_of(codec)}-0"]
+    batches = [line for line in output.splitlines() if line.startswith("baseOffset:")]
     assert batches
     assert all("isvalid: true" in line for line in batches)
     assert f"compresscodec: {codec}" in batches[0].lower()
-    assert "mismatch" not in said.lower()
-    assert sum("| offset:" in line for line in said.splitlines()) == RECORDS
+    assert "mismatch" not in output.lower()
+    assert sum("| offset:" in line for line in output.splitlines()) == RECORDS
 
 
-def test_a_real_kafka_opens_the_directories_and_serves_the_same_records(written: Path, tmp_path: Path) -> None:
+def test_kafka_opens_the_directories_and_serves_the_same_records(written: Path, tmp_path: Path) -> None:
     with kafka.opened(tmp_path / "kafka", written, [topic_of(c) for c in CODECS]) as broker:
         for codec in CODECS:
             got = traffic.consume_confluent(broker.address, topic_of(codec), 0, RECORDS)
             assert traffic.digest(got) == traffic.digest(records_of(codec))
-        said = broker.log.read_text()
+        output = broker.log.read_text()
     for word in ("Recovering", "corrupt", "Found invalid", "Rebuilding", "stray"):
-        assert word not in said, [line for line in said.splitlines() if word in line][:3]
+        assert word not in output, [line for line in output.splitlines() if word in line][:3]

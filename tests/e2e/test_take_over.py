@@ -1,4 +1,4 @@
-"""Who goes on from a bucket: a copy on purpose (`--take-over`), and a disk that has fallen behind unseen."""
+"""`--take-over`, and startup from a disk that is behind the bucket."""
 
 import json
 import shutil
@@ -18,12 +18,12 @@ SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1", "--set
 HEALTH = ("--set", "http.address=127.0.0.1:0")
 
 
-def taking(daemon: Daemon) -> Daemon:
-    """The same, but it takes over."""
+def with_take_over(daemon: Daemon) -> Daemon:
+    """Return the same daemon with `--take-over` added."""
     return Daemon(daemon.data, daemon.remote, daemon.state, (*daemon.extra, "--take-over"), daemon.env)
 
 
-def test_a_copy_takes_the_archive_over_and_the_old_owner_says_that_it_has_lost(tmp_path: Path) -> None:
+def test_clone_takes_over_and_the_previous_owner_is_fenced(tmp_path: Path) -> None:
     remote = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "data", remote, *SMALL) as tierd:
         sent = tiers.fill(tierd, "t", 2)
@@ -35,15 +35,15 @@ def test_a_copy_takes_the_archive_over_and_the_old_owner_says_that_it_has_lost(t
         tiers.copy(tierd, roll=True)
         copy = Daemon(tmp_path / "copy" / "data", remote, None, SMALL)
         assert "--take-over" in tiers.refused(copy)
-        taker = taking(copy)
+        taker = with_take_over(copy)
         try:
             taker.start()
-            said = taker.log.read_text()
-            assert "the archive is taken over" in said
-            assert "epoch 1" in said, "whose claim it was"
+            output = taker.log.read_text()
+            assert "taking over the archive" in output
+            assert "epoch 1" in output, "the log names the previous claim"
             assert tierd.verb("evict", expect=5).returncode == 5
             assert tierd.status()["claim"] == "lost"
-            assert "the bucket has another owner now: Produce is refused" in tierd.log.read_text()
+            assert "fenced: another instance has claimed the bucket; rejecting Produce" in tierd.log.read_text()
             assert tierd.stop() == 0
             tiers.read_back(taker, "t", sent)
             sent += tiers.fill(taker, "t", 1, start=len(sent))
@@ -59,11 +59,11 @@ def test_a_copy_takes_the_archive_over_and_the_old_owner_says_that_it_has_lost(t
 
 
 @pytest.mark.full
-def test_a_take_over_needs_a_bucket_that_answers(tmp_path: Path) -> None:
+def test_takeover_requires_a_reachable_bucket(tmp_path: Path) -> None:
     sets = ("--set", "remote.s3.endpoint=http://127.0.0.1:9")
     env = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "y"}
     daemon = Daemon(tmp_path / "data", "s3://nobody/tier/", None, sets, env)
-    assert "no partition lies there" in tiers.refused(taking(daemon))
+    assert "no partitions in" in tiers.refused(with_take_over(daemon))
     try:
         daemon.start()
         assert traffic.error_of_one(daemon.address, "t") is None
@@ -71,13 +71,13 @@ def test_a_take_over_needs_a_bucket_that_answers(tmp_path: Path) -> None:
     finally:
         daemon.kill()
     with pytest.raises(DidNotStart) as caught:
-        taking(daemon).start()
+        with_take_over(daemon).start()
     assert caught.value.exit_code == 5
-    assert "cannot be taken over now" in caught.value.said
+    assert "cannot take over" in caught.value.said
 
 
-def _become(target: Path, source: Path) -> None:
-    """*target* stays the same directory (the same inode), with what is in *source*."""
+def _replace_contents(target: Path, source: Path) -> None:
+    """Replace the contents of *target* with those of *source*, keeping the directory's inode."""
     for path in target.iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     shutil.copytree(source, target, dirs_exist_ok=True)
@@ -85,7 +85,7 @@ def _become(target: Path, source: Path) -> None:
 
 @pytest.mark.s3
 @pytest.mark.parametrize("catalog", [pytest.param("lost", marks=pytest.mark.full), "kept"])
-def test_a_disk_that_fell_behind_takes_no_appends_before_the_bucket_has_said_how_far_it_is(
+def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
     tmp_path: Path, catalog: str, weed_server: Weed, line: Proxy
 ) -> None:
     remotely = bucket.in_weed(weed_server, f"fallen-behind-{catalog}")
@@ -98,7 +98,7 @@ def test_a_disk_that_fell_behind_takes_no_appends_before_the_bucket_has_said_how
         sent += tiers.fill(tierd, "t", 2, start=len(sent))
         tiers.copy(tierd, roll=True)
         tierd.stop()
-        _become(tmp_path / "data", tmp_path / "older")
+        _replace_contents(tmp_path / "data", tmp_path / "older")
         for stale in (tmp_path / "data.tierd").glob("catalog.sqlite*") if catalog == "lost" else ():
             stale.unlink()
         line.cut()
@@ -106,12 +106,12 @@ def test_a_disk_that_fell_behind_takes_no_appends_before_the_bucket_has_said_how
         assert tierd.status()["claim"] == "pending"
         assert traffic.error_of_one(tierd.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
         health = json.loads(tiers.http(tierd, "/health"))
-        assert "t-0: takes no appends until the bucket has answered" in health["reasons"]
+        assert "t-0: rejects writes until the bucket is reachable" in health["reasons"]
         tiers.read_back(tierd, "t", sent[: tierd.partition("t")["log_end"]])
-        assert traffic.error_of_one(tierd.address, "new") is None, "of what is new here the bucket can have nothing"
+        assert traffic.error_of_one(tierd.address, "new") is None, "a new topic cannot be behind the bucket"
         line.join()
-        tiers.until("the bucket's answer", lambda: tierd.status()["claim"] == "held")
-        tiers.until("the bucket's end", lambda: tierd.partition("t")["log_end"] == len(sent))
+        tiers.until("the claim is held", lambda: tierd.status()["claim"] == "held")
+        tiers.until("the log end matches the bucket", lambda: tierd.partition("t")["log_end"] == len(sent))
         sent += tiers.fill(tierd, "t", 1, start=len(sent))
         tiers.read_back(tierd, "t", sent)
         tiers.copy(tierd, roll=True)
@@ -121,7 +121,7 @@ def test_a_disk_that_fell_behind_takes_no_appends_before_the_bucket_has_said_how
 
 
 @pytest.mark.s3
-def test_records_that_the_bucket_does_not_know_are_refused_and_set_aside_on_purpose(
+def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
     tmp_path: Path, weed_server: Weed, line: Proxy
 ) -> None:
     remotely = bucket.in_weed(weed_server, "two-histories")
@@ -137,19 +137,19 @@ def test_records_that_the_bucket_does_not_know_are_refused_and_set_aside_on_purp
         sent += tiers.fill(tierd, "t", 2, start=len(sent))
         tiers.copy(tierd, roll=True)
         tierd.stop()
-        for name in ("data", "data.tierd"):  # both come back from a backup, and the bucket is away
-            _become(tmp_path / name, tmp_path / "older" / name)
+        for name in ("data", "data.tierd"):  # restore both from a backup during an outage
+            _replace_contents(tmp_path / name, tmp_path / "older" / name)
         line.cut()
         tierd.start()
         traffic.produce_confluent(tierd.address, "t", traffic.stream("strange", first, first + 20, 100))
         line.join()
-        tiers.until("the loss", lambda: tierd.status()["claim"] == "lost")
+        tiers.until("the claim is lost", lambda: tierd.status()["claim"] == "lost")
         tierd.stop()
         for _ in range(2):
-            said = tiers.refused(tierd)
-            assert f"t-0 from offset {first}" in said
-            assert "--take-over" in said
-        taker = taking(tierd)
+            output = tiers.refused(tierd)
+            assert f"t-0 from offset {first}" in output
+            assert "--take-over" in output
+        taker = with_take_over(tierd)
         try:
             taker.start()
             assert taker.partition("t")["log_end"] == len(sent)

@@ -1,4 +1,4 @@
-"""Kafka's own tools, unmodified, in the uses of `kit.tool_uses`."""
+"""Kafka's unmodified command-line tools, run through the cases in `kit.tool_uses`."""
 
 from collections.abc import Callable, Iterator
 
@@ -24,13 +24,13 @@ def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tools]:
         assert daemon.stop() == 0
 
 
-def test_every_use_says_what_kafka_would_say(kafka: Tools, figure: Callable[[str], None]) -> None:
+def test_tool_output_matches_kafka(kafka: Tools, figure: Callable[[str], None]) -> None:
     short = [wrong for use in ALL if (wrong := kafka.use(use)) is not None]
     figure(f"Kafka's tools: {len(ALL) - len(short)} of {len(ALL)} uses passed")
     assert not short, "\n".join(short)
 
 
-def test_a_group_at_work_is_shown_and_kept(kafka: Tools) -> None:
+def test_active_group_is_described_and_cannot_be_deleted(kafka: Tools) -> None:
     topic, group = "at-work", "workers"
     assert kafka.use(Use("TopicCommand", f"--create --topic {topic} --partitions 2")) is None
     consumer = confluent_kafka.Consumer(
@@ -41,8 +41,8 @@ def test_a_group_at_work_is_shown_and_kept(kafka: Tools) -> None:
         consumer.poll(0.1)
     consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 0, 0)], asynchronous=False)
     short = [
-        kafka.use(Use(GROUPS, words, expect))
-        for words, expect in (
+        kafka.use(Use(GROUPS, args, expect))
+        for args, expect in (
             ("--list --state Stable", f"^{group} .*Stable"),
             (f"--describe --group {group} --state", r"range +Stable +1"),
             (f"--describe --group {group} --members --verbose", rf"{group} .*me .*2 .*{topic}:0,1"),

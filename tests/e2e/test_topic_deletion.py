@@ -1,5 +1,4 @@
-"""A topic is deleted while its bucket is away: clients see it go at once, the bucket when it is back, whatever stops
-in between."""
+"""A topic deleted during an outage disappears for clients at once, and from the bucket later, despite restarts."""
 
 from pathlib import Path
 
@@ -20,8 +19,8 @@ SETS = (
 )
 
 
-def test_a_topic_deleted_without_its_bucket(tmp_path: Path) -> None:
-    folder, away = tmp_path / "bucket", tmp_path / "away"
+def test_topic_deleted_during_an_outage_is_removed_from_the_bucket_later(tmp_path: Path) -> None:
+    folder, unmounted = tmp_path / "bucket", tmp_path / "away"
     remotely = bucket.in_folder(folder)
     with running(tmp_path / "data", remotely.url, *SETS) as tierd:
         state = tiers.state_of(tierd)
@@ -30,33 +29,33 @@ def test_a_topic_deleted_without_its_bucket(tmp_path: Path) -> None:
             tiers.fill(tierd, name, 2)
         tiers.copy(tierd, roll=True)
         tiers.evict(tierd)
-        there = {name: tiers.bases(folder, name) for name in ("soon", "late", "stays")}
-        (deleted,) = folder.glob("soon-*")  # its successor has a folder of its own, and may be copied meanwhile
-        folder.rename(away)
+        uploaded = {name: tiers.bases(folder, name) for name in ("soon", "late", "stays")}
+        (deleted,) = folder.glob("soon-*")  # the recreated topic has its own prefix, so it can be uploaded meanwhile
+        folder.rename(unmounted)
 
         for name in ("soon", "late"):
             tiers.delete(tierd, name)
         assert {"soon", "late"}.isdisjoint(tiers.topics(tierd))
-        tiers.until("the disk lets it go", lambda: not list(tierd.data.glob("soon*")))
+        tiers.until("the local files are deleted", lambda: not list(tierd.data.glob("soon*")))
         tiers.create(tierd, "soon")
         again = list(traffic.stream("again", 0, 10, 100))
         traffic.produce_confluent(tierd.address, "soon", again)
         assert tierd.stop(timeout_s=20) == 0
-        assert {name: tiers.bases(away, name) for name in there} == there
+        assert {name: tiers.bases(unmounted, name) for name in uploaded} == uploaded
 
-        away.rename(folder)
+        unmounted.rename(folder)
         tierd.start()
         assert "late" not in tiers.topics(tierd)
         tiers.until("the tombstones", lambda: _tombstones(remotely) == {"soon", "late"})
         tierd.kill()
-        assert tiers.bases(folder, "late") == there["late"]
+        assert tiers.bases(folder, "late") == uploaded["late"]
         tierd.start()
-        tiers.until("its objects leave after the delay", lambda: not list(deleted.glob("0/*.log")))
+        tiers.until("its objects are deleted after the delay", lambda: not list(deleted.glob("0/*.log")))
         tiers.copy(tierd, roll=True)
-        tiers.until("nothing is left of it but its successor", lambda: _heads(folder, "soon") == 1)
+        tiers.until("only the recreated topic remains", lambda: _heads(folder, "soon") == 1)
         assert tiers.bases(folder, "soon") == [0]
         tiers.read_back(tierd, "soon", again)
-        assert (tiers.bases(folder, "late"), tiers.bases(folder, "stays")) == (there["late"], there["stays"])
+        assert (tiers.bases(folder, "late"), tiers.bases(folder, "stays")) == (uploaded["late"], uploaded["stays"])
         assert tierd.partition("stays")["copied_to"] == 2 * tiers.PER_MIB
         assert bucket.unowned(remotely, state) == []
         assert tierd.stop() == 0

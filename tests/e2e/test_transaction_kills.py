@@ -1,4 +1,4 @@
-"""`kill -9` at each write of a transaction: whole or unseen afterwards, in every partition and for its offsets."""
+"""Transactions stay atomic across partitions and offsets when the broker is killed at any write."""
 
 import os
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ import pytest
 
 from broker.client import Client, batch
 from kit.daemon import Daemon
-from kit.mined import BROKER, MINE, Mine, hit_file
+from kit.mined import BROKER, MINE, MODULE, Mine, hit_file
 from kit.transactions import SMALL, values
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -27,42 +27,42 @@ STEPS = 16
 
 @dataclass
 class Writer:
-    """A client of the newest protocol, request by request."""
+    """A transactional producer that sends raw requests in the newest protocol version."""
 
     client: Client
     producer_id: int = -1
     epoch: int = -1
 
     def init(self) -> None:
-        """Ends whatever transaction is open, as every client does when it begins."""
+        """Initialize the producer, which ends any open transaction."""
         while True:
-            told = self.client.call(
+            response = self.client.call(
                 ApiKey.INIT_PRODUCER_ID, 5, transactional_id="x", transaction_timeout=60_000, producer_id=-1,
                 producer_epoch=-1,
             )  # fmt: skip
-            if told.error_code != ErrorCode.CONCURRENT_TRANSACTIONS:
-                assert told.error_code == ErrorCode.NONE
-                self.producer_id, self.epoch = told.producer_id, told.producer_epoch
+            if response.error_code != ErrorCode.CONCURRENT_TRANSACTIONS:
+                assert response.error_code == ErrorCode.NONE
+                self.producer_id, self.epoch = response.producer_id, response.producer_epoch
                 return
 
     def transaction(self, number: int, *, commit: bool) -> None:
-        """Returns once its end is acknowledged. Raises ConnectionError when the broker dies first."""
+        """Run a transaction until its end is acknowledged. Raises ConnectionError if the broker dies."""
         for partition in range(PARTITIONS):
             self._produce(number, partition)
         self._offsets(number)
-        told = self.client.call(
+        response = self.client.call(
             ApiKey.END_TXN, 5, transactional_id="x", producer_id=self.producer_id, producer_epoch=self.epoch,
             committed=commit,
         )  # fmt: skip
-        assert told.error_code == ErrorCode.NONE
-        self.producer_id, self.epoch = told.producer_id, told.producer_epoch
+        assert response.error_code == ErrorCode.NONE
+        self.producer_id, self.epoch = response.producer_id, response.producer_epoch
 
     def _produce(self, number: int, partition: int) -> None:
         records = batch(
             RECORDS, size=number, producer_id=self.producer_id, producer_epoch=self.epoch, base_sequence=0,
             attributes=0x10,
         )  # fmt: skip
-        while True:  # the end of the last transaction may still be on its way
+        while True:  # the previous transaction may still be completing
             error = self.client.produce("t", records, partition, version=12, transactional_id="x").error_code
             if error != ErrorCode.CONCURRENT_TRANSACTIONS:
                 assert error == ErrorCode.NONE
@@ -72,16 +72,16 @@ class Writer:
         part = {
             "partition_index": 0, "committed_offset": number, "committed_leader_epoch": -1, "committed_metadata": "",
         }  # fmt: skip
-        told = self.client.call(
+        response = self.client.call(
             ApiKey.TXN_OFFSET_COMMIT, 5, transactional_id="x", group_id=GROUP, producer_id=self.producer_id,
             producer_epoch=self.epoch, topics=[{"name": "t", "partitions": [part]}],
         )  # fmt: skip
-        assert told.topics[0].partitions[0].error_code == ErrorCode.NONE
+        assert response.topics[0].partitions[0].error_code == ErrorCode.NONE
 
 
 @dataclass
 class World:
-    """A mined tierd and what its transactions promised: the number of one is the length of its records."""
+    """A daemon with a kill point, and the expected outcomes. A transaction's number is its record size."""
 
     tierd: Daemon
     mine: Path
@@ -93,7 +93,7 @@ class World:
         return Client((host, int(port)))
 
     def die_at(self, number: int, step: Mine, *, commit: bool) -> bool:
-        """Run transaction *number* until the mine goes off; False when it never did."""
+        """Run transaction *number* and return whether the kill point was hit."""
         with self.connect() as client:
             writer = Writer(client)
             writer.init()
@@ -110,7 +110,7 @@ class World:
         return hit_file(self.mine).exists()
 
     def _after(self, client: Client) -> None:
-        """The markers may follow the answer: let the mine have its chance until they are there."""
+        """Markers can be written after the response, so wait for them or for the kill."""
         while self._open(client):
             pass
 
@@ -119,36 +119,36 @@ class World:
         return any(stable != end for stable, end in ends)
 
     def _ends(self, client: Client, partition: int) -> tuple[int, int]:
-        asked = [{"partition_index": partition, "timestamp": -1, "current_leader_epoch": -1}]
+        queries = [{"partition_index": partition, "timestamp": -1, "current_leader_epoch": -1}]
         both = [
-            client.call(2, 8, replica_id=-1, isolation_level=level, topics=[{"name": "t", "partitions": asked}])
+            client.call(2, 8, replica_id=-1, isolation_level=level, topics=[{"name": "t", "partitions": queries}])
             for level in (1, 0)
         ]
-        stable, end = (told.topics[0].partitions[0].offset for told in both)
+        stable, end = (response.topics[0].partitions[0].offset for response in both)
         return stable, end
 
     def check(self, number: int, *, commit: bool) -> None:
-        """Transaction *number* is whole or unseen, the ones before it are what they were, nothing hangs."""
+        """Check that transaction *number* is atomic, earlier ones are unchanged and none is open."""
         with self.connect() as client:
             Writer(client).init()
             assert not self._open(client)
             offset = self._offset(client)
         seen = [len(value) for value in values(self.tierd.address, "t", partitions=PARTITIONS)]
-        whole = seen.count(number) == RECORDS * PARTITIONS
-        assert whole or number not in seen
-        assert not whole or commit
-        assert whole or self.promised != number
-        assert offset == (number if whole else self.last)
+        complete = seen.count(number) == RECORDS * PARTITIONS
+        assert complete or number not in seen
+        assert not complete or commit
+        assert complete or self.promised != number
+        assert offset == (number if complete else self.last)
         self.last = offset
         before = [size for size in seen if size != number]
         assert all(before.count(size) == RECORDS * PARTITIONS for size in set(before))
         assert {size for size in before} == self.whole
-        self.whole |= {number} if whole else set()
+        self.whole |= {number} if complete else set()
 
     def _offset(self, client: Client) -> int:
         group = {"group_id": GROUP, "topics": [{"name": "t", "partition_indexes": [0]}]}
-        told: Any = client.call(ApiKey.OFFSET_FETCH, 9, groups=[group], require_stable=True)
-        row = told.groups[0].topics[0].partitions[0]
+        response: Any = client.call(ApiKey.OFFSET_FETCH, 9, groups=[group], require_stable=True)
+        row = response.groups[0].topics[0].partitions[0]
         assert row.error_code == ErrorCode.NONE
         offset: int = row.committed_offset
         return offset
@@ -163,7 +163,7 @@ def world(tmp_path: Path) -> Iterator[World]:
     mine = tmp_path / "mine"
     tierd = Daemon(
         tmp_path / "data", None, None, SMALL, {MINE: str(mine), "PYTHONPATH": os.pathsep.join(_paths())},
-        program=("-m", "kit.mined"), warm=True,
+        program=("-m", MODULE), warm=True,
     )  # fmt: skip
     try:
         tierd.start()
@@ -181,7 +181,7 @@ def _paths() -> list[str]:
 
 
 def rounds(world: World, steps: list[tuple[int, bool, bool]]) -> int:
-    """How many of *steps* (nth write, whether after it, whether to commit) have killed the broker."""
+    """Run *steps* (nth write, kill after it, commit) and count those that killed the broker."""
     hits = 0
     for number, (nth, after, commit) in enumerate(steps, 1):
         mine = Mine(role=BROKER, step=WRITES, nth=nth, after=after, victims=(BROKER,))
@@ -190,7 +190,7 @@ def rounds(world: World, steps: list[tuple[int, bool, bool]]) -> int:
     return hits
 
 
-def test_some_kills_leave_transactions_whole_or_unseen(world: World) -> None:
+def test_transactions_are_atomic_under_selected_kills(world: World) -> None:
     steps = [(3, True, True), (9, True, True), (10, True, True), (11, True, False), (12, False, True)]
     assert rounds(world, steps) == len(steps)
 
@@ -199,6 +199,6 @@ def test_some_kills_leave_transactions_whole_or_unseen(world: World) -> None:
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("after", [True, False])
-def test_a_kill_at_every_write_leaves_transactions_whole_or_unseen(world: World, after: bool, commit: bool) -> None:
+def test_transactions_are_atomic_under_a_kill_at_every_write(world: World, after: bool, commit: bool) -> None:
     hits = rounds(world, [(nth, after, commit) for nth in range(1, STEPS + 1)])
     assert 12 <= hits < STEPS

@@ -1,4 +1,4 @@
-"""Transactional writers, a reader, copies, evictions and kills at once: exactly what was committed is seen, once."""
+"""Consumers see exactly the committed records despite concurrent writers, uploads, evictions and kills."""
 
 import random
 import threading
@@ -37,21 +37,21 @@ class Writer:
             self.failed.append(error)
 
     def _run(self) -> None:
-        dice, made = random.Random(self.number), producer(self.address, f"writer-{self.number}")
+        rng, client = random.Random(self.number), producer(self.address, f"writer-{self.number}")
         numbers = iter(range(10**9))
         while not self.stop.is_set():
-            made.begin_transaction()
-            values = [b"%d %d" % (self.number, next(numbers)) for _ in range(dice.randrange(1, 20))]
+            client.begin_transaction()
+            values = [b"%d %d" % (self.number, next(numbers)) for _ in range(rng.randrange(1, 20))]
             for value in values:
-                made.produce("t", value.ljust(dice.randrange(16, 2000)), partition=dice.randrange(PARTITIONS))
-            if self._end(made, commit=dice.random() < 0.6):
+                client.produce("t", value.ljust(rng.randrange(16, 2000)), partition=rng.randrange(PARTITIONS))
+            if self._end(client, commit=rng.random() < 0.6):
                 self.committed += values
 
-    def _end(self, made: confluent_kafka.Producer, *, commit: bool) -> bool:
-        """Whether it is committed: a broker that is away is asked again, and may ask for an abort."""
+    def _end(self, client: confluent_kafka.Producer, *, commit: bool) -> bool:
+        """End the transaction, retrying while the broker is down, and return whether it committed."""
         while True:
             try:
-                (made.commit_transaction if commit else made.abort_transaction)(WAIT_S)
+                (client.commit_transaction if commit else client.abort_transaction)(WAIT_S)
             except confluent_kafka.KafkaException as error:
                 why = error.args[0]
                 commit = commit and not why.txn_requires_abort()
@@ -70,7 +70,7 @@ def tierd(tmp_path: Path) -> Iterator[Daemon]:
 
 
 def seen(address: str) -> list[bytes]:
-    """In the order of each partition; checks that each writer's records are in theirs."""
+    """Return the values in partition order, checking that each writer's records are in sequence."""
     last: dict[tuple[int, int], int] = defaultdict(lambda: -1)
     values = []
     for partition, _, value in read(address, "t", partitions=PARTITIONS):
@@ -82,17 +82,17 @@ def seen(address: str) -> list[bytes]:
 
 
 @pytest.mark.parametrize("kills", [False, True])
-def test_exactly_what_was_committed_is_seen(tierd: Daemon, kills: bool) -> None:
+def test_consumers_see_exactly_the_committed_records(tierd: Daemon, kills: bool) -> None:
     stop = threading.Event()
     writers = [Writer(tierd.address, number, stop) for number in range(WRITERS)]
     threads = [threading.Thread(target=writer.run) for writer in writers]
     for thread in threads:
         thread.start()
-    dice, ends = random.Random(1), time.monotonic() + LASTS_S
+    rng, ends = random.Random(1), time.monotonic() + LASTS_S
     while time.monotonic() < ends:
         tierd.verb("copy", "--wait", "--roll", expect=None)
         tierd.verb("evict", expect=None)
-        if kills and dice.random() < 0.5:
+        if kills and rng.random() < 0.5:
             tierd.kill()
             tierd.start()
     stop.set()

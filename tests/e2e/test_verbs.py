@@ -1,4 +1,4 @@
-"""The verbs that scripts depend on, asked of a real daemon: the document of `status`, and every exit code."""
+"""The `status` document and the exit codes that scripts depend on, tested against a real daemon."""
 
 import json
 import shutil
@@ -20,35 +20,35 @@ TOP = {"version": str, "running": bool, "epoch": int, "claim": str, "partitions"
 NUMBERS = ("partition", "log_start", "local_start", "copied_to", "log_end", "local_bytes", "remote_bytes")
 
 
-Verb = Callable[..., cli.Ended]
+RunCommand = Callable[..., cli.Ended]
 
 
 @pytest.fixture
-def verb(capsys: pytest.CaptureFixture[str]) -> Verb:
-    """A verb asked of a daemon, in this process: a new one would take longer than what it does."""
+def verb(capsys: pytest.CaptureFixture[str]) -> RunCommand:
+    """Run commands in this process, since starting a new one takes longer than the command."""
 
-    def ask(daemon: Daemon, *words: str, code: int = 0) -> cli.Ended:
-        ended = cli.tierd(capsys, *words, "--data", daemon.data)
+    def ask(daemon: Daemon, *args: str, code: int = 0) -> cli.Ended:
+        ended = cli.tierd(capsys, *args, "--data", daemon.data)
         assert ended.code == code, ended
         return ended
 
     return ask
 
 
-def printed(verb: Verb, daemon: Daemon) -> dict[str, Any]:
+def printed(verb: RunCommand, daemon: Daemon) -> dict[str, Any]:
     document: dict[str, Any] = json.loads(verb(daemon, "status", "--json").out)
     return document
 
 
-def the_row(document: dict[str, Any], topic: str) -> dict[str, Any]:
-    (row,) = [one for one in document["partitions"] if one["topic"] == topic]
+def partition_row(document: dict[str, Any], topic: str) -> dict[str, Any]:
+    (row,) = [item for item in document["partitions"] if item["topic"] == topic]
     assert Uuid.parse(row["topic_id"]) != Uuid(bytes(16))
     assert all(row[name] is None or type(row[name]) is int for name in (*NUMBERS, "oldest_uncopied_ms")), row
     assert row["waiting"] is None or row["waiting"].keys() == {"reason", "detail"}
     return {name: row[name] for name in NUMBERS} | {"waiting": row["waiting"]}
 
 
-def test_status_is_one_document_whether_tierd_runs_or_not(tmp_path: Path, verb: Verb) -> None:
+def test_status_has_the_same_schema_online_and_offline(tmp_path: Path, verb: RunCommand) -> None:
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         tiers.create(tierd, "here", remote_storage_enable="false")
         tiers.fill(tierd, "here", 2)
@@ -58,7 +58,7 @@ def test_status_is_one_document_whether_tierd_runs_or_not(tmp_path: Path, verb: 
         document = printed(verb, tierd)
         assert {name: type(document[name]) for name in TOP} == TOP
         assert (document["running"], document["claim"]) == (True, "held")
-        row, end = the_row(document, "t"), 3 * tiers.PER_MIB
+        row, end = partition_row(document, "t"), 3 * tiers.PER_MIB
         assert (row["partition"], row["log_start"], row["log_end"]) == (0, 0, end)
         assert 0 < row["local_start"] == row["copied_to"] < end
         assert row["waiting"]["reason"] == "active"
@@ -67,12 +67,14 @@ def test_status_is_one_document_whether_tierd_runs_or_not(tmp_path: Path, verb: 
         assert row["remote_bytes"] == sum(path.stat().st_size for path in (tmp_path / "bucket").glob("t-*/0/*.log"))
         verb(tierd, "copy", "--wait", "--roll")
         verb(tierd, "evict")
-        row = the_row(printed(verb, tierd), "t")
+        row = partition_row(printed(verb, tierd), "t")
         assert row == row | {"local_start": end, "copied_to": end, "local_bytes": 0, "waiting": None}
-        whole = json.loads(verb(tierd, "verify", "--deep", "--json").out)
-        assert (whole["verdict"], whole["complete"]) == ("OK", True), "beside the daemon, out of its own place"
-        assert [one["copied_to"] for one in whole["partitions"]] == [end]
-        here = the_row(printed(verb, tierd), "here")
+        report = json.loads(verb(tierd, "verify", "--deep", "--json").out)
+        assert (report["verdict"], report["complete"]) == ("OK", True), (
+            "verify finds the bucket through the daemon's state"
+        )
+        assert [item["copied_to"] for item in report["partitions"]] == [end]
+        here = partition_row(printed(verb, tierd), "here")
         assert here == here | {"local_start": 0, "copied_to": None, "remote_bytes": 0}
         assert here["waiting"]["reason"] == "untiered"
         assert tierd.stop() == 0
@@ -80,30 +82,30 @@ def test_status_is_one_document_whether_tierd_runs_or_not(tmp_path: Path, verb: 
         assert offline.keys() >= TOP.keys()
         assert offline["running"] is False
         alone = json.loads(tierd.verb("status", "--json").stdout)
-        assert alone["partitions"] == offline["partitions"], "a process of its own says the same"
-        assert the_row(offline, "t") == row
-        assert the_row(offline, "here") == here
+        assert alone["partitions"] == offline["partitions"], "a separate process gives the same result"
+        assert partition_row(offline, "t") == row
+        assert partition_row(offline, "here") == here
 
 
-def test_copy_without_wait_only_queues(tmp_path: Path, verb: Verb) -> None:
-    bucket, away = tmp_path / "bucket", tmp_path / "away"
+def test_copy_without_wait_only_queues(tmp_path: Path, verb: RunCommand) -> None:
+    bucket, unmounted = tmp_path / "bucket", tmp_path / "away"
     with running(tmp_path / "data", f"file:{bucket}", *SMALL) as tierd:
-        bucket.rename(away)
+        bucket.rename(unmounted)
         sent = tiers.fill(tierd, "t", 3)
         assert "queued" in verb(tierd, "copy", "--roll").out
         assert tierd.partition("t")["copied_to"] is None
-        assert "directory is gone" in verb(tierd, "copy", "--wait", "--timeout", "0.1", code=5).err
-        away.rename(bucket)
+        assert "directory has disappeared" in verb(tierd, "copy", "--wait", "--timeout", "0.1", code=5).err
+        unmounted.rename(bucket)
         tiers.until("what was queued is copied", lambda: tierd.partition("t")["copied_to"] == len(sent))
         assert verb(tierd, "evict").out.startswith("evicted: ")
         tiers.read_back(tierd, "t", sent)
 
 
-def test_a_dry_run_with_roll_says_what_the_copy_then_does(tmp_path: Path, verb: Verb) -> None:
+def test_dry_run_with_roll_predicts_the_copy(tmp_path: Path, verb: RunCommand) -> None:
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         sent = tiers.fill(tierd, "t", 1)
         tiers.copy(tierd, roll=True)
-        for _ in range(2):  # the second time the active segment has grown unseen
+        for _ in range(2):  # the second time, the active segment has grown without the tierer knowing
             before = tierd.partition("t")
             sent += traffic.stream("t", len(sent), len(sent) + 5, 100)
             traffic.produce_confluent(tierd.address, "t", sent[-5:])
@@ -115,8 +117,8 @@ def test_a_dry_run_with_roll_says_what_the_copy_then_does(tmp_path: Path, verb: 
         assert tierd.stop() == 0
 
 
-def test_a_hanging_transaction_is_named_and_gives_3(tmp_path: Path, verb: Verb) -> None:
-    """Of two adopted partitions: one that an open transaction pins, one that nothing does."""
+def test_hanging_transaction_is_reported_with_exit_code_3(tmp_path: Path, verb: RunCommand) -> None:
+    """Of two adopted partitions, only one is pinned by an open transaction."""
     for name in ("hanging-0", "txn-0"):
         shutil.copytree(golden("kafka") / "final" / name, tmp_path / "data" / name)
     shutil.copy(golden("kafka") / "final" / "meta.properties", tmp_path / "data")
@@ -126,20 +128,20 @@ def test_a_hanging_transaction_is_named_and_gives_3(tmp_path: Path, verb: Verb) 
         assert "transaction" in done.stderr
         assert "txn-0" not in done.stderr
         left = json.loads(verb(tierd, "copy", "--wait", "--json", code=3).out)["left"]
-        assert [(one["topic"], one["partition"], one["reason"]) for one in left] == [("hanging", 0, "pinned")]
+        assert [(item["topic"], item["partition"], item["reason"]) for item in left] == [("hanging", 0, "pinned")]
         verb(tierd, "evict")
         rows = {topic: tierd.partition(topic) for topic in ("hanging", "txn")}
         assert rows["txn"]["local_start"] == rows["txn"]["log_end"] == rows["txn"]["copied_to"]
         assert rows["hanging"]["local_start"] == (rows["hanging"]["copied_to"] or 0) < rows["hanging"]["log_end"]
 
 
-def test_what_cannot_be_asked(tmp_path: Path, capsys: pytest.CaptureFixture[str], verb: Verb) -> None:
-    """A place that is none is 2, as a wrong argument is, in one line and wherever tierd would be."""
+def test_usage_errors_exit_with_2(tmp_path: Path, capsys: pytest.CaptureFixture[str], verb: RunCommand) -> None:
+    """A wrong directory is a one-line usage error, like a wrong argument."""
     daemon = Daemon(tmp_path / "data")
-    assert "no tierd runs there" in verb(daemon, "copy", code=2).err
-    for words in (["copy", "--timeout", "1"], ["evict", "--wait"], ["copy", "--wait", "--timeout", "soon"], ["copi"]):
-        said = verb(daemon, *words, code=2)
-        assert said.out == ""
-        assert len(said.err.splitlines()) == 1, said.err
+    assert "no daemon is running" in verb(daemon, "copy", code=2).err
+    for args in (["copy", "--timeout", "1"], ["evict", "--wait"], ["copy", "--wait", "--timeout", "soon"], ["copi"]):
+        result = verb(daemon, *args, code=2)
+        assert result.out == ""
+        assert len(result.err.splitlines()) == 1, result.err
     with running(tmp_path / "data") as tierd:
         assert "--remote" in verb(tierd, "copy", code=2).err

@@ -1,4 +1,4 @@
-"""`tierd import` and `tierd restore` at a real S3 server, from a Kafka's log directory and back to one."""
+"""`tierd import` from a Kafka log directory to a real S3 server, and `tierd restore` back."""
 
 import json
 import shutil
@@ -22,15 +22,15 @@ CLOSED = ["00000000000000000000", "00000000000000000075", "00000000000000000150"
 CLOSED += ["00000000000000000225", "00000000000000000300"]
 
 
-class Place:
-    """What a Kafka has left, an empty bucket, and the state directory of an import between them."""
+class ImportSetup:
+    """A Kafka log directory, an empty bucket and the state directory for an import."""
 
     def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, there: Remotely) -> None:
         self.capsys, self.source, self.state, self.there = capsys, root / "kafka", root / "state", there
         shutil.copytree(golden("kafka") / "clean" / PARTITION, self.source / PARTITION)
 
     def words(self, *words: str | Path) -> list[str]:
-        """With the bucket, and how it is reached."""
+        """Return the command line with the bucket's URL and settings added."""
         sets = [word for key, value in self.there.settings.items() for word in ("--set", f"{key}={value}")]
         return [*map(str, words), "--remote", self.there.url, *sets]
 
@@ -44,7 +44,7 @@ class Place:
         return sorted(key for key in self.there.objects() if key.endswith(suffix))
 
     def bases(self) -> list[str]:
-        """Of committed segments."""
+        """Return the base offsets of the committed segments."""
         return [key.rpartition("/")[2][:20] for key in self.kept(".rsm-manifest")]
 
 
@@ -55,26 +55,28 @@ def place(
     weed_server: Weed,
     monkeypatch: pytest.MonkeyPatch,
     request: pytest.FixtureRequest,
-) -> Place:
+) -> ImportSetup:
     for name, value in weed_server.env.items():
         monkeypatch.setenv(name, value)
-    return Place(capsys, tmp_path, in_weed(weed_server, request.node.name[5:40].replace("_", "-").strip("-")))
+    return ImportSetup(capsys, tmp_path, in_weed(weed_server, request.node.name[5:40].replace("_", "-").strip("-")))
 
 
-def test_an_import_that_was_killed_goes_on_and_all_of_it_comes_back(place: Place, tmp_path: Path) -> None:
+def test_killed_import_resumes_and_restores_completely(place: ImportSetup, tmp_path: Path) -> None:
     slow = ["--set", "remote.upload.bytes.per.second=8KiB", "--set", "remote.copy.threads=1"]
     command = [sys.executable, "-m", "tierd", *place.importing(*slow)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
-        until("a segment is there", lambda: bool(place.bases()))
+        until("a segment is committed", lambda: bool(place.bases()))
         process.send_signal(signal.SIGKILL)
         process.communicate()
     before = len(place.bases())
     assert 0 < before < len(CLOSED)
     ended = tierd(place.capsys, *place.importing("--json"))
-    told = json.loads(ended.out)
-    assert (ended.code, told["left"], place.bases()) == (0, [], CLOSED)
-    assert len(CLOSED) - before - 1 <= told["segments"] <= len(CLOSED) - before
-    assert json.loads(tierd(place.capsys, *place.importing("--json")).out)["segments"] == 0, "it has all"
+    report = json.loads(ended.out)
+    assert (ended.code, report["left"], place.bases()) == (0, [], CLOSED)
+    assert len(CLOSED) - before - 1 <= report["segments"] <= len(CLOSED) - before
+    assert json.loads(tierd(place.capsys, *place.importing("--json")).out)["segments"] == 0, (
+        "everything is already imported"
+    )
     verified = place.ask("verify", "--deep")
     assert (verified.code, verified.out.splitlines()[0]) == (0, f"{PARTITION}: OK: offsets 0 to 349")
 
@@ -84,8 +86,8 @@ def test_an_import_that_was_killed_goes_on_and_all_of_it_comes_back(place: Place
         assert (tmp_path / "to" / log).read_bytes() == (place.source / log).read_bytes()
 
 
-def test_a_server_that_knows_glacier_by_name_only_thaws_nothing_and_says_so(place: Place, tmp_path: Path) -> None:
-    """SeaweedFS keeps the class, gives the object out at once and refuses RestoreObject."""
+def test_thaw_reports_a_server_without_restore_support(place: ImportSetup, tmp_path: Path) -> None:
+    """SeaweedFS stores the storage class but serves the object at once and rejects RestoreObject."""
     assert tierd(place.capsys, *place.importing("--set", "remote.s3.storage.class.log=GLACIER")).code == 0
     size_bytes = sum((place.source / PARTITION / f"{base}.log").stat().st_size for base in CLOSED)
     thaw = ["restore", "--thaw", "--to", tmp_path / "to"]

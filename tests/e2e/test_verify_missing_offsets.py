@@ -15,7 +15,7 @@ pytestmark = pytest.mark.e2e
 def verdicts(daemon, *options):
     report = json.loads(daemon.verb("verify", "--json", *options, expect=None).stdout)
     return {
-        partition["topic"]: [(one["verdict"], one["start"], one["stop"]) for one in partition["ranges"]]
+        partition["topic"]: [(item["verdict"], item["start"], item["stop"]) for item in partition["ranges"]]
         for partition in report["partitions"]
     }
 
@@ -29,7 +29,7 @@ def test_deleted_segment_fails_and_formerly_compacted_topic_does_not(tmp_path):
             assert client.create("compacted", cleanup_policy="compact", **size).error_code == 0
             for topic in ("plain", "compacted") * 4:  # one segment for each batch of two records with the same key
                 assert client.produce(topic, bytes(batch(2, size=300_000))).error_code == 0
-        tiers.until("the topic is compacted", lambda: ": cleaned " in daemon.log.read_text())
+        tiers.until("the topic is compacted", lambda: "partition compacted" in daemon.log.read_text())
         tiers.alter(daemon, "compacted", cleanup_policy="delete")
         assert daemon.stop() == 0
         for path in (daemon.data / "plain-0").glob(f"{2:020}.*"):

@@ -1,4 +1,4 @@
-"""What an operator may choose beside a real Kafka with two log directories, and what may happen to its disks."""
+"""Watch mode options and disk failures, against a real Kafka with two log directories."""
 
 import json
 import os
@@ -60,7 +60,7 @@ def _without_earlier_pins(kafka: Kafka) -> None:
 
 
 class Topic:
-    """Of one partition with small segments."""
+    """A topic with one partition and small segments."""
 
     def __init__(self, kafka: Kafka, name: str, **config: str) -> None:
         self.kafka, self.name, self.sent = kafka, name, list[traffic.Message]()
@@ -68,26 +68,26 @@ class Topic:
 
     def fill(self, count: int = COUNT, key: bytes | None = None) -> "Topic":
         more = traffic.stream(self.name, len(self.sent), len(self.sent) + count, 1000)
-        self.sent += [replace(one, key=key or one.key) for one in more]
+        self.sent += [replace(item, key=key or item.key) for item in more]
         traffic.produce_confluent(self.kafka.address, self.name, self.sent[-count:], **{"batch.size": 8000})
         return self
 
     def move(self, log_dir: Path) -> None:
         topics = (moving.AlterReplicaLogDirTopic(name=TopicName(self.name), partitions=(i32(0),)),)
-        with Asker(self.kafka.address) as asker:
-            asker.call(
+        with Asker(self.kafka.address) as client:
+            client.call(
                 moving.AlterReplicaLogDirsRequest(dirs=(moving.AlterReplicaLogDir(path=str(log_dir), topics=topics),))
             )
         until("it has moved", (log_dir / f"{self.name}-0").exists)
 
     @property
     def logs(self) -> list[Path]:
-        """Kafka's, with those that it is deleting."""
+        """Return Kafka's segment files, including those being deleted."""
         log_dirs = map(Path, self.kafka.settings["log.dirs"].split(","))
         return sorted(path for log_dir in log_dirs for path in log_dir.glob(f"{self.name}-0/*.log*"))
 
     def must_be_archived(self, watcher: Watcher) -> None:
-        """All closed segments, and every record is served."""
+        """Check that all closed segments are archived and every record is served."""
         end = int(self.logs[-1].stem)
         until(f"{self.name} is copied", lambda: (copied(watcher).get(self.name) or 0) >= end)
         read = traffic.consume_confluent(watcher.address, self.name, 0, len(self.sent))
@@ -98,11 +98,11 @@ def copied(watcher: Watcher) -> dict[str, int | None]:
     return {row["topic"]: row["copied_to"] for row in watcher.status()["partitions"]}
 
 
-def says(watcher: Watcher, pattern: str) -> re.Match[str]:
+def wait_for_status(watcher: Watcher, pattern: str) -> re.Match[str]:
     return until(f"status says {pattern}", lambda: re.search(pattern, json.dumps(watcher.status())))
 
 
-def test_topics_are_chosen_by_name_policy_and_rights(kafka: Kafka, tmp_path: Path) -> None:
+def test_topics_are_selected_by_name_policy_and_permissions(kafka: Kafka, tmp_path: Path) -> None:
     wanted, *_ = (Topic(kafka, name).fill() for name in ("shop-orders", "shop-tmp", "shop-secret", "other"))
     Topic(kafka, "shop-state", cleanup_policy="compact").fill()
     admin, secret = AdminClient({"bootstrap.servers": kafka.address}), (ResourceType.TOPIC, "shop-secret")
@@ -112,31 +112,35 @@ def test_topics_are_chosen_by_name_policy_and_rights(kafka: Kafka, tmp_path: Pat
     admin.create_acls([rule])[rule].result(START_S)
     with watching(kafka, tmp_path, "watch.topics.include=shop-*", "watch.topics.exclude=*-tmp", WEB) as watcher:
         wanted.must_be_archived(watcher)
-        says(watcher, "not archived: the Kafka user in watch.client lacks the DescribeConfigs permission")
-        until("health says so", lambda: "DescribeConfigs" in http(watcher, "/health"))
+        wait_for_status(watcher, "not archived: the Kafka user in watch.client lacks the DescribeConfigs permission")
+        until("health reports it", lambda: "DescribeConfigs" in http(watcher, "/health"))
         failures = json.loads(watcher.verb("copy", "--wait", "--json", expect=3).stdout)["failures"]
         assert [failure["topic"] for failure in failures] == ["shop-secret"]
     assert {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")} == {"shop-orders"}
 
 
-def test_a_compacted_topic_is_archived_as_it_was_before_the_cleaner_came(kafka: Kafka, tmp_path: Path) -> None:
+def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "state", cleanup_policy="compact", min_compaction_lag_ms=str(2**40))
     with watching(kafka, tmp_path, "watch.topics.include=state", "watch.compacted=true") as watcher:
         watcher.verb("pause")
         topic.fill(key=b"one")
         end = int(topic.logs[-1].stem)
-        until("all is pinned", lambda: any(f" {end} " in one.read_text() for one in kafka.home.rglob("state/*/stable")))
+        until(
+            "all is pinned", lambda: any(f" {end} " in item.read_text() for item in kafka.home.rglob("state/*/stable"))
+        )
         alter(kafka, "state", min_compaction_lag_ms="0")
         until("Kafka has cleaned it", lambda: traffic.consume_confluent(kafka.address, "state", 0, 1)[0].offset > 0)
         watcher.verb("resume")
         watcher.verb("copy", "--wait")
         watcher.verb("verify", "--deep")
-    with watching(kafka, tmp_path, "watch.topics.include=nothing") as watcher:  # which has only the bucket to go by
+    with watching(
+        kafka, tmp_path, "watch.topics.include=nothing"
+    ) as watcher:  # the restarted watcher has only the bucket to go by
         read = traffic.consume_confluent(watcher.address, "state", 0, end)
         assert traffic.digest(read) == traffic.digest(topic.sent[:end])
 
 
-def test_a_topic_that_is_compacted_no_more_is_archived_before_retention_takes_it(kafka: Kafka, tmp_path: Path) -> None:
+def test_formerly_compacted_topic_is_archived_before_retention(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "turned", cleanup_policy="compact", min_compaction_lag_ms=str(2**40)).fill()
     with watching(kafka, tmp_path, "watch.topics.include=turned", "watch.rescan.interval.ms=1s") as watcher:
         watcher.verb("copy", "--wait")
@@ -146,7 +150,7 @@ def test_a_topic_that_is_compacted_no_more_is_archived_before_retention_takes_it
         topic.must_be_archived(watcher)
 
 
-def test_what_closed_before_a_deletion_that_no_tierd_saw_waits_for_somebodys_word(kafka: Kafka, tmp_path: Path) -> None:
+def test_segments_closed_before_an_unobserved_deletion_need_confirmation(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "deleted").fill()
     with watching(kafka, tmp_path, "watch.topics.include=deleted") as watcher:
         topic.must_be_archived(watcher)
@@ -159,7 +163,7 @@ def test_what_closed_before_a_deletion_that_no_tierd_saw_waits_for_somebodys_wor
         with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.rescan.interval.ms=1s") as watcher:
             until("it is pinned", lambda: any(kafka.home.rglob(f"*.tierd-pins/deleted/*/{end:020}.snapshot")))
             os.kill(kafka.pid, signal.SIGCONT)
-            says(watcher, "see watch.pin.vouched")
+            wait_for_status(watcher, "see watch.pin.vouched")
     finally:
         os.kill(kafka.pid, signal.SIGCONT)
     with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.pin.vouched=deleted") as watcher:
@@ -170,7 +174,7 @@ def test_what_closed_before_a_deletion_that_no_tierd_saw_waits_for_somebodys_wor
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 @pytest.mark.parametrize(("pin", "capabilities"), [("descriptors", []), ("links", ["fowner"])])
-def test_a_user_of_its_own_outlasts_kafkas_retention(
+def test_separate_user_keeps_segments_past_kafka_retention(
     kafka: Kafka, tmp_path: Path, pin: str, capabilities: list[str]
 ) -> None:
     topic = Topic(kafka, pin, retention_bytes="50000")
@@ -185,24 +189,26 @@ def test_a_user_of_its_own_outlasts_kafkas_retention(
         watcher.verb("pause")
         topic.fill()
         until("Kafka has deleted most", lambda: len(topic.logs) <= 3)
-        says(watcher, "segments that Kafka has deleted are kept")
+        wait_for_status(watcher, "segments that Kafka has deleted are pinned")
         until("it is measured", lambda: re.search(r"(?m)^tierd_pinned_bytes [1-9]", http(watcher, "/metrics")))
         watcher.verb("resume")
         topic.must_be_archived(watcher)
 
 
-def test_a_backfill_keeps_its_limits_and_says_when_it_ends(kafka: Kafka, tmp_path: Path) -> None:
+def test_backfill_respects_rate_limits_and_estimates_completion(kafka: Kafka, tmp_path: Path) -> None:
     topics = [Topic(kafka, "old-small").fill(2_000), Topic(kafka, "old-large").fill(8_000)]
-    bytes_s, requests_s, begun_s = 40_000, 20, time.monotonic()
+    bytes_s, requests_s, started_s = 40_000, 20, time.monotonic()
     limits = [f"remote.upload.bytes.per.second={bytes_s}", f"remote.requests.per.second={requests_s}"]
     with watching(kafka, tmp_path, "watch.topics.include=old-*", *limits) as watcher:
-        says(watcher, r"old-large: [4-9] % archived")
-        says(watcher, "as fast as remote.upload.bytes.per.second lets it")
-        small, large = (int(says(watcher, rf'{one.name}: [^"]* about (\d+) min to go')[1]) for one in topics)
+        wait_for_status(watcher, r"old-large: [4-9] % archived")
+        wait_for_status(watcher, "throttled by remote.upload.bytes.per.second")
+        small, large = (
+            int(wait_for_status(watcher, rf'{topic.name}: [^"]* about (\d+) min remaining')[1]) for topic in topics
+        )
         assert small < large
         assert 4 <= large <= 8  # 10 MB at that pace, and their indexes
-        there = list((tmp_path / "bucket").rglob("*.log"))
-        assert sum(path.stat().st_size for path in there) <= bytes_s * (time.monotonic() - begun_s)
+        uploaded = list((tmp_path / "bucket").rglob("*.log"))
+        assert sum(path.stat().st_size for path in uploaded) <= bytes_s * (time.monotonic() - started_s)
         first = bases(tmp_path / "bucket", "old-large")
         assert first == [int(path.stem) for path in topics[1].logs[: len(first)]]
     with watching(kafka, tmp_path, "watch.topics.include=old-*") as watcher:
@@ -210,8 +216,8 @@ def test_a_backfill_keeps_its_limits_and_says_when_it_ends(kafka: Kafka, tmp_pat
             topic.must_be_archived(watcher)
 
 
-def test_a_disk_that_goes_offline_and_comes_back(kafka: Kafka, tmp_path: Path) -> None:
-    disk, away = kafka.home / "disk", kafka.home / "away"
+def test_log_directory_goes_offline_and_returns(kafka: Kafka, tmp_path: Path) -> None:
+    disk, unmounted = kafka.home / "disk", kafka.home / "away"
     stays, goes = Topic(kafka, "disk-stays").fill(), Topic(kafka, "disk-goes").fill()
     stays.move(kafka.data)
     goes.move(kafka.data)
@@ -220,16 +226,16 @@ def test_a_disk_that_goes_offline_and_comes_back(kafka: Kafka, tmp_path: Path) -
         goes.fill().move(disk / "data")
         goes.fill()
         until("it is pinned there", lambda: any(disk.glob("data.tierd-pins/disk-goes/*/stable")))
-        disk.rename(away)
+        disk.rename(unmounted)
         until("Kafka has noticed", lambda: f"Stopping serving logs in dir {disk}" in kafka.log.read_text())
-        says(watcher, f"{disk}/data is left out")
+        wait_for_status(watcher, f"cannot use log directory {disk}/data")
         watcher.verb("resume")
         stays.fill().must_be_archived(watcher)
         assert watcher.stop() == 0
-        says(watcher.start(), f"{disk}/data is left out")
+        wait_for_status(watcher.start(), f"cannot use log directory {disk}/data")
         kafka.stop()
-        away.rename(disk)
+        unmounted.rename(disk)
         kafka.start()
         goes.fill().must_be_archived(watcher)
-        assert "left out" not in json.dumps(watcher.status())
+        assert "cannot use log directory" not in json.dumps(watcher.status())
         watcher.verb("verify", "--deep")

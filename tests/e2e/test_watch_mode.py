@@ -1,4 +1,4 @@
-"""A tierd beside each broker of a real Kafka cluster: together they archive it, whoever leads and whoever dies."""
+"""Watchers on every broker of a real Kafka cluster archive it together, through leader changes and kills."""
 
 import os
 import random
@@ -36,8 +36,8 @@ def storm(tmp_path: Path, weed_server: "Weed") -> Iterator[Storm]:
             yield Storm(running, clients, line, random.Random(SEED))
 
 
-def reckon(storm: Storm, place: Path) -> int:
-    """Every tierd, the bucket alone and a new Kafka give what the cluster gave; how many records."""
+def check_archive(storm: Storm, place: Path) -> int:
+    """Check that every watcher, the bucket alone and a new Kafka match the cluster; return the record count."""
     running, clients = storm.fleet, storm.clients
     clients.finish()
     for tierd in running.tierds.values():
@@ -52,22 +52,22 @@ def reckon(storm: Storm, place: Path) -> int:
     trial.verify(running.remotely)
     with trial.archive(place, running.remotely) as alone:
         clients.compare(alone.address)
-    with trial.restored(place, running.remotely) as anew:
-        return clients.compare(anew.address)
+    with trial.restored(place, running.remotely) as restored:
+        return clients.compare(restored.address)
 
 
 @pytest.mark.timeout(900)
-def test_the_archive_has_every_record_once(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
+def test_archive_has_every_record_exactly_once(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
     storm.both_away()
     storm.reassigned()
     storm.broker_killed()
-    figure(f"watch mode: {reckon(storm, tmp_path)} records of a cluster of three, through kills and an outage")
+    figure(f"watch mode: {check_archive(storm, tmp_path)} records of a cluster of three, through kills and an outage")
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(0)
-def test_an_hour_of_anything(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
+def test_archive_survives_an_hour_of_random_faults(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
     end_s = time.monotonic() + 60 * MINUTES
     while time.monotonic() < end_s:
         storm.anything()
-    figure(f"watch mode: {reckon(storm, tmp_path)} records in {MINUTES:g} min through {dict(storm.done)}")
+    figure(f"watch mode: {check_archive(storm, tmp_path)} records in {MINUTES:g} min through {dict(storm.done)}")

@@ -149,7 +149,9 @@ def test_two_brokers_agree_on_ids(broker, remotely, tmp_path):
     with ExitStack() as stack:
         stack.callback(other.kill)
         other.start()
-        watchers = [stack.enter_context(running_watcher(one, one.home / "watch", remotely)) for one in (broker, other)]
+        watchers = [
+            stack.enter_context(running_watcher(node, node.home / "watch", remotely)) for node in (broker, other)
+        ]
 
         def copy_all(watchers):
             for watcher in watchers:

@@ -1,4 +1,4 @@
-"""One record's whole way with a real client: in, closed, into the bucket, off the local disk, out again."""
+"""The life cycle of records with a real client: produce, roll, upload, evict and consume."""
 
 from pathlib import Path
 
@@ -14,10 +14,10 @@ SIZE_BYTES = 1000
 SMALL = ("--set", "segment.bytes=1MiB")
 
 
-def test_every_offset_comes_back_from_whichever_tier_has_it(tmp_path: Path) -> None:
+def test_every_offset_is_served_from_either_tier(tmp_path: Path) -> None:
     sent = list(traffic.stream("whole", 0, RECORDS, SIZE_BYTES))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--listen", "127.0.0.1:0", *SMALL) as tierd:
-        assert not tierd.address.endswith(":0"), "the ready line tells the real port"
+        assert not tierd.address.endswith(":0"), "the ready line shows the actual port"
         traffic.produce_confluent(tierd.address, "whole", sent)
         before = traffic.consume_confluent(tierd.address, "whole", 0, RECORDS)
         assert traffic.digest(before) == traffic.digest(sent)
@@ -36,7 +36,7 @@ def test_every_offset_comes_back_from_whichever_tier_has_it(tmp_path: Path) -> N
         assert tierd.stop() == 0
 
 
-def test_a_restart_goes_on_where_it_stopped_and_groups_keep_their_offsets(tmp_path: Path) -> None:
+def test_restart_preserves_the_log_and_group_offsets(tmp_path: Path) -> None:
     first, second = (list(traffic.stream("again", a, b, 500)) for a, b in ((0, 3000), (3000, 6000)))
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         traffic.produce_confluent(tierd.address, "again", first)

@@ -1,4 +1,4 @@
-"""The pages say what is: generated ones are current, links lead somewhere, named files exist, the sample is right."""
+"""The manual matches the code: generated pages are current, and links, file names and the sample are valid."""
 
 import importlib.util
 import re
@@ -16,10 +16,15 @@ PAGES = [
     *(ROOT / "storage").glob("*.md"),
     *(ROOT / "remote").glob("*.md"),
 ]
-LINK = re.compile(r"\]\(([^)#:]+)\)")
+LINK = re.compile(r"\]\(([^)#:]*)(?:#([^)]+))?\)")
 SOURCE = re.compile(
     r"(?<![\w/.-])((?:tierd|storage|remote|config|tests|docs|systemd|bench)/[\w/.-]+\.(?:py|md|toml|service))\b"
 )
+
+
+def anchors(page):
+    headings = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 def test_generated_pages_are_current() -> None:
@@ -35,13 +40,17 @@ def test_generated_pages_are_current() -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_links_and_named_files_exist(page: Path) -> None:
     text = page.read_text()
-    missing = [link for link in LINK.findall(text) if not (page.parent / link).exists()]
+    missing = []
+    for link, anchor in LINK.findall(text):
+        target = page.parent / link if link else page
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            missing.append(f"{link}#{anchor}")
     missing += [name for name in SOURCE.findall(text) if not (ROOT / name).exists()]
     assert not missing
 
 
-def test_pages_that_the_code_names_have_that_section() -> None:
-    named = re.compile(r'\b([A-Z]+|[a-z]+/[\w/]+)\.md\b(?:,? \(?"([^"\n]+)")?')
+def test_pages_and_sections_named_in_code_exist() -> None:
+    named = re.compile(r'\b([A-Z]+|[a-z]+/[\w/-]+)\.md\b(?:,? \(?"([^"\n]+)")?')
     wrong = []
     for folder in ("tierd", "storage", "remote", "config", "tests", "bench"):
         for source in (ROOT / folder).rglob("*.py"):
@@ -53,7 +62,7 @@ def test_pages_that_the_code_names_have_that_section() -> None:
     assert not wrong
 
 
-def test_every_metric_of_the_list_is_made_somewhere() -> None:
+def test_every_documented_metric_is_emitted() -> None:
     sources = "\n".join(path.read_text() for path in (ROOT / "tierd").rglob("*.py"))
     missing = [
         rule.name
@@ -63,6 +72,6 @@ def test_every_metric_of_the_list_is_made_somewhere() -> None:
     assert not missing
 
 
-def test_the_sample_file_is_right() -> None:
+def test_sample_configuration_loads() -> None:
     settings = load(CommandLineOptions(config=ROOT / "docs" / "tierd.toml"), need_data=True)
     assert settings.topic_defaults.resolve("clicks").retention_ms == 90 * 86_400_000

@@ -18,8 +18,8 @@ from pathlib import Path
 import click
 
 from bench.measure import MIB
-from kit.folder_tier import FolderTier
-from kit.tierer_bench import KEYS, REMOTE, who
+from kit.folder_tier import FakeLocalTier
+from kit.tierer_bench import KEYS, REMOTE, run_identity
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS, TopicSettings
@@ -142,11 +142,11 @@ class _ScaleBenchmark:
     def _tierer(self) -> OwnTierer:
         options = TiererOptions(remote=REMOTE, state_dir=self._folder, startup_timeout_ms=_BUCKET_TIMEOUT_MS)
         bucket = Bucket(self._store, KEYS, "memory:", NO_KEYS)
-        return OwnTierer(options, SystemClock(), bucket, Catalog.open(self._folder / CATALOG), FolderTier())
+        return OwnTierer(options, SystemClock(), bucket, Catalog.open(self._folder / CATALOG), FakeLocalTier())
 
     def _request(self, views: Mapping[PartitionId, PartitionView]) -> OpenRequest:
         return OpenRequest(
-            views=tuple(views.values()), topics=(), local_epoch=0, identity=who(), recover=False, claimed=None
+            views=tuple(views.values()), topics=(), local_epoch=0, identity=run_identity(), recover=False, claimed=None
         )
 
     def _fill(self) -> None:

@@ -49,7 +49,7 @@ class ColdReadOptions:
     range_bytes: int = ReaderOptions().range_bytes
     cache_bytes: int = ReaderOptions().cache_bytes
 
-    def plan(self, server: weed.Weed, batch: bytes) -> RelayConfig:
+    def plan(self, server: weed.SeaweedServer, batch: bytes) -> RelayConfig:
         """Return the relay configuration for the baseline."""
         return RelayConfig(
             kind="bare",

@@ -19,7 +19,7 @@ from bench.connections_load import LoadResult
 from bench.measure import cpu_seconds
 from bench.produce_fetch import RunOptions, batch_of
 from bench.servers import Server
-from kit.certificates import Authority, Signed
+from kit.certificates import CertificateAuthority, IssuedCertificate
 
 CONNECTIONS: Final = (1, 16, 256, 4_096)
 SECONDS: Final = 2.0
@@ -44,7 +44,7 @@ class TlsFiles:
     """The CA certificate, the server's certificate and key, and a PEM file that combines the latter two."""
 
     ca: str
-    server_cert: Signed
+    server_cert: IssuedCertificate
     joined: str
 
     @property
@@ -80,7 +80,7 @@ def measure_connections(run: RunOptions, kind: str, *, tls: bool = False) -> lis
 
 
 def _certificates(place: Path) -> TlsFiles:
-    authority = Authority(place / "tls")
+    authority = CertificateAuthority(place / "tls")
     server_cert = authority.sign("bench")
     joined = place / "tls" / "joined.pem"
     joined.write_bytes(server_cert.key.read_bytes() + server_cert.certificate.read_bytes())

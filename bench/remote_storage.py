@@ -114,7 +114,7 @@ def cold_sequential(run: RunOptions) -> ThroughputResult:
     return ThroughputResult(name="cold sequential read", bare="bare relay", samples=samples, private_mib=memory)
 
 
-def _relay_plan(server: weed.Weed, run: RunOptions, batch: bytes) -> RelayConfig:
+def _relay_plan(server: weed.SeaweedServer, run: RunOptions, batch: bytes) -> RelayConfig:
     work = ColdReadOptions(
         total_bytes=run.total_bytes, rounds=run.rounds, fetch_bytes=FETCH_BYTES, batch_bytes=len(batch)
     )

@@ -53,7 +53,9 @@ class Server:
 
 
 @contextmanager
-def tierd(place: Path, remote: str | None = None, *sets: str, server: weed.Weed | None = None) -> Iterator[Server]:
+def tierd(
+    place: Path, remote: str | None = None, *sets: str, server: weed.SeaweedServer | None = None
+) -> Iterator[Server]:
     """Run tierd with its data under *place*, and shut it down cleanly. *sets* are `--set` arguments."""
     words = ["segment.bytes=64MiB", "log.level=warning", *sets]
     if server is not None:

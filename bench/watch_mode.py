@@ -23,7 +23,7 @@ from bench.measure import MIB, BackgroundLoad, Sample, interleaved, private_mib,
 from bench.produce_fetch import batch_of
 from kit import kafka as kafka_kit
 from kit.tiers import until
-from kit.watching import Watcher, watching
+from kit.watching import WatchDaemon, watching
 from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
 from tierd.storage.format.file_names import META_PROPERTIES, PARTITION_METADATA, Suffix, segment_file
@@ -88,7 +88,7 @@ def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
 
 
 @contextmanager
-def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[tuple[Watcher, Mapping[str, int]]]:
+def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[tuple[WatchDaemon, Mapping[str, int]]]:
     """Start a watch-mode tierd with a new bucket. Yield it and the pids to measure."""
     with watching(kafka, home) as watcher:
         (tierer,) = watcher.tierer_pids()

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from kit.bucket import Remotely
+    from kit.bucket import BucketFixture
     from kit.minio import S3Server
-    from kit.weed import Weed
+    from kit.weed import SeaweedServer
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # hundreds of children would compile tierd, each for itself
 # A test that forgets its endpoint gets "connection refused" on loopback instead of reaching AWS.
@@ -61,7 +61,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture(scope="module")
-def weed_server() -> Iterator["Weed"]:
+def weed_server() -> Iterator["SeaweedServer"]:
     """One SeaweedFS per test file, because a long-lived one can start to spin. Each test creates its own buckets."""
     from kit import weed  # boto3 is slow to import, and most rooms' tests need none
 
@@ -72,7 +72,7 @@ def weed_server() -> Iterator["Weed"]:
 
 
 @pytest.fixture(scope="module")
-def weed_bucket(weed_server: "Weed") -> "Remotely":
+def weed_bucket(weed_server: "SeaweedServer") -> "BucketFixture":
     """For tests that are content with a prefix `below` it."""
     from kit.bucket import in_weed
 
@@ -101,7 +101,7 @@ def old_minio_server() -> Iterator["S3Server"]:
 
 
 @pytest.fixture(scope="session")
-def minio_bucket(minio_server: "S3Server") -> "Remotely":
+def minio_bucket(minio_server: "S3Server") -> "BucketFixture":
     """A shared bucket, for tests that use a prefix `below` it."""
     from kit.bucket import in_s3
 
@@ -116,13 +116,13 @@ def bucket_kind(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def remotely(
     bucket_kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> "Remotely":
+) -> "BucketFixture":
     """An empty bucket of each kind: the directory `bucket`, and one at S3 whose credentials are in the environment."""
     from kit.bucket import in_folder
 
     if bucket_kind == "file":
         return in_folder(tmp_path / "bucket")
-    there: Remotely = request.getfixturevalue("weed_bucket").below(tmp_path.name)
+    there: BucketFixture = request.getfixturevalue("weed_bucket").below(tmp_path.name)
     for name, value in there.env.items():
         monkeypatch.setenv(name, value)
     return there

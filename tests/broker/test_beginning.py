@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.logs import SMALL, TP, Place, fill
+from kit.logs import SMALL, TP, DataDirectory, fill
 from tierd.base.backoff import Backoff
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.exit_codes import Exit, exit_code_for
@@ -61,7 +61,7 @@ class Tier:
 
 
 def test_partition_behind_the_bucket_begins_only_when_it_is_reachable(tmp_path: Path) -> None:
-    directory = Place(tmp_path).open()
+    directory = DataDirectory(tmp_path).open()
     local_log = directory.create(TopicPartition("t", 0), TOPIC, TopicSettings())
     partition = Partition(local_log, PartitionId(TOPIC, 0), internal=False)
     tier = Tier()
@@ -87,7 +87,7 @@ def test_restored_partition_logs_no_data_loss_warning(
     tmp_path: Path, taken: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Disaster recovery creates partitions empty, so being behind the bucket is expected."""
-    directory = Place(tmp_path).open()
+    directory = DataDirectory(tmp_path).open()
     local_log = directory.create(TopicPartition("t", 0), TOPIC, TopicSettings())
     partition, tier = Partition(local_log, PartitionId(TOPIC, 0), internal=False), Tier()
     tier.unavailable, partition.restored = False, taken
@@ -103,7 +103,7 @@ def test_restored_partition_logs_no_data_loss_warning(
 @pytest.mark.parametrize("copied_to", [100, None])
 def test_offsets_deleted_before_upload_are_not_reused(tmp_path: Path, copied_to: int | None) -> None:
     """Otherwise new records would be below the log start offset after the next startup, and be deleted."""
-    directory = Place(tmp_path).open()
+    directory = DataDirectory(tmp_path).open()
     local_log = directory.create(TopicPartition("t", 0), TOPIC, TopicSettings())
     partition, tier = Partition(local_log, PartitionId(TOPIC, 0), internal=False), Tier()
     tier.unavailable = False
@@ -114,7 +114,7 @@ def test_offsets_deleted_before_upload_are_not_reused(tmp_path: Path, copied_to:
 
 
 def test_unknown_log_start_is_not_checkpointed_before_begin(tmp_path: Path) -> None:
-    place = Place(tmp_path, replace(SMALL, remote_storage_enable=True))
+    place = DataDirectory(tmp_path, replace(SMALL, remote_storage_enable=True))
     listing = place.data / LOG_START_CHECKPOINT
     directory = place.open()
     local_log = place.new_log(directory)
@@ -142,7 +142,7 @@ def test_unknown_log_start_is_not_checkpointed_before_begin(tmp_path: Path) -> N
 @pytest.fixture
 def two_partitions(tmp_path: Path) -> Iterator[PartitionManager]:
     """Two empty partitions, each with 100 records in the bucket."""
-    directory = Place(tmp_path).open()
+    directory = DataDirectory(tmp_path).open()
     for number in range(2):
         directory.create(TopicPartition("t", number), TOPIC, TopicSettings())
     registry = Registry.open(tmp_path / "registry.sqlite")

@@ -9,8 +9,8 @@ from typing import Any
 
 from kit.clock import FakeClock
 from kit.compaction import COMPACTED, flush, records
-from kit.keyed import History
-from kit.logs import Place
+from kit.keyed import KeyedWorkload
+from kit.logs import DataDirectory
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.common.counters import Counters
@@ -73,16 +73,16 @@ class Bench:
     """Partitions filled with random histories, and a LogCleaner for them."""
 
     def __init__(self, root: Path, *settings: TopicSettings, tier: Tier | None = None) -> None:
-        place = Place(root)
+        place = DataDirectory(root)
         self.clock = FakeClock()
         self.directory: LogDirectory = place.open()
         self.partitions: list[Partition] = []
         self.waiting: set[PartitionId] = set()
-        self.histories: list[History] = []
+        self.histories: list[KeyedWorkload] = []
         for number, topic_settings in enumerate(settings):
             log = self.directory.create(TopicPartition("t", number), TOPIC, topic_settings)
             log.begin(0, 0)
-            history = History(Random(number), clock_ms=self.clock.now_ms())
+            history = KeyedWorkload(Random(number), clock_ms=self.clock.now_ms())
             history.write(log, 30 + 10 * number)
             history.settle(log)
             flush(log)

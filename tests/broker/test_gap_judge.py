@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, TP, Place, fill, slice_bytes
+from kit.logs import SMALL, TP, DataDirectory, fill, slice_bytes
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker.monitoring.problems import ProblemKind, gap_problems, permanent_gaps
@@ -49,7 +49,7 @@ Work = Callable[[Partition, Gap], Awaitable[None]]
 
 def _torn(root: Path, tier: Tier, work: Work, *, read_again: bool, lost: tuple[Gap, ...] = ()) -> None:
     """Run *work* on a log whose second segment has lost its last batch. All closed segments were uploaded."""
-    place = Place(root, TIERED)
+    place = DataDirectory(root, TIERED)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 60)
@@ -146,7 +146,7 @@ def test_segment_evicted_during_its_repair_leaves_no_gap(tmp_path: Path) -> None
 
 def _two_torn(root: Path, *, side_by_side: bool = False) -> tuple[Partition, tuple[Gap, Gap]]:
     """Truncate the second and fourth segments; with *side_by_side*, truncate the second and empty the third."""
-    place = Place(root, TIERED)
+    place = DataDirectory(root, TIERED)
     directory = place.open()
     fill(place.new_log(directory), 90)
     closed = directory.logs[TP].closed()

@@ -17,7 +17,7 @@ from kit.clock import FakeClock
 from kit.failing_disk import FailingDisk
 from kit.logs import SMALL, T0, log_bytes
 from kit.logs import batch as log_batch
-from kit.model_disk import ModelDisk, PowerCut
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import TopicPartition, Uuid
@@ -126,7 +126,7 @@ async def crash_at_step(root: Path, at: int, power: Random | str | None) -> bool
     """Crash at step *at* of a move, and check that no data is lost or duplicated and that the move can be redone.
     Return whether the move reached that step."""
     root.mkdir(parents=True)
-    disk = ModelDisk(root)
+    disk = PowerCutDisk(root)
     dirs = TwoDirectories(root, disk)
     await dirs.begin()
     local_log = dirs.partition.log

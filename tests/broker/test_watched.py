@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kit.followed import Beside
-from kit.logs import TOPIC_ID, TP, Opened, Place, fill, slice_bytes
+from kit.followed import FollowedLogPair
+from kit.logs import TOPIC_ID, TP, DataDirectory, OpenLog, fill, slice_bytes
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
@@ -33,13 +33,13 @@ def archived(end: int, *, name: str = "t", topic_id: Uuid = TOPIC_ID, partitions
 class Served:
     """A log that stands in for Kafka's, and the topics as clients see them."""
 
-    def __init__(self, written: Opened, root: Path) -> None:
-        reader = Place(root / "reader")
+    def __init__(self, written: OpenLog, root: Path) -> None:
+        reader = DataDirectory(root / "reader")
         self.directory = reader.open()
         self.registry = Registry.open(root / "registry.sqlite")
         self.partitions = PartitionManager(self.registry, [self.directory], TopicDefaults(tiering=True), reader.clock)
         self.watched = WatchedTopics(self.partitions, self.directory)
-        self.kafka_files = Beside(written.log, self.directory)
+        self.kafka_files = FollowedLogPair(written.log, self.directory)
         self.writer = written.log
 
     def follow(self, **fields: object) -> FollowedPartition:
@@ -55,9 +55,9 @@ class Served:
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[Served]:
-    place = Place(tmp_path / "writer")
+    place = DataDirectory(tmp_path / "writer")
     directory = place.open()
-    served = Served(Opened(place, directory, place.new_log(directory)), tmp_path)
+    served = Served(OpenLog(place, directory, place.new_log(directory)), tmp_path)
     yield served
     served.registry.close()
     served.directory.close(clean=False)

@@ -13,7 +13,7 @@ from kit import daemon
 from kit.archived import tree
 from kit.cli import tierd
 from kit.clock import FakeClock
-from kit.log_dirs import CLUSTER_ID, Importing, expected, v2, write_partition
+from kit.log_dirs import CLUSTER_ID, ImportHarness, expected, v2, write_partition
 from tierd.config.model import RemoteSettings
 from tierd.daemon.offline import assign_ids
 from tierd.daemon.startup.topic_id_lookup import bucket_source, catalog_source
@@ -24,7 +24,7 @@ from tierd.wire.api_versions import ApiKey
 
 @pytest.fixture
 def importing(capsys, tmp_path):
-    importer = Importing(capsys, tmp_path)
+    importer = ImportHarness(capsys, tmp_path)
     for name in ("t-0", "t-1"):
         write_partition(importer.source, name, [0, 10, 20, 30], with_id=False)
     return importer

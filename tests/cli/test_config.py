@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.certificates import Authority
+from kit.certificates import CertificateAuthority
 from kit.cli import tierd
 
 FILE = """
@@ -49,7 +49,7 @@ def test_listeners_are_shown_without_their_secrets(capsys: pytest.CaptureFixture
 
 
 def test_check_validates_the_files_of_listeners(capsys: pytest.CaptureFixture[str], file: Path, tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "tls")
+    authority = CertificateAuthority(tmp_path / "tls")
     signed, other = authority.sign("server"), authority.sign("other")
     tls = [
         "--set",

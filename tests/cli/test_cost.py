@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.cli import answering, tierd
+from kit.cli import fake_daemon, tierd
 from tierd.config.prices import Prices
 from tierd.remote.wrappers.metering import RequestUsage
 from tierd.tiering.admin.cost_report import cost_document
@@ -16,7 +16,7 @@ ROWS = [UsageRow("2026-12", "t", "PutObject", 1234, 1536, 0), UsageRow("2026-12"
 
 def test_cost_requests_the_month_and_prints_a_table(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     document = cost_document(Prices(), ROWS, [StoredRow("t", 3, 2**40)], month="2026-12")
-    with answering(tmp_path / "s", {"result": document, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": document, "exit": 0}) as requests:
         result = tierd(capsys, "cost", "--state", tmp_path / "s", "--month", "2026-12")
     assert requests == [{"do": "cost", "month": "2026-12"}]
     assert result.out.splitlines() == [
@@ -28,7 +28,7 @@ def test_cost_requests_the_month_and_prints_a_table(capsys: pytest.CaptureFixtur
         "  PutObject         1,234  1.5 KiB            0.006170",
         "total               1,235  1.5 KiB   0 B      0.006175         0.00  1.0 TiB          23.55",
     ]
-    with answering(tmp_path / "again", {"result": document, "exit": 0}):
+    with fake_daemon(tmp_path / "again", {"result": document, "exit": 0}):
         result = tierd(capsys, "cost", "--state", tmp_path / "again", "--json")
     assert json.loads(result.out) == document
 

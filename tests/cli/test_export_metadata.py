@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kit.archived import aiven_bucket, tree
-from kit.bucket import Remotely, in_folder
-from kit.cli import Ended, tierd
+from kit.bucket import BucketFixture, in_folder
+from kit.cli import CliResult, tierd
 from kit.golden import golden
 from kit.kafka import java
 from tierd.base.ids import Uuid
@@ -25,11 +25,11 @@ GONE = Uuid(b"\x05" * 16)
 class ExportCommand:
     """Runs the export into three partitions. Each call first mirrors the `bucket` directory to *remote*."""
 
-    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, remote: Remotely) -> None:
+    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, remote: BucketFixture) -> None:
         self.remote = remote
         self.capsys, self.bucket, self.to = capsys, aiven_bucket(root / "bucket", "plain", "txn"), root / "data"
 
-    def __call__(self, *arguments: str | Path) -> Ended:
+    def __call__(self, *arguments: str | Path) -> CliResult:
         target = ("--remote", self.remote.url, *self.remote.sets, "--to", str(self.to), "--partitions", "3")
         self.remote.mirror(self.bucket)
         with self.remote.only_read():
@@ -66,7 +66,7 @@ class ExportCommand:
 
 
 @pytest.fixture
-def export(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: Remotely) -> ExportCommand:
+def export(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: BucketFixture) -> ExportCommand:
     return ExportCommand(capsys, tmp_path, remotely)
 
 

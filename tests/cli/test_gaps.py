@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.cli import answering, tierd
+from kit.cli import fake_daemon, tierd
 
 OPEN = {
     "topic": "my-topic", "partition": 3, "start": 100, "stop": 200, "accepted": False, "why": "x.log is not there",
@@ -16,7 +16,7 @@ ACCEPTED = {**OPEN, "accepted": True, "why": "the disk burnt", "who": "ada@host"
 
 def test_list_prints_open_and_accepted_gaps(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     response = {"result": [OPEN, ACCEPTED], "exit": 0}
-    with answering(tmp_path / "s", response) as requests:
+    with fake_daemon(tmp_path / "s", response) as requests:
         result = tierd(capsys, "gaps", "list", "--state", tmp_path / "s")
     assert requests == [{"do": "gaps"}]
     assert (result.code, result.err) == (0, "")
@@ -24,14 +24,14 @@ def test_list_prints_open_and_accepted_gaps(capsys: pytest.CaptureFixture[str], 
         "my-topic-3: offsets 100 to 199: x.log is not there",
         "my-topic-3: offsets 100 to 199: accepted by ada@host, 2023-11-14 22:13 UTC: the disk burnt",
     ]
-    with answering(tmp_path / "again", response):
+    with fake_daemon(tmp_path / "again", response):
         result = tierd(capsys, "gaps", "list", "--state", tmp_path / "again", "--json")
     assert json.loads(result.out) == response["result"]
 
 
 def test_accept_sends_the_range_reason_and_user(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     words = ["gaps", "accept", "my-topic-3", "--why", "the disk burnt", "--who", "ada@host", "--offsets", "100-199"]
-    with answering(tmp_path / "s", {"result": [ACCEPTED], "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": [ACCEPTED], "exit": 0}) as requests:
         result = tierd(capsys, *words, "--state", tmp_path / "s")
     (request,) = requests
     assert request == {
@@ -39,7 +39,7 @@ def test_accept_sends_the_range_reason_and_user(capsys: pytest.CaptureFixture[st
         "who": "ada@host", "dry_run": False,
     }  # fmt: skip
     assert result.code == 0
-    with answering(tmp_path / "again", {"result": [ACCEPTED], "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "again", {"result": [ACCEPTED], "exit": 0}) as requests:
         tierd(capsys, "gaps", "accept", "t-0", "--why", "w", "--state", tmp_path / "again", "--dry-run")
     (request,) = requests
     assert (request["start"], request["stop"], request["dry_run"]) == (None, None, True)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kit.archived import serving, tree
-from kit.cli import Ended, tierd
+from kit.cli import CliResult, tierd
 from kit.golden import golden
 from kit.tiers import bases, head, until
 from kit.traffic import consume_confluent
@@ -47,7 +47,7 @@ class ImportCommand:
     def arguments(self) -> list[str | Path]:
         return ["import", "--from", self.source, "--remote", f"file:{self.bucket}", "--state", self.state]
 
-    def __call__(self, *arguments: str | Path) -> Ended:
+    def __call__(self, *arguments: str | Path) -> CliResult:
         return tierd(self.capsys, *self.arguments, *arguments)
 
     def run_json(self, *arguments: str | Path) -> tuple[int, dict[str, Any]]:

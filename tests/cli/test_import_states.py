@@ -8,7 +8,7 @@ import pytest
 
 from kit.archived import tree
 from kit.log_dirs import (
-    Importing,
+    ImportHarness,
     expected,
     remove_segment,
     rename_segment,
@@ -34,7 +34,7 @@ MIDDLE = f"{10:020}.log"
 
 @pytest.fixture
 def importing(capsys, tmp_path):
-    return Importing(capsys, tmp_path)
+    return ImportHarness(capsys, tmp_path)
 
 
 def reasons(document, key="left"):

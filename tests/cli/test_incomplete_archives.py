@@ -9,7 +9,7 @@ import pytest
 
 from kit import legacy
 from kit.cli import tierd
-from kit.log_dirs import Importing, expected, v0, v2, write_partition, write_segment
+from kit.log_dirs import ImportHarness, expected, v0, v2, write_partition, write_segment
 from tierd.remote.file.store import FileStore
 
 BOUNDS = [0, 10, 20, 30]
@@ -17,7 +17,7 @@ BOUNDS = [0, 10, 20, 30]
 
 @pytest.fixture
 def importing(capsys, tmp_path):
-    return Importing(capsys, tmp_path)
+    return ImportHarness(capsys, tmp_path)
 
 
 def checkpoint(importing, name, *lines):

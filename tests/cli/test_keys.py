@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.cli import answering, tierd
+from kit.cli import fake_daemon, tierd
 from tierd.config.encryption import Encryption
 from tierd.remote.segment import oaep
 from tierd.remote.segment.keyring import load_key_ring
@@ -23,13 +23,13 @@ def test_list_does_not_call_a_key_unneeded_while_counts_are_incomplete(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     row = {"id": "old", "active": False, "file": "/k/old.pem", "segments": 0, "bytes": 0, "complete": False}
-    with answering(tmp_path / "state", {"exit": 0, "result": [row]}):
+    with fake_daemon(tmp_path / "state", {"exit": 0, "result": [row]}):
         result = tierd(capsys, "keys", "list", "--state", tmp_path / "state")
     assert result.out.split()[:2] == ["old", "unknown"]
 
 
 def test_list_prints_each_key_and_its_usage(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", {"result": ROWS, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": ROWS, "exit": 0}) as requests:
         result = tierd(capsys, "keys", "list", "--state", tmp_path / "s")
     assert requests == [{"do": "keys"}]
     assert result.code == 0
@@ -41,7 +41,7 @@ def test_list_prints_each_key_and_its_usage(capsys: pytest.CaptureFixture[str], 
 
 
 def test_list_prints_json(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", {"result": ROWS, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": ROWS, "exit": 0}):
         result = tierd(capsys, "keys", "list", "--state", tmp_path / "s", "--json")
     assert json.loads(result.out) == {"keys": ROWS}
 
@@ -49,17 +49,17 @@ def test_list_prints_json(capsys: pytest.CaptureFixture[str], tmp_path: Path) ->
 def test_rotate_sends_its_request_and_prints_the_result(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     row = {"topic": "t", "partition": 0, "start": 0, "stop": 9, "segments": 2, "bytes": 3 << 20}
     fields = {"outcome": "done", "detail": "", "segments": 2, "bytes": 3 << 20, "left": [], "planned": []}
-    with answering(tmp_path / "s", {"result": fields, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": fields, "exit": 0}) as requests:
         result = tierd(capsys, "keys", "rotate", "--state", tmp_path / "s")
     assert requests == [{"do": "rotate keys", "dry_run": False}]
     assert (result.code, result.out) == (0, "rewrapped: 2 segments, 3.0 MiB\n")
-    with answering(tmp_path / "t", {"result": {**fields, "planned": [row]}, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "t", {"result": {**fields, "planned": [row]}, "exit": 0}) as requests:
         result = tierd(capsys, "keys", "rotate", "--state", tmp_path / "t", "--dry-run")
     assert requests == [{"do": "rotate keys", "dry_run": True}]
     assert "t-0: offsets 0 to 8: 2 segments" in result.out
     assert "would be rewrapped: 2 segments" in result.out
     failed = {**fields, "outcome": "failed", "detail": "1 segments stay"}
-    with answering(tmp_path / "u", {"result": failed, "exit": 1}):
+    with fake_daemon(tmp_path / "u", {"result": failed, "exit": 1}):
         result = tierd(capsys, "keys", "rotate", "--state", tmp_path / "u", "--json")
     assert result.code == 1
     assert json.loads(result.out)["detail"] == "1 segments stay"

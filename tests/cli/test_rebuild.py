@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from kit.bucket import Remotely
-from kit.cli import Ended, tierd
+from kit.bucket import BucketFixture
+from kit.cli import CliResult, tierd
 from kit.clock import FakeClock
-from kit.lent_store import lent
-from kit.tierer_bench import SETTINGS, Bench, who
+from kit.lent_store import instrument_store
+from kit.tierer_bench import SETTINGS, TiererHarness, run_identity
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.broker.partitions.registry import Registry
@@ -30,19 +30,19 @@ LOCKED = (
 )
 
 
-def bench_at(root: Path, remotely: Remotely) -> Bench:
+def bench_at(root: Path, remotely: BucketFixture) -> TiererHarness:
     clock = FakeClock(SystemClock().now_ms())
-    return Bench(root, lent(remotely.bucket.store, clock), clock, keys=remotely.bucket.keys)
+    return TiererHarness(root, instrument_store(remotely.bucket.store, clock), clock, keys=remotely.bucket.keys)
 
 
 @pytest.fixture
-def state_dir(tmp_path: Path, remotely: Remotely) -> Path:
+def state_dir(tmp_path: Path, remotely: BucketFixture) -> Path:
     """The state directory of a stopped daemon that has uploaded one partition."""
 
     async def run() -> None:
         bench = bench_at(tmp_path, remotely)
         bench.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy_only()
         await bench.tierer.publisher.tick()
         archive = read_archive(bench.store, bench.keys)
@@ -57,7 +57,7 @@ def state_dir(tmp_path: Path, remotely: Remotely) -> Path:
     return tmp_path / "state"
 
 
-def rebuild(capsys: pytest.CaptureFixture[str], state_dir: Path, *arguments: str) -> Ended:
+def rebuild(capsys: pytest.CaptureFixture[str], state_dir: Path, *arguments: str) -> CliResult:
     return tierd(capsys, "rebuild", "--state", state_dir, "-c", state_dir.with_name("tierd.toml"), *arguments)
 
 
@@ -142,7 +142,7 @@ def test_state_that_only_the_old_catalog_has_is_preserved(capsys: pytest.Capture
 
 @pytest.mark.parametrize("there", ["damaged", "missing"])
 def test_missing_or_corrupt_catalog_is_rebuilt_from_the_bucket(
-    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: Remotely, there: str
+    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: BucketFixture, there: str
 ) -> None:
     partition_id, before = part(state_dir), rows(state_dir)
     for path in state_dir.glob("catalog.sqlite*"):
@@ -154,7 +154,7 @@ def test_missing_or_corrupt_catalog_is_rebuilt_from_the_bucket(
 
     async def run() -> None:
         bench = bench_at(state_dir.parent, remotely)
-        report = await bench.open(who())
+        report = await bench.open(run_identity())
         stored = read_head(
             bench.store, bench.keys, bench.catalog.partitions()[0].topic, partition_id.topic_id, partition_id.partition
         )
@@ -166,7 +166,7 @@ def test_missing_or_corrupt_catalog_is_rebuilt_from_the_bucket(
 
 
 def test_rebuild_is_refused_while_locked_or_without_an_archive(
-    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: Remotely
+    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: BucketFixture
 ) -> None:
     lock = state_dir / "tierer.lock"
     with subprocess.Popen(

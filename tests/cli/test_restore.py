@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kit.archived import aiven_bucket, tree
-from kit.bucket import Remotely, in_folder
-from kit.cli import Ended, tierd
+from kit.bucket import BucketFixture, in_folder
+from kit.cli import CliResult, tierd
 from kit.golden import golden
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
@@ -29,11 +29,11 @@ PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")
 class RestoreCommand:
     """Runs `tierd restore` into one directory. Each call first mirrors the `bucket` directory to *remote*."""
 
-    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, remote: Remotely) -> None:
+    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, remote: BucketFixture) -> None:
         self.remote = remote
         self.capsys, self.bucket, self.to = capsys, aiven_bucket(root / "bucket", "plain", "txn"), root / "data"
 
-    def __call__(self, *arguments: str | Path) -> Ended:
+    def __call__(self, *arguments: str | Path) -> CliResult:
         self.remote.mirror(self.bucket)
         with self.remote.only_read():
             return tierd(
@@ -46,7 +46,7 @@ class RestoreCommand:
 
 
 @pytest.fixture
-def restore(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: Remotely) -> RestoreCommand:
+def restore(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: BucketFixture) -> RestoreCommand:
     return RestoreCommand(capsys, tmp_path, remotely)
 
 

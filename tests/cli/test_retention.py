@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kit.archived import aiven_bucket, tree
-from kit.cli import answering, tierd
+from kit.cli import fake_daemon, tierd
 from kit.golden import golden
 
 EXPIRED = {"tier": "local", "start": 0, "stop": 10, "bytes": 2048, "rule": "local.retention.ms", "at_ms": 1_000_000}
@@ -37,7 +37,7 @@ def response(**overrides: Any) -> dict[str, Any]:
 
 
 def test_preview_lists_expiring_and_retained_ranges(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", response(trouble="the claim is lost", unread=["u-0: broken"])) as requests:
+    with fake_daemon(tmp_path / "s", response(trouble="the claim is lost", unread=["u-0: broken"])) as requests:
         result = tierd(capsys, "retention", "--dry-run", "--state", tmp_path / "s", "--within", "1h", "--topic", "t")
     assert requests == [{"do": "retention", "within_ms": 3_600_000, "topic": "t"}]
     assert result.code == 0
@@ -56,7 +56,7 @@ def test_preview_lists_expiring_and_retained_ranges(capsys: pytest.CaptureFixtur
 
 
 def test_json_output_and_required_dry_run(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", response()):
+    with fake_daemon(tmp_path / "s", response()):
         result = tierd(capsys, "retention", "--dry-run", "--state", tmp_path / "s", "--json")
     assert json.loads(result.out)["partitions"] == [PARTITION]
     result = tierd(capsys, "retention", "--state", tmp_path / "s")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from kit.cli import answering, tierd
+from kit.cli import fake_daemon, tierd
 from kit.golden import golden
 from tierd.cli.commands.status import terminal_table
 
@@ -50,7 +50,7 @@ DOCUMENT = {"version": "0.1.0", "running": True, "epoch": 4, "claim": "held", "p
 
 
 def test_status_of_a_running_daemon_is_printed_as_a_table(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", {"result": DOCUMENT, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": DOCUMENT, "exit": 0}) as requests:
         result = tierd(capsys, "status", "--state", tmp_path / "s")
     assert requests == [{"do": "status"}]
     assert result.code == 0
@@ -64,7 +64,7 @@ def test_status_of_a_running_daemon_is_printed_as_a_table(capsys: pytest.Capture
 
 
 def test_watch_mode_shows_no_claim(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", {"result": {**DOCUMENT, "epoch": 0, "claim": "none"}, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "epoch": 0, "claim": "none"}, "exit": 0}):
         assert tierd(capsys, "status", "--state", tmp_path / "s").out.startswith("tierd 0.1.0, running\n")
 
 
@@ -72,7 +72,7 @@ LONG = [{**ROW, "topic": "t" * 249}, {**ROW, "waiting": {"reason": "retrying", "
 
 
 def test_long_name_does_not_widen_other_rows(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", {"result": {**DOCUMENT, "partitions": LONG}, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "partitions": LONG}, "exit": 0}):
         lines = tierd(capsys, "status", "--state", tmp_path / "s").out.splitlines()
     assert lines[2].startswith("t" * 249 + "-3 "), "piped output is not truncated"
     assert lines[3].endswith("[why]")
@@ -93,13 +93,13 @@ def test_terminal_table_wraps_without_losing_text() -> None:
 
 
 def test_json_is_the_daemons_document_unchanged(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    with answering(tmp_path / "s", {"result": DOCUMENT, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": DOCUMENT, "exit": 0}):
         assert json.loads(tierd(capsys, "status", "--state", tmp_path / "s", "--json").out) == DOCUMENT
 
 
 def test_problems_and_quarantined_files_are_listed(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     problems = [{"kind": "lost", "where": "orders-3", "detail": "offsets 45 to 69 are lost"}]
-    with answering(tmp_path / "s", {"result": {**DOCUMENT, "problems": problems, "set_aside": 2}, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "problems": problems, "set_aside": 2}, "exit": 0}):
         result = tierd(capsys, "status", "--state", tmp_path / "s")
     assert result.out.splitlines()[-2] == "orders-3: offsets 45 to 69 are lost"
     assert result.out.splitlines()[-1].startswith("2 corrupt files")
@@ -120,7 +120,7 @@ def test_compaction_backlog_is_summarized(capsys: pytest.CaptureFixture[str], tm
         {**ROW, "partition": number, "compaction": compaction}
         for number, compaction in enumerate((None, clean, dirty, bad))
     ]
-    with answering(tmp_path / "s", {"result": {**DOCUMENT, "partitions": partitions}, "exit": 0}):
+    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "partitions": partitions}, "exit": 0}):
         result = tierd(capsys, "status", "--state", tmp_path / "s")
     assert result.out.splitlines()[-1] == (
         "compaction backlog: 1 of 3 compacted partitions; the largest is orders-2 with 2.0 KiB, 43% of its cleanable"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.cli import answering, tierd
+from kit.cli import fake_daemon, tierd
 from tierd.broker.network.sasl.credential_store import read_credentials
 from tierd.broker.network.sasl.scram import Mechanism, verify_password
 from tierd.broker.partitions.registry import Registry
@@ -81,7 +81,7 @@ def test_password_argument_and_blank_name_are_rejected(capsys: pytest.CaptureFix
 
 def test_list_queries_a_running_daemon(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     rows = [["alice", int(Mechanism.SCRAM_SHA_512), 4096]]
-    with answering(tmp_path / "s", {"result": rows, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": rows, "exit": 0}) as requests:
         result = tierd(capsys, "users", "list", "--state", tmp_path / "s")
     assert requests == [{"do": "users"}]
     assert result.out == "alice  SCRAM-SHA-512  4096 iterations\n"

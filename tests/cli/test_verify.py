@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.cli import answering, tierd
+from kit.cli import fake_daemon, tierd
 from kit.golden import golden
 from kit.ports import free_ports
 from tierd.base.ids import Uuid
@@ -136,7 +136,7 @@ def test_heal_sends_the_failed_ranges_to_the_daemon(
 ) -> None:
     lost = logs(bucket)[1]
     lost.unlink()
-    with answering(tmp_path / "s", {"result": {"segments": 1}, "exit": 0}) as requests:
+    with fake_daemon(tmp_path / "s", {"result": {"segments": 1}, "exit": 0}) as requests:
         result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--state", tmp_path / "s", "--heal")
     (request,) = requests
     assert (request["do"], request["partition"]) == ("look_into", 0)
@@ -156,7 +156,7 @@ def test_json_output_is_one_document_when_heal_fails(
     result = tierd(capsys, *words)
     assert (result.code, json.loads(result.out)["verdict"]) == (1, "FAILURE")
     assert "no daemon is running" in result.err
-    with answering(tmp_path / "s", {"error": "no claim", "exit": 5}):
+    with fake_daemon(tmp_path / "s", {"error": "no claim", "exit": 5}):
         result = tierd(capsys, *words)
     assert (result.code, json.loads(result.out)["verdict"]) == (5, "FAILURE")
     assert "no claim" in result.err

@@ -24,7 +24,7 @@ from kit.archived import ArchiveDaemon
 from kit.daemon import Daemon
 from kit.ports import free_ports
 from kit.tiers import http, until
-from kit.watching import Watcher
+from kit.watching import WatchDaemon
 from tierd.base.ids import Uuid
 from tierd.daemon.claim_identity import new_identity
 
@@ -67,7 +67,7 @@ class Installation:
             return cli.tierd(self.capsys, *words)
         command = [sys.executable, "-m", "tierd", *map(str, words)]
         done = subprocess.run(command, input=stdin, capture_output=True, text=True, env=os.environ | self.env)
-        return cli.Ended(done.returncode, done.stdout, done.stderr)
+        return cli.CliResult(done.returncode, done.stdout, done.stderr)
 
     def json(self, *words, code=0):
         """Run a command with this installation's configuration, and return its JSON output."""
@@ -81,7 +81,9 @@ class Installation:
 
     def watch(self, *sets):
         extra, properties = [*self.config, *_set(*sets)], self.root / "kafka" / "server.properties"
-        watcher = Watcher(self.root / "watch", self.url, self.root / "state", extra, self.env, kafka_config=properties)
+        watcher = WatchDaemon(
+            self.root / "watch", self.url, self.root / "state", extra, self.env, kafka_config=properties
+        )
         return _running(watcher)
 
     def archive(self):

@@ -69,7 +69,7 @@ def test_missing_feature_is_detected_and_worked_around(moto_endpoint: str, lacks
 
 
 @pytest.mark.s3
-def test_probe_raises_access_refused_for_wrong_credentials(weed_server: weed.Weed) -> None:
+def test_probe_raises_access_refused_for_wrong_credentials(weed_server: weed.SeaweedServer) -> None:
     name = weed_server.bucket("locked-bucket")
     options = S3Options(
         endpoint=weed_server.endpoint,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from kit.clock import FakeClock
 from kit.folder_tier import view_of
-from kit.lent_store import lent
-from kit.tierer_bench import SETTINGS, Bench, no_report, who
+from kit.lent_store import instrument_store
+from kit.tierer_bench import SETTINGS, TiererHarness, no_report, run_identity
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.cli.main import run
@@ -21,7 +21,7 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.model.options import TopicState
 
-Operation = Callable[[Bench, PartitionView], Awaitable[None]]
+Operation = Callable[[TiererHarness, PartitionView], Awaitable[None]]
 
 PARTITION = "codec-none-0"
 _SETTINGS = replace(SETTINGS, retention_ms=None, tierd_delete_delay_ms=0)
@@ -30,11 +30,11 @@ _IN_PARTS = {"part_bytes": 4096}
 ring_of = cache(load_key_ring)
 
 
-async def copy(bench: Bench, view: PartitionView) -> None:
+async def copy(bench: TiererHarness, view: PartitionView) -> None:
     assert (await bench.copy()).outcome is Outcome.DONE
 
 
-async def delete_oldest(bench: Bench, view: PartitionView) -> None:
+async def delete_oldest(bench: TiererHarness, view: PartitionView) -> None:
     """Let retention delete all closed segments but the newest."""
     kept_bytes = view.closed[-1].size_bytes + view.active_bytes
     bench.local.set(view.id, settings=replace(view.settings, retention_bytes=kept_bytes))
@@ -42,7 +42,7 @@ async def delete_oldest(bench: Bench, view: PartitionView) -> None:
     await bench.tierer.retention.deleter.tick()
 
 
-async def delete_topic(bench: Bench, view: PartitionView) -> None:
+async def delete_topic(bench: TiererHarness, view: PartitionView) -> None:
     bench.tierer.topic_changed(
         TopicState(
             topic=view.name.topic, topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1, deleted_ms=2
@@ -52,7 +52,7 @@ async def delete_topic(bench: Bench, view: PartitionView) -> None:
     await bench.tierer.retention.deleter.tick()
 
 
-async def rotate(bench: Bench, view: PartitionView) -> None:
+async def rotate(bench: TiererHarness, view: PartitionView) -> None:
     assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
 
 
@@ -79,11 +79,13 @@ class Run:
         clock = FakeClock(SystemClock().now_ms())
         remote = self.remote.model_copy(update=_IN_PARTS if bucket.url.startswith("file:") else {})
         ring = ring_of(self.keys, self.keys[-1].stem if self.keys else None)
-        bench = Bench(self.root, lent(bucket.store, clock), clock, remote=remote, ring=ring, keys=bucket.keys)
+        bench = TiererHarness(
+            self.root, instrument_store(bucket.store, clock), clock, remote=remote, ring=ring, keys=bucket.keys
+        )
         view = view_of(self.root / PARTITION, _SETTINGS)
         bench.local.views[view.id] = view
         try:
-            await bench.open(who())
+            await bench.open(run_identity())
             count()
             await self.operation(bench, view)
             await bench.tierer.publisher.tick()

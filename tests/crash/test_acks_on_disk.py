@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from kit.logs import SMALL, T0, TOPIC_ID, Place, batch
-from kit.model_disk import ModelDisk, PowerCut
+from kit.logs import SMALL, T0, TOPIC_ID, DataDirectory, batch
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.common.counters import Counters
 from tierd.broker.partitions.group_commit import GroupCommitter
@@ -70,7 +70,7 @@ class Producers:
             self._observed.acked[partition.name.partition, done.first_offset] = bytes(raw)
 
 
-async def run_workload(place: Place, observed: Observed, disk: ModelDisk) -> None:
+async def run_workload(place: DataDirectory, observed: Observed, disk: PowerCutDisk) -> None:
     """Produce until everything is sent or the power is cut."""
     off = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -87,7 +87,7 @@ async def run_workload(place: Place, observed: Observed, disk: ModelDisk) -> Non
         directory.close(clean=True)
 
 
-def check(place: Place, observed: Observed) -> None:
+def check(place: DataDirectory, observed: Observed) -> None:
     directory = place.open()
     for (number, base), raw in observed.acked.items():
         log = directory.logs[TopicPartition("t", number)]
@@ -98,8 +98,8 @@ def check(place: Place, observed: Observed) -> None:
 
 
 def test_concurrent_producers_share_an_fsync(tmp_path: Path) -> None:
-    disk, observed = ModelDisk(tmp_path), Observed()
-    place = Place(tmp_path, DISK, disk=disk)
+    disk, observed = PowerCutDisk(tmp_path), Observed()
+    place = DataDirectory(tmp_path, DISK, disk=disk)
     asyncio.run(run_workload(place, observed, disk))
     assert len(observed.acked) == observed.appends == CLIENTS * REQUESTS
     assert observed.counters.commits < observed.appends
@@ -110,20 +110,20 @@ def test_concurrent_producers_share_an_fsync(tmp_path: Path) -> None:
 def test_acknowledged_or_visible_records_survive_a_power_cut(part: int, tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()
-    disk = ModelDisk(whole)
-    asyncio.run(run_workload(Place(whole, DISK, disk=disk), Observed(), disk))
+    disk = PowerCutDisk(whole)
+    asyncio.run(run_workload(DataDirectory(whole, DISK, disk=disk), Observed(), disk))
     assert disk.steps > 100
     acked = 0
     for dies_at in range(1 + 2 * part, disk.steps, 8):
         for chance in (None, Random(dies_at)):
             root = tmp_path / "life"
             root.mkdir()
-            dying, observed = ModelDisk(root, dies_at), Observed()
+            dying, observed = PowerCutDisk(root, dies_at), Observed()
             with suppress(PowerCut):
-                asyncio.run(run_workload(Place(root, DISK, disk=dying), observed, dying))
+                asyncio.run(run_workload(DataDirectory(root, DISK, disk=dying), observed, dying))
             dying.lose_unsynced(chance)
             try:
-                check(Place(root, DISK, disk=ModelDisk(root)), observed)
+                check(DataDirectory(root, DISK, disk=PowerCutDisk(root)), observed)
             except Exception as error:
                 error.add_note(f"step {dies_at}: {dying.trace[-8:]}")
                 raise

@@ -7,18 +7,20 @@ from pathlib import Path
 import pytest
 
 from kit import weed
-from kit.bad_days import LARGE, BadDays
-from kit.faults import Fault, Plan
-from kit.weed import Weed
+from kit.bad_days import LARGE, S3FaultRun
+from kit.faults import Fault, FaultPlan
+from kit.weed import SeaweedServer
 
 pytestmark = pytest.mark.s3
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
-def test_a_thousand_faults_lose_nothing(tmp_path: Path, weed_server: Weed, figure: Callable[[str], None]) -> None:
-    plan = Plan(seed=1, share=0.6, most=1_000)
-    days = BadDays(tmp_path, weed_server, plan, print).run()
+def test_a_thousand_faults_lose_nothing(
+    tmp_path: Path, weed_server: SeaweedServer, figure: Callable[[str], None]
+) -> None:
+    plan = FaultPlan(seed=1, share=0.6, most=1_000)
+    days = S3FaultRun(tmp_path, weed_server, plan, print).run()
     assert set(plan.done) == set(Fault), "a fault never happened"
     assert all(ledger.acknowledged for ledger in days.ledgers.values())
     figure(plan.words())
@@ -31,6 +33,6 @@ def test_ten_thousand_faults_lose_nothing(tmp_path: Path, seed: int) -> None:
     """With even seeds, segments are large enough for multipart uploads."""
     large = {} if seed % 2 else {"internal.segment.bytes": "5500KiB", "topics.bad-0.internal.segment.bytes": "32KiB"}
     with weed.running() as server:
-        plan = Plan(seed=100 + seed, share=0.3 + seed / 30, most=1_000)
-        days = BadDays(tmp_path, server, plan, print, settings=large).run()
+        plan = FaultPlan(seed=100 + seed, share=0.3 + seed / 30, most=1_000)
+        days = S3FaultRun(tmp_path, server, plan, print, settings=large).run()
         assert len(days.ledgers[LARGE].acknowledged) > 1_000

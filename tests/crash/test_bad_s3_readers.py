@@ -10,12 +10,12 @@ import pytest
 
 from kit import tiers, transactions, trial
 from kit.archived import ArchiveDaemon
-from kit.bad_s3 import bad_s3
-from kit.bucket import Remotely
+from kit.bad_s3 import s3_fault_proxy
+from kit.bucket import BucketFixture
 from kit.cli import tierd
-from kit.daemon import Daemon, DidNotStart, running
-from kit.faults import Plan
-from kit.weed import Weed
+from kit.daemon import Daemon, StartupFailed, running
+from kit.faults import FaultPlan
+from kit.weed import SeaweedServer
 from tierd.base.exit_codes import Exit
 from tierd.cli.main import run
 
@@ -42,13 +42,13 @@ def logs(data: Path) -> bytes:
 class Source:
     """The bucket, data directory and records that a stopped daemon has left."""
 
-    remote: Remotely
+    remote: BucketFixture
     data: Path
     seen: Seen
 
 
 @pytest.fixture(scope="module")
-def source(tmp_path_factory: pytest.TempPathFactory, weed_bucket: Remotely) -> Source:
+def source(tmp_path_factory: pytest.TempPathFactory, weed_bucket: BucketFixture) -> Source:
     """Each segment has a committed transaction and an aborted one."""
     place = tmp_path_factory.mktemp("owner")
     assert run(["keys", "add", str(place / "key.pem")]) == 0
@@ -75,11 +75,13 @@ def until_end(daemon: Daemon, end: int) -> None:
 
 
 @pytest.fixture
-def faulty_bucket(source: Source, weed_server: Weed, monkeypatch: pytest.MonkeyPatch) -> Iterator[Remotely]:
+def faulty_bucket(
+    source: Source, weed_server: SeaweedServer, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[BucketFixture]:
     for name, value in source.remote.env.items():
         monkeypatch.setenv(name, value)
-    plan = Plan(seed=1, share=SHARE, most=40)
-    with bad_s3(weed_server.endpoint, plan) as bad:
+    plan = FaultPlan(seed=1, share=SHARE, most=40)
+    with s3_fault_proxy(weed_server.endpoint, plan) as bad:
         yield source.remote.through(bad.endpoint)
     print(plan.words())
     assert plan.done.total() > 0
@@ -92,7 +94,7 @@ def supervised(daemon: Daemon) -> Iterator[None]:
     def starts() -> bool:
         try:
             daemon.start()
-        except DidNotStart as error:
+        except StartupFailed as error:
             if error.exit_code != Exit.BUCKET_SILENT:
                 raise
             return False
@@ -105,14 +107,14 @@ def supervised(daemon: Daemon) -> Iterator[None]:
         daemon.kill()
 
 
-def test_archive_mode_serves_the_same_records(tmp_path: Path, source: Source, faulty_bucket: Remotely) -> None:
+def test_archive_mode_serves_the_same_records(tmp_path: Path, source: Source, faulty_bucket: BucketFixture) -> None:
     archive = ArchiveDaemon(tmp_path / "archive", faulty_bucket.url, tmp_path / "state", faulty_bucket.sets)
     with faulty_bucket.only_read(), supervised(archive):
         assert seen_at(archive) == source.seen
 
 
 def test_restore_recreates_the_same_log(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], source: Source, faulty_bucket: Remotely
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], source: Source, faulty_bucket: BucketFixture
 ) -> None:
     """A restore that fails because of the bucket resumes when the command is repeated."""
     words = ["restore", "--remote", faulty_bucket.url, *faulty_bucket.sets, "--to", str(tmp_path / "data")]
@@ -126,7 +128,7 @@ def test_restore_recreates_the_same_log(
 
 
 def test_recovered_host_serves_the_same_records_and_accepts_writes(
-    tmp_path: Path, source: Source, faulty_bucket: Remotely
+    tmp_path: Path, source: Source, faulty_bucket: BucketFixture
 ) -> None:
     """Its new records are not uploaded, so the bucket stays as the other tests expect it."""
     host = Daemon(

@@ -19,10 +19,10 @@ from crash import small_deeds
 from crash.small_deeds import PARTITION, Operation, Run
 from kit import aiven_decoder, bucket
 from kit.archived import aiven_bucket
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.cli import tierd
 from kit.golden import golden
-from kit.last_step import dies
+from kit.last_step import crashes_at_step
 from kit.restoring import files
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import REGISTRY, RESTORE
@@ -64,7 +64,7 @@ def recorded() -> Path:
     return golden("kafka") / "clean" / PARTITION
 
 
-def prepare(case: Case, run: Run, target: Remotely) -> None:
+def prepare(case: Case, run: Run, target: BucketFixture) -> None:
     def later(_: str, found: list[str]) -> list[str]:
         return [name for name in found if name[:20].isdigit() and int(name[:20]) > case.active]
 
@@ -75,7 +75,7 @@ def prepare(case: Case, run: Run, target: Remotely) -> None:
         replace(run, operation=small_deeds.copy, keys=run.keys[:1]).complete(target.bucket)
 
 
-def committed(target: Remotely, keys: tuple[Path, ...]) -> tuple[int, ...]:
+def committed(target: BucketFixture, keys: tuple[Path, ...]) -> tuple[int, ...]:
     """Return the bases of the segments with a manifest. Each must decode to Kafka's bytes with one of *keys*."""
     bases = []
     for manifest in target.named("*.rsm-manifest"):
@@ -87,12 +87,12 @@ def committed(target: Remotely, keys: tuple[Path, ...]) -> tuple[int, ...]:
     return tuple(bases)
 
 
-def assert_complete(case: Case, run: Run, target: Remotely) -> None:
+def assert_complete(case: Case, run: Run, target: BucketFixture) -> None:
     """Assert that objects, catalog and head agree, and that nothing is orphaned."""
     store, keys = target.bucket.store, target.bucket.keys
     assert committed(target, run.keys[-1:]) == case.after
     assert len(bucket.rows(run.root / "state")) == len(case.after)
-    assert bucket.unowned(target, run.root / "state") == []
+    assert bucket.find_orphans(target, run.root / "state") == []
     assert list(store.list_uploads(keys.prefix)) == []
     heads = [read_head(store, keys, one.topic, one.topic_id, one.partition) for one in list_heads(store, keys)]
     key_ids = [[entry.key_id for entry in one.head.entries] for one in heads if one is not None]
@@ -104,7 +104,7 @@ def test_tierer_operation_survives_a_crash_at_every_step(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     figure: Callable[[str], None],
-    remotely: Remotely,
+    remotely: BucketFixture,
     end: str,
     case: Case,
 ) -> None:
@@ -117,10 +117,10 @@ def test_tierer_operation_survives_a_crash_at_every_step(
         target = remotely.below(str(step))
         run = Run(tmp_path / str(step), target.remote, case.operation, keys)
         prepare(case, run, target)
-        if not dies(run, step, run.root, power_of=target.folder if end == "cut" else None):
+        if not crashes_at_step(run, step, run.root, power_of=target.folder if end == "cut" else None):
             break
         seen.add(committed(target, keys))
-        assert bucket.unowned(target, run.root / "state") == []
+        assert bucket.find_orphans(target, run.root / "state") == []
         run.complete(target.bucket)
         assert_complete(case, run, target)
     assert_complete(case, run, target)
@@ -134,7 +134,7 @@ def files_without_ids(folder: Path) -> dict[str, bytes]:
 
 
 def test_restore_survives_a_crash_at_every_step(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], figure: Callable[[str], None], remotely: Remotely, end: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], figure: Callable[[str], None], remotely: BucketFixture, end: str
 ) -> None:
     remotely.mirror(aiven_bucket(tmp_path / "bucket", "txn"))
     ends, host = tmp_path / "ends.json", tmp_path / "host"
@@ -146,7 +146,9 @@ def test_restore_survives_a_crash_at_every_step(
     for step in itertools.count(1):
         shutil.rmtree(host)
         host.mkdir()
-        died = dies(partial(small_deeds.restore, words), step, tmp_path, power_of=host if end == "cut" else None)
+        died = crashes_at_step(
+            partial(small_deeds.restore, words), step, tmp_path, power_of=host if end == "cut" else None
+        )
         assert not (to / "txn-0").exists() or files_without_ids(to / "txn-0") == partition, step
         if died and ((state / RESTORE).exists() or not (state / REGISTRY).exists()):
             again = tierd(capsys, *words)

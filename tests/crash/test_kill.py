@@ -7,14 +7,14 @@ import pytest
 from kit import weed
 from kit.bucket import in_weed
 from kit.chaos import kill_rounds
-from kit.deeds import DEEDS, LONG
+from kit.deeds import LONG, OPERATIONS
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
 def test_thirty_kills_lose_nothing(tmp_path: Path) -> None:
     rounds = kill_rounds(tmp_path, rounds=30, seed=1, say=print)
-    assert set(DEEDS) <= set(rounds.landed), "an operation was never interrupted"
+    assert set(OPERATIONS) <= set(rounds.landed), "an operation was never interrupted"
     assert len(rounds.ledgers[LONG].acknowledged) > 5_000
     assert rounds.ledgers[LONG].committed > 1_000
 

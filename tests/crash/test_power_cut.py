@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from crash.world import CHANGES, KEPT, SMALL, STEPS, Loses, Wire, World
-from kit.machine import Life, Machine
+from kit.machine import Machine, MachineRun
 
 pytestmark = pytest.mark.e2e
 
@@ -38,7 +38,7 @@ def test_power_cut_at_each_broker_step_of_upload_and_eviction(
     """The tierer's steps are covered by test_every_step.py."""
     step, through = 0, False
 
-    def work(life: Life, client: Wire) -> None:
+    def work(life: MachineRun, client: Wire) -> None:
         nonlocal through
         for counted in (False, True):  # first finish what the last cut interrupted, so that the steps are repeatable
             world.produce(life, client, KEPT, 1)
@@ -57,7 +57,7 @@ def test_power_cut_at_each_broker_step_of_upload_and_eviction(
 
 
 def test_power_cut_around_each_bucket_write(world: World) -> None:
-    def work(life: Life, client: Wire) -> None:
+    def work(life: MachineRun, client: Wire) -> None:
         world.work(life, client)
         world.copy_more(life, client)
         pytest.fail("the tierer survived the bucket write at which it should have died")
@@ -94,7 +94,7 @@ def test_random_mix_of_power_cuts_and_stale_state(world: World, seed: int, machi
     boot reads all data."""
     rng, untouched = world.rng, True
 
-    def work(life: Life, client: Wire) -> None:
+    def work(life: MachineRun, client: Wire) -> None:
         world.work(life, client, operations=15)  # more steps and changes than a cut ever waits for
 
     for _ in range(25):

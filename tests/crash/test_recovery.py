@@ -8,7 +8,7 @@ import pytest
 
 from crash.world import KEPT, SMALL, Loses, Wire, World
 from kit import bucket, tiers
-from kit.machine import Life, Machine
+from kit.machine import Machine, MachineRun
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import REGISTRY
 from tierd.remote.metadata.group_offset_files import parse_groups
@@ -35,7 +35,7 @@ def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
     print(*made.crashes, sep="\n")
 
 
-def populate_bucket(world: World, life: Life, client: Wire) -> None:
+def populate_bucket(world: World, life: MachineRun, client: Wire) -> None:
     """Run a workload, then wait until the bucket has every topic and a group offset at the log end."""
     world.work(life, client, operations=6)
     world.copy(life, roll=True)
@@ -61,7 +61,7 @@ def populate_bucket(world: World, life: Life, client: Wire) -> None:
     tiers.until("the bucket has all topics and groups", is_published)
 
 
-def nothing(life: Life, client: Wire) -> None:
+def nothing(life: MachineRun, client: Wire) -> None:
     """Do nothing after startup."""
 
 
@@ -81,7 +81,7 @@ def assert_recovered(world: World) -> None:
     """Assert that the data and group offsets are recovered, and that the daemon then runs without `--recover`."""
     world.recover = False
 
-    def group(life: Life, client: Wire) -> None:
+    def group(life: MachineRun, client: Wire) -> None:
         topics = [{"name": KEPT, "partition_indexes": [0]}]
         found = client.call(9, 7, group_id="g", topics=topics, require_stable=False).topics[0].partitions[0]
         assert found.committed_offset == world.bucket_end(KEPT) == world.histories[KEPT].end

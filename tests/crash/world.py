@@ -9,9 +9,9 @@ from random import Random
 
 from broker.client import Client
 from kit import bucket
-from kit.history import Batch, History, archived, batches
-from kit.machine import HANG_S, Life, Machine, hang_up
-from kit.model_disk import ModelDisk, PowerCut
+from kit.history import Batch, PartitionHistory, archived, batches
+from kit.machine import HANG_S, Machine, MachineRun, hang_up
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.base.ids import Uuid
 from tierd.wire.errors import ErrorCode
 
@@ -46,7 +46,7 @@ def succeeded(error_code: int) -> None:
 class Wire(Client):
     """A client that disconnects when the power is cut, since no response can follow."""
 
-    def __init__(self, address: tuple[str, int], life: Life) -> None:
+    def __init__(self, address: tuple[str, int], life: MachineRun) -> None:
         super().__init__(address)
         self._sock.settimeout(2 * HANG_S)
         life.on_cut.append(lambda: hang_up(self._sock))
@@ -58,13 +58,13 @@ class Wire(Client):
 class World:
     machine: Machine
     rng: Random
-    histories: dict[str, History] = field(default_factory=dict)
+    histories: dict[str, PartitionHistory] = field(default_factory=dict)
     ids: dict[str, str] = field(default_factory=dict)
     pending_topic: str | None = None
     """A topic whose creation was requested but not acknowledged."""
     epoch: int = -1
     producer_id: int = -1
-    warm: ModelDisk | None = None
+    warm: PowerCutDisk | None = None
     """After a `kill -9`, the disk model with its unsynced writes."""
     holes: bool = False
     """Whether the last cut may have left gaps above the durable offsets that no boot has checked yet."""
@@ -77,14 +77,16 @@ class World:
 
     def run_boot(
         self,
-        workload: Callable[[Life, Wire], None],
+        workload: Callable[[MachineRun, Wire], None],
         *,
         dies_after: int | None = None,
         tierer_dies: str | None = None,
         loses: Loses = Loses.ALL,
     ) -> None:
         """Boot, check the invariants and run *workload*. Cut the power at the given step, or else afterwards."""
-        life = Life(self.machine, dies_after=dies_after, tierer_dies=tierer_dies, disk=self.warm, recover=self.recover)
+        life = MachineRun(
+            self.machine, dies_after=dies_after, tierer_dies=tierer_dies, disk=self.warm, recover=self.recover
+        )
         try:
             with booted(life) as client:
                 self.check(life, client)
@@ -106,7 +108,7 @@ class World:
             self.machine.spoil_cache(self.rng)
             self.holes = self.holes or loses is Loses.SOME
 
-    def check(self, life: Life, client: Wire) -> None:
+    def check(self, life: MachineRun, client: Wire) -> None:
         """Check the invariants of a boot."""
         assert life.epoch > self.epoch
         self.epoch = life.epoch
@@ -124,7 +126,7 @@ class World:
         assert producer_id > self.producer_id, "a producer id was reused"
         self.producer_id = producer_id
 
-    def _raise_floors(self, life: Life) -> None:
+    def _raise_floors(self, life: MachineRun) -> None:
         """Require flushed and uploaded records to exist from now on."""
         flushed = {topic: log.recovery_point for (topic, _), log in life.logs().items()}
         for topic, history in self.histories.items():
@@ -134,7 +136,7 @@ class World:
         """Check that the acknowledged topics exist with their ids."""
         there = {topic.name: str(Uuid(topic.topic_id.bytes)) for topic in client.call(3, 12, topics=None).topics}
         if self.pending_topic is not None and self.pending_topic in there:
-            self.histories[self.pending_topic] = History()
+            self.histories[self.pending_topic] = PartitionHistory()
         self.pending_topic = None
         for topic in self.histories:
             assert topic in there, f"{topic} is gone"
@@ -160,10 +162,10 @@ class World:
         self.pending_topic = topic
         made = client.create(topic, 1, **(config or {}))
         succeeded(made.error_code)
-        self.histories[topic], self.pending_topic = History(), None
+        self.histories[topic], self.pending_topic = PartitionHistory(), None
         self.ids[topic] = str(Uuid(made.topic_id.bytes))
 
-    def produce(self, life: Life, client: Wire, topic: str, count: int) -> None:
+    def produce(self, life: MachineRun, client: Wire, topic: str, count: int) -> None:
         history = self.histories[topic]
         for _ in range(count):
             now_ms = self.machine.clock.now_ms()
@@ -173,10 +175,10 @@ class World:
             history.acknowledged(answer.base_offset)
             history.log_start = max(history.log_start, answer.log_start_offset)
 
-    def copy(self, life: Life, *, roll: bool) -> None:
+    def copy(self, life: MachineRun, *, roll: bool) -> None:
         life.verb("copy", roll=roll, wait=True)
 
-    def work(self, life: Life, client: Wire, *, operations: int = 40) -> None:
+    def work(self, life: MachineRun, client: Wire, *, operations: int = 40) -> None:
         """Run random operations until the power is cut or their number is reached."""
         for topic, config in ((KEPT, {}), (SHORT, SHORT_SETTINGS)):
             if topic not in self.histories:
@@ -193,13 +195,13 @@ class World:
         for _ in range(operations):
             self.rng.choices(choice, (4, 3, 2, 1, 2, 2, 0.3))[0]()
 
-    def save_and_copy(self, life: Life, client: Wire) -> None:
+    def save_and_copy(self, life: MachineRun, client: Wire) -> None:
         """Back up the catalog, then upload more segments."""
         self.work(life, client, operations=3)
         self.machine.save_catalog(self.older)
         self.copy_more(life, client)
 
-    def copy_more(self, life: Life, client: Wire) -> None:
+    def copy_more(self, life: MachineRun, client: Wire) -> None:
         for topic in (KEPT, SHORT):
             self.produce(life, client, topic, 8)
         self.copy(life, roll=True)
@@ -217,7 +219,7 @@ class World:
 
     def verify_final_state(self, *, owned: bool = True) -> None:
         """Boot a last time, upload and evict everything, and read it back. With *owned*, no object may be orphaned."""
-        life = Life(self.machine, disk=self.warm)
+        life = MachineRun(self.machine, disk=self.warm)
         try:
             with booted(life) as client:
                 self.check(life, client)
@@ -233,11 +235,11 @@ class World:
         finally:
             life.end(clean=True)
         if owned:
-            assert bucket.unowned(bucket.in_folder(self.machine.bucket), self.machine.state) == []
+            assert bucket.find_orphans(bucket.in_folder(self.machine.bucket), self.machine.state) == []
 
 
 @contextmanager
-def booted(life: Life) -> Iterator[Wire]:
+def booted(life: MachineRun) -> Iterator[Wire]:
     client = Wire(life.start(), life)
     with client:
         yield client

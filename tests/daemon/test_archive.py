@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from broker.client import Client, batch
-from kit.archived import Serving, aiven_bucket, fetched, local, read_on, serving, tree
+from kit.archived import InProcessArchive, aiven_bucket, fetched, local, read_on, serving, tree
 from kit.golden import golden
 from kit.tiers import until
 from tierd.broker.common.acl_operations import Operation, operation_bits
@@ -27,7 +27,7 @@ REFUSED = ErrorCode.TOPIC_AUTHORIZATION_FAILED
 class Case:
     """An archive-mode daemon on two recorded buckets, and the bucket's files before it started."""
 
-    archive: Serving
+    archive: InProcessArchive
     bucket: Path
     before: dict[str, tuple[int, bytes]]
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from kit.archived import Serving, aiven_bucket, fetched, local, read_on, serving
+from kit.archived import InProcessArchive, aiven_bucket, fetched, local, read_on, serving
 from kit.bucket import in_folder, in_weed
 from kit.daemon import running
 from kit.golden import golden
-from kit.made_bucket import MadePartition, bucket_of
-from kit.restoring import Restoring
+from kit.made_bucket import PartitionBuilder, bucket_of
+from kit.restoring import RestoreHarness
 from kit.tiers import until
-from kit.weed import Weed
+from kit.weed import SeaweedServer
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.broker import Broker
@@ -63,8 +63,8 @@ def test_new_segments_wake_a_waiting_fetch(tmp_path: Path) -> None:
         assert other.fetch("plain", 0).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
-def with_an_abort_at_2(tmp_path: Path, *ranges: tuple[int, int]) -> MadePartition:
-    partition = MadePartition("orders")
+def with_an_abort_at_2(tmp_path: Path, *ranges: tuple[int, int]) -> PartitionBuilder:
+    partition = PartitionBuilder("orders")
     partition.data(1_000)
     partition.data(1_001, producer=(7, 0))
     partition.marker(1_002, (7, 0), abort=True)
@@ -82,7 +82,7 @@ def test_transaction_with_a_lost_marker_is_aborted_when_served_and_restored(tmp_
         got = fetched(client, "orders", 0, isolation_level=1)
         assert [(item.producer_id, item.first_offset) for item in got.aborted_transactions] == [(7, 1)]
         assert not fetched(client, "orders", 3, isolation_level=1).aborted_transactions
-    restoring = Restoring(in_folder(tmp_path / "bucket").bucket, tmp_path)
+    restoring = RestoreHarness(in_folder(tmp_path / "bucket").bucket, tmp_path)
     restoring()
     with running(restoring.to) as own:
         host, _, port = own.address.rpartition(":")
@@ -179,7 +179,7 @@ def test_tierer_is_restarted_after_it_exits(tmp_path: Path) -> None:
         assert fetched(client, "plain", 180)
 
 
-async def _kill(archive: Serving) -> None:
+async def _kill(archive: InProcessArchive) -> None:
     archive.link._child.kill()
 
 
@@ -217,7 +217,7 @@ def test_missing_key_is_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.s3
-def test_s3_bucket_is_served(weed_server: Weed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_bucket_is_served(weed_server: SeaweedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     remotely = in_weed(weed_server, "archive")
     root = golden("aiven") / "bucket-txn"
     for path in root.rglob("*.*"):

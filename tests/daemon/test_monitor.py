@@ -9,7 +9,7 @@ import pytest
 from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import Running, settings
-from kit.certificates import Authority
+from kit.certificates import CertificateAuthority
 from kit.clock import FakeClock
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
@@ -136,7 +136,7 @@ def test_corrupt_remote_data_is_reported_until_a_read_succeeds(broker: Running, 
 
 
 def test_expired_certificate_is_reported(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "tls")
+    authority = CertificateAuthority(tmp_path / "tls")
     old, good = authority.sign("old", days=-1), authority.sign("good")
     listeners = {
         name: Endpoint(

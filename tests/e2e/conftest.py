@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from kit.proxy import Proxy, through
-from kit.weed import Weed
+from kit.proxy import TcpProxy, tcp_proxy_to
+from kit.weed import SeaweedServer
 
 
 @pytest.fixture
-def line(weed_server: Weed) -> Iterator[Proxy]:
-    with through(weed_server.endpoint) as proxy:
+def line(weed_server: SeaweedServer) -> Iterator[TcpProxy]:
+    with tcp_proxy_to(weed_server.endpoint) as proxy:
         yield proxy

@@ -18,7 +18,7 @@ from confluent_kafka.admin import (
 )
 
 from kit import secured, tiers
-from kit.secured import Secured
+from kit.secured import SecuredDaemon
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -34,13 +34,13 @@ LITERAL, ALLOW, READ = ResourcePatternType.LITERAL, AclPermissionType.ALLOW, Acl
 
 
 @pytest.fixture(scope="module")
-def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredDaemon]:
     with secured.running(tmp_path_factory.mktemp("access"), ACL_CONFIG) as tierd:
         yield tierd
 
 
 @pytest.fixture(scope="module")
-def superuser(tierd: Secured) -> AdminClient:
+def superuser(tierd: SecuredDaemon) -> AdminClient:
     return AdminClient({"bootstrap.servers": tierd.daemon.address})
 
 
@@ -75,7 +75,7 @@ def code(error: KafkaError | None) -> int | None:
 
 @pytest.mark.parametrize("way", [("SASL", "SCRAM-SHA-256"), ("MUTUAL", None)])
 def test_producer_sees_acl_changes_immediately(
-    tierd: Secured, superuser: AdminClient, way: tuple[str, str | None]
+    tierd: SecuredDaemon, superuser: AdminClient, way: tuple[str, str | None]
 ) -> None:
     topic = f"made-{way[0]}"
     conf = tierd.librdkafka(*way) | {"topic.metadata.refresh.interval.ms": 100, "topic.metadata.propagation.max.ms": 0}
@@ -94,7 +94,7 @@ def test_producer_sees_acl_changes_immediately(
     assert code(deliver(producer, topic)) == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 
-def test_consumer_sees_only_authorized_topics(tierd: Secured, superuser: AdminClient) -> None:
+def test_consumer_sees_only_authorized_topics(tierd: SecuredDaemon, superuser: AdminClient) -> None:
     results(superuser.create_topics([NewTopic("seen", 1), NewTopic("secret", 1)]))
     writer = Producer({"bootstrap.servers": tierd.daemon.address})
     for topic in ("seen", "secret"):
@@ -119,7 +119,7 @@ def test_consumer_sees_only_authorized_topics(tierd: Secured, superuser: AdminCl
     consumer.close()
 
 
-def test_admin_operations_need_acls(tierd: Secured, superuser: AdminClient) -> None:
+def test_admin_operations_need_acls(tierd: SecuredDaemon, superuser: AdminClient) -> None:
     alice = AdminClient(tierd.librdkafka("BOTH", "SCRAM-SHA-512"))
     for act in (
         lambda: results(alice.create_topics([NewTopic("hers", 1)])),
@@ -137,7 +137,7 @@ def test_admin_operations_need_acls(tierd: Secured, superuser: AdminClient) -> N
     assert created in alice.describe_acls(_match_all()).result(30)
 
 
-def test_changes_are_written_to_the_audit_log(tierd: Secured, superuser: AdminClient) -> None:
+def test_changes_are_written_to_the_audit_log(tierd: SecuredDaemon, superuser: AdminClient) -> None:
     """This includes changes made through the control socket."""
     (tierd.folder / "password").write_text("another secret")
     tierd.daemon.verb("users", "add", "dave", "--password-file", str(tierd.folder / "password"))

@@ -19,7 +19,7 @@ ACL_OPTIONS = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANO
 def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
     folder = tmp_path_factory.mktemp("access")
     with running(folder / "data", None, *ACL_OPTIONS) as daemon, tools.running(daemon.address, folder) as kafka:
-        yield access_tools.said_by(kafka)
+        yield access_tools.collect_outputs(kafka)
         assert daemon.stop() == 0
 
 

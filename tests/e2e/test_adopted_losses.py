@@ -8,13 +8,13 @@ import pytest
 
 from kit.cli import tierd
 from kit.daemon import running
-from kit.log_dirs import Importing, expected, records_in, v0, write_partition, write_segment
+from kit.log_dirs import ImportHarness, expected, records_in, v0, write_partition, write_segment
 
 pytestmark = pytest.mark.e2e
 
 
 def test_intact_records_are_restored_and_lost_ones_fail_verification(tmp_path, capsys):
-    importing = Importing(capsys, tmp_path)
+    importing = ImportHarness(capsys, tmp_path)
     write_segment(write_partition(importing.source, "end-0", [0, 10, 20, 30]), 20, range(20, 25))
     # Format v0 has no time index, so only the offset index proves this truncation.
     middle, message_bytes = write_partition(importing.source, "middle-0", [0, 10, 20, 30], v0), len(v0([10]))

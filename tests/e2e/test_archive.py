@@ -11,7 +11,7 @@ import pytest
 
 from kit.answers import check
 from kit.archived import ArchiveDaemon, tree
-from kit.bucket import Remotely, in_folder
+from kit.bucket import BucketFixture, in_folder
 from kit.daemon import running
 from kit.golden import golden
 from kit.tiers import until
@@ -49,7 +49,7 @@ def archived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Archived]:
         daemon.kill()
 
 
-def _is_head_current(remotely: Remotely, row: dict[str, Any]) -> bool:
+def _is_head_current(remotely: BucketFixture, row: dict[str, Any]) -> bool:
     """Whether the head matches the owner's status. Only heads record log start offsets and ranges without records."""
     if row["copied_to"] is None:
         return True

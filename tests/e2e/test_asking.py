@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Producer
 
-from kit.bucket import Remotely, in_folder
+from kit.bucket import BucketFixture, in_folder
 from kit.cli import tierd
 from kit.daemon import Daemon, running
 from kit.tiers import alter, copy, create, fill, until
@@ -21,11 +21,11 @@ LIMITS = {"retention_bytes": "2500000", "local_retention_bytes": "1200000"}
 @pytest.fixture(scope="module")
 def place(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest, bucket_kind: str
-) -> Iterator[tuple[Daemon, Remotely]]:
+) -> Iterator[tuple[Daemon, BucketFixture]]:
     """Topic `t` has five segments in both tiers, and limits that retention has not applied yet. Topic `local` is not
     tiered."""
     folder = tmp_path_factory.mktemp("asking")
-    bucket: Remotely = in_folder(folder) if bucket_kind == "file" else request.getfixturevalue("weed_bucket")
+    bucket: BucketFixture = in_folder(folder) if bucket_kind == "file" else request.getfixturevalue("weed_bucket")
     bucket = bucket.below("asking")
     sets = ("--set", "log.retention.check.interval.ms=1d", "--set", "remote.head.interval.ms=100", *bucket.sets)
     with running(folder / "data", bucket.url, *sets, env=bucket.env) as daemon:
@@ -48,7 +48,7 @@ def why(capsys: pytest.CaptureFixture[str], daemon: Daemon, partition: str, *wor
 
 
 def test_why_reports_the_reason_and_its_details(
-    place: tuple[Daemon, Remotely], capsys: pytest.CaptureFixture[str]
+    place: tuple[Daemon, BucketFixture], capsys: pytest.CaptureFixture[str]
 ) -> None:
     daemon, _ = place
     assert why(capsys, daemon, "t-0") is None, "all of it is copied"
@@ -90,7 +90,7 @@ def rows(document: dict[str, Any], topic: str, tier: str) -> list[tuple[int, int
 
 
 def test_retention_preview_is_the_same_from_daemon_files_and_bucket(
-    place: tuple[Daemon, Remotely], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    place: tuple[Daemon, BucketFixture], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon, bucket = place
     for name, value in bucket.env.items():

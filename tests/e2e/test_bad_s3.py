@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from kit import bucket, tiers
-from kit.bad_s3 import bad_s3
+from kit.bad_s3 import s3_fault_proxy
 from kit.daemon import running
-from kit.faults import Asked, Fault, always
-from kit.weed import Weed
+from kit.faults import Fault, RequestInfo, always
+from kit.weed import SeaweedServer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 
@@ -22,13 +22,13 @@ SETS = (
 )
 
 
-def test_failing_partition_does_not_block_others(tmp_path: Path, weed_server: Weed) -> None:
-    def is_bad_upload(request: Asked) -> bool:
+def test_failing_partition_does_not_block_others(tmp_path: Path, weed_server: SeaweedServer) -> None:
+    def is_bad_upload(request: RequestInfo) -> bool:
         return request.method == "PUT" and f"/{BAD}-" in request.path
 
     plan = always([Fault.STALL, Fault.DRIP, Fault.INTERNAL], only=is_bad_upload)
     remotely = bucket.in_weed(weed_server, "one-bad")
-    with bad_s3(weed_server.endpoint, plan) as bad:
+    with s3_fault_proxy(weed_server.endpoint, plan) as bad:
         sets = (*SETS, "--set", f"remote.s3.endpoint={bad.endpoint}")
         with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
             tiers.fill(tierd, BAD, 2)

@@ -12,7 +12,7 @@ from kit.cli import tierd
 from kit.daemon import Daemon, running
 from kit.tiers import alter, copy, create, evict, fill, http, read_back, until
 from kit.traffic import Message
-from kit.weed import Weed
+from kit.weed import SeaweedServer
 from tierd.cli.common.control_client import send_request
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
@@ -32,7 +32,7 @@ class Metered:
     """Topics `big` (two segments, one of them multipart) and `small`. Their segments are closed but not uploaded."""
 
     daemon: Daemon
-    weed: Weed
+    weed: SeaweedServer
     bucket: str
     before: int
     """The server's request count for the bucket before the daemon started."""
@@ -51,7 +51,7 @@ class Metered:
 
 
 @pytest.fixture
-def metered(weed_server: Weed, tmp_path: Path) -> Iterator[Metered]:
+def metered(weed_server: SeaweedServer, tmp_path: Path) -> Iterator[Metered]:
     bucket, config = weed_server.bucket("metered"), tmp_path / "tierd.toml"
     settings = {"remote.s3.endpoint": weed_server.endpoint, **SETTINGS}
     config.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))

@@ -9,7 +9,7 @@ import pytest
 from broker.client import batch
 from e2e.disks import connect, directories, health, read_all, sets, tierd
 from kit import mounts, tiers, tools, traffic
-from kit.daemon import DidNotStart
+from kit.daemon import StartupFailed
 from tierd.wire.errors import ErrorCode
 
 pytestmark = pytest.mark.e2e
@@ -108,7 +108,7 @@ def test_read_error_takes_the_directory_offline(tmp_path: Path) -> None:
 def test_startup_is_refused_if_the_only_directory_is_unusable(tmp_path: Path) -> None:
     with mounts.ext4(tmp_path / "bad") as disk:
         disk.fail()
-        with pytest.raises(DidNotStart) as refused, tierd(disk.path / "data", state=tmp_path / "state"):
+        with pytest.raises(StartupFailed) as refused, tierd(disk.path / "data", state=tmp_path / "state"):
             pass
         assert refused.value.exit_code == 4
         assert "no data directory can be used" in refused.value.said
@@ -131,7 +131,7 @@ def test_daemon_exits_when_its_last_disk_fails(tmp_path: Path) -> None:
 
 
 def refused(*data: Path, state: Path, remote: Path | None = None) -> str:
-    with pytest.raises(DidNotStart) as caught, tierd(*data, state=state, remote=remote):
+    with pytest.raises(StartupFailed) as caught, tierd(*data, state=state, remote=remote):
         pass
     assert caught.value.exit_code == 4, caught.value.said
     return caught.value.said
@@ -274,13 +274,13 @@ def test_kafka_tools_describe_and_move_partitions(tmp_path: Path) -> None:
         assert read_all(client, "t", 0, 10) == list(range(10))
 
 
-def _tool(kafkas: tools.Tools, name: str, *arguments: str) -> str:
+def _tool(kafkas: tools.ToolRunner, name: str, *arguments: str) -> str:
     output = kafkas.run(name, *arguments)
     assert output.status == 0, output
     return output.text
 
 
-def _log_dirs(kafkas: tools.Tools) -> list[dict[str, Any]]:
+def _log_dirs(kafkas: tools.ToolRunner) -> list[dict[str, Any]]:
     output = _tool(kafkas, "LogDirsCommand", "--describe", "--topic-list", "t")
     document = json.loads(output[output.index("{") :])
     rows: list[dict[str, Any]] = document["brokers"][0]["logDirs"]

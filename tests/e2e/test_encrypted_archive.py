@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kit import bucket, traffic
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import Daemon
 from kit.tiers import copy, evict, read_back
 from tierd.cli.common.control_client import send_request
@@ -17,13 +17,13 @@ RECORDS = 3000
 
 
 @pytest.fixture(params=["file", pytest.param("s3", marks=pytest.mark.s3)])
-def remotely(request: pytest.FixtureRequest, tmp_path: Path) -> Remotely:
+def remotely(request: pytest.FixtureRequest, tmp_path: Path) -> BucketFixture:
     if request.param == "file":
         return bucket.in_folder(tmp_path / "bucket")
     return bucket.in_weed(request.getfixturevalue("weed_server"), "encrypted")
 
 
-def settings(file: Path, remotely: Remotely, keys: list[Path], active: Path) -> None:
+def settings(file: Path, remotely: BucketFixture, keys: list[Path], active: Path) -> None:
     files = ", ".join(f'"{key_file}"' for key_file in keys)
     file.write_text(
         f'[remote]\nurl = "{remotely.url}"\ncompression = "zstd"\nchunk.bytes = "64KiB"\n[remote.encryption]\n'
@@ -32,7 +32,7 @@ def settings(file: Path, remotely: Remotely, keys: list[Path], active: Path) -> 
 
 
 def test_offsets_stay_readable_across_a_key_rotation(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: BucketFixture
 ) -> None:
     old, new, toml = tmp_path / "old.pem", tmp_path / "new.pem", tmp_path / "tierd.toml"
     for file in (old, new):

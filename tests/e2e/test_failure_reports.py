@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from kit import tiers, traffic
-from kit.certificates import Authority
+from kit.certificates import CertificateAuthority
 from kit.cli import tierd
 from kit.daemon import running
 from kit.golden import golden
@@ -67,7 +67,7 @@ def test_partition_without_topic_id_is_reported(tmp_path, capsys):
 
 @pytest.mark.full
 def test_unknown_certificate_authority_is_reported(tmp_path, capsys):
-    signed = Authority(tmp_path / "ca").sign("s3")
+    signed = CertificateAuthority(tmp_path / "ca").sign("s3")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(signed.certificate, signed.key)
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:

@@ -8,7 +8,7 @@ import pytest
 from botocore.config import Config
 
 from kit import tiers
-from kit.answers import Asker
+from kit.answers import KafkaConnection
 from kit.daemon import running
 
 pytestmark = pytest.mark.e2e
@@ -47,7 +47,7 @@ def test_glacier_data_and_risky_bucket_settings_are_reported(tmp_path: Path, mot
         tiers.copy(tierd, roll=True)
         tiers.evict(tierd)
         warm = tiers.fill(tierd, "warm", 1)
-        with Asker(tierd.address) as asker:
+        with KafkaConnection(tierd.address) as asker:
             assert tiers.until("the fetch fails", lambda: asker.fetch("cold", 0, MIB).error) == STORAGE_ERROR
         tiers.read_back(tierd, "warm", warm)
         status = tierd.status()

@@ -8,7 +8,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from kit import mounts
-from kit.daemon import Daemon, DidNotStart
+from kit.daemon import Daemon, StartupFailed
 from tierd.config.state_files import BALLAST, CATALOG, REGISTRY
 from tierd.config.topic_settings import MIB
 from tierd.wire.errors import ErrorCode
@@ -123,7 +123,7 @@ def test_startup_without_ballast_fails_cleanly_and_can_be_retried(tmp_path: Path
         (state(daemon) / BALLAST).unlink()
         filler = mounts.fill(disk)
         before = {name: (state(daemon) / name).stat().st_size for name in (REGISTRY, CATALOG)}
-        with pytest.raises(DidNotStart) as failed:
+        with pytest.raises(StartupFailed) as failed:
             daemon.start()
         assert failed.value.exit_code == 1, failed.value.said
         assert "free space" in failed.value.said

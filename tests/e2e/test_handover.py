@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from kit import kafka
-from kit.answers import EARLIEST_LOCAL, LATEST, LATEST_TIERED, Asker
+from kit.answers import EARLIEST_LOCAL, LATEST, LATEST_TIERED, KafkaConnection
 from kit.archived import aiven_bucket
 from kit.cli import tierd
 from kit.tiers import until
@@ -52,7 +52,7 @@ def test_kafka_takes_over_from_the_exported_metadata(tmp_path: Path, capsys: pyt
         assert tierd(capsys, "export-metadata", *remote, *where).code == 0
         broker.start()
         _tier(broker.address, "plain")
-        with Asker(broker.address) as asker:
+        with KafkaConnection(broker.address) as asker:
             until("leads", lambda: asker.list_offsets("plain", LATEST).leader_epoch > 1)
             until("knows", lambda: asker.list_offsets("plain", LATEST_TIERED).offset == 239)
             until("evicts", lambda: asker.list_offsets("plain", EARLIEST_LOCAL).offset == 240)

@@ -9,7 +9,7 @@ import confluent_kafka
 import pytest
 
 from kit import kafka, traffic, transactions, trial
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import running
 from kit.tiers import until
 from kit.watch_kafka import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
@@ -31,7 +31,7 @@ class Source:
     data: Path
     records: dict[str, list]
     """By isolation level."""
-    watched: Remotely
+    watched: BucketFixture
     """What watch mode archived while the broker ran."""
     served_by_watcher: dict[str, list]
 
@@ -45,7 +45,7 @@ def has_no_committed_offset(address):
     try:
         return traffic.committed_confluent(address, TOPIC, GROUP) < 0
     except confluent_kafka.KafkaException as error:
-        if error.args[0].code() not in transactions.AGAIN:
+        if error.args[0].code() not in transactions.RETRIABLE_ERRORS:
             raise
         return False
 
@@ -100,7 +100,7 @@ def assert_archive_is_complete(source, remotely, home, *, closed_only=False):
         served = read_all(archive.address)
     for level, records in source.records.items():
         assert served[level] == (without_active(records) if closed_only else records), level
-    trial.verb(remotely, "restore", "--to", str(home / "restored"))
+    trial.run_command(remotely, "restore", "--to", str(home / "restored"))
     for partition in range(PARTITIONS):
         assert (home / "restored" / f"{TOPIC}-{partition}").is_dir()
         assert read_log(home / "restored", partition) == read_log(source.data, partition, closed_only=closed_only)
@@ -113,7 +113,7 @@ def test_watch(source, tmp_path):
 
 def test_import(source, tmp_path, minio_bucket):
     remotely = minio_bucket.below(f"versions-{source.version}-import")
-    trial.verb(remotely, "import", "--from", str(source.data), "--state", str(tmp_path / "import"), "--active")
+    trial.run_command(remotely, "import", "--from", str(source.data), "--state", str(tmp_path / "import"), "--active")
     assert_archive_is_complete(source, remotely, tmp_path)
 
 
@@ -121,7 +121,7 @@ def test_adopt(source, tmp_path, minio_bucket):
     remotely = minio_bucket.below(f"versions-{source.version}-adopt")
     data = shutil.copytree(source.data, tmp_path / "data")
     if source.version == "2.8.2":
-        trial.verb(remotely, "assign-ids", "--data", str(data))
+        trial.run_command(remotely, "assign-ids", "--data", str(data))
     with running(data, remotely.url, *remotely.sets, env=remotely.env) as daemon:
         assert traffic.committed_confluent(daemon.address, TOPIC, GROUP) == COMMITTED_OFFSET
         daemon.verb("copy", "--wait", "--roll")

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from kit import traffic
-from kit.answers import LATEST, Asker
-from kit.daemon import DidNotStart, running
+from kit.answers import LATEST, KafkaConnection
+from kit.daemon import StartupFailed, running
 from kit.kafka import running as kafka_running
 from kit.watching import watching
 
@@ -30,10 +30,10 @@ def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
             assert end > COUNT // 2
             watcher.start().verb("copy", "--wait")  # checked against Kafka's own files
             assert watcher.stop() == 0
-    with pytest.raises(DidNotStart, match="--recover"):
+    with pytest.raises(StartupFailed, match="--recover"):
         running(tmp_path / "own", bucket).__enter__()
     with running(tmp_path / "own", bucket, "--recover") as daemon:
-        with Asker(daemon.address) as client:
+        with KafkaConnection(daemon.address) as client:
             assert client.list_offsets(TOPIC, LATEST).offset == end
         more = list(traffic.stream(TOPIC, end, end + 100, 1000))
         traffic.produce_confluent(daemon.address, TOPIC, more)
@@ -42,5 +42,5 @@ def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
         daemon.verb("copy", "--wait", "--roll")
         assert daemon.partition(TOPIC)["copied_to"] == end + len(more)
         assert daemon.stop() == 0
-    with pytest.raises(DidNotStart, match="use a separate prefix"):
+    with pytest.raises(StartupFailed, match="use a separate prefix"):
         watcher.start()

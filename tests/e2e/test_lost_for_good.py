@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kit import cli, tiers, traffic
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import Daemon, running
 
 pytestmark = pytest.mark.e2e
@@ -17,7 +17,7 @@ SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1", "--set
 
 @pytest.mark.full
 def test_damage_is_healed_and_permanent_loss_is_accepted(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: BucketFixture
 ) -> None:
     store, config = remotely.bucket.store, remotely.config(tmp_path / "tierd.toml")
 

@@ -19,9 +19,9 @@ from confluent_kafka.admin import (
 )
 
 from kit import bucket, tiers, traffic
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import Daemon
-from kit.weed import Weed
+from kit.weed import SeaweedServer
 from tierd.remote.metadata.acl_quota_files import parse_access
 from tierd.remote.metadata.group_offset_files import parse_groups
 from tierd.tiering.metadata.group_and_acl_backups import read_access_backup, read_groups_backup
@@ -36,7 +36,7 @@ QUICK = (
 )
 
 
-def host(place: Path, name: str, remotely: Remotely, *flags: str) -> Daemon:
+def host(place: Path, name: str, remotely: BucketFixture, *flags: str) -> Daemon:
     settings = [*QUICK, *(f"{key}={value}" for key, value in remotely.settings.items())]
     sets = [word for setting in settings for word in ("--set", setting)]
     return Daemon(place / name, remotely.url, None, (*sets, *flags), remotely.env)
@@ -78,7 +78,7 @@ def config(daemon: Daemon, topic: str) -> dict[str, str]:
     return {name: entry.value for name, entry in found.items()}
 
 
-def backed_up_groups(remotely: Remotely) -> set[str]:
+def backed_up_groups(remotely: BucketFixture) -> set[str]:
     """Return the groups in the newest group backup."""
     raw = read_groups_backup(remotely.bucket)
     return set() if raw is None else {group.group for group in parse_groups(raw, "the newest").groups}
@@ -104,7 +104,7 @@ def test_new_host_continues_from_the_end_of_the_archive(
     if kind == "file":
         remotely = bucket.in_folder(tmp_path / "bucket")
     else:
-        server: Weed = request.getfixturevalue("weed_server")
+        server: SeaweedServer = request.getfixturevalue("weed_server")
         remotely = bucket.in_weed(server, "lost-host")
     first = host(tmp_path, "first", remotely)
     second = host(tmp_path, "second", remotely)
@@ -192,7 +192,7 @@ def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
         second.kill()
 
 
-def _acl_count(remotely: Remotely) -> int:
+def _acl_count(remotely: BucketFixture) -> int:
     """Return the number of ACLs in the bucket."""
     raw = read_access_backup(remotely.bucket)
     return 0 if raw is None else len(parse_access(raw, "the newest").acls)

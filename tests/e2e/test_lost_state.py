@@ -9,8 +9,8 @@ import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 
 from kit import tiers
-from kit.answers import LATEST, Asker, Fetched
-from kit.bucket import Remotely
+from kit.answers import LATEST, Fetched, KafkaConnection
+from kit.bucket import BucketFixture
 from kit.daemon import Daemon, running
 from kit.golden import golden
 from tierd.storage.format.batch import iter_batches
@@ -30,7 +30,7 @@ def collect_responses(daemon: Daemon, names: list[str]) -> dict[str, Any]:
     for resource, future in admin.describe_configs(resources).items():
         entries = future.result(60).values()
         found[f"settings of {resource.name}"] = sorted((item.name, item.value, item.is_default) for item in entries)
-    with Asker(daemon.address) as client:
+    with KafkaConnection(daemon.address) as client:
         for topic in names:
             queries = [(when, level) for level in (0, 1) for when in (EARLIEST, LARGEST, *TIMES)]
             offsets = [client.list_offsets(topic, when, level) for when, level in queries]
@@ -40,7 +40,7 @@ def collect_responses(daemon: Daemon, names: list[str]) -> dict[str, Any]:
     return found
 
 
-def fetch_all(client: Asker, topic: str, isolation: int) -> tuple[bytes, set[tuple[int, int]]]:
+def fetch_all(client: KafkaConnection, topic: str, isolation: int) -> tuple[bytes, set[tuple[int, int]]]:
     """Return the fetched bytes and the aborted transactions reported with them."""
     offset, raw, aborted = client.list_offsets(topic, EARLIEST).offset, b"", set[tuple[int, int]]()
     stop = client.list_offsets(topic, LATEST, isolation).offset
@@ -69,7 +69,7 @@ def committed(daemon: Daemon, topic: str, offset: int | None = None) -> list[Any
         consumer.close()
 
 
-def test_responses_are_unchanged_after_state_is_lost(tmp_path: Path, remotely: Remotely) -> None:
+def test_responses_are_unchanged_after_state_is_lost(tmp_path: Path, remotely: BucketFixture) -> None:
     """Covers topics created here, with and without configs, and topics adopted from Kafka."""
     for name in KAFKA:
         shutil.copytree(golden("kafka") / "clean" / name, tmp_path / "data" / name)

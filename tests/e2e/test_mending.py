@@ -126,7 +126,7 @@ def test_producer_state_and_epochs_are_recovered_from_the_bucket(tmp_path: Path)
         assert {entry.producer_id for entry in parse_snapshot(newest.read_bytes())} == known
 
 
-def _damage(remotely: bucket.Remotely, key: str, how: str) -> None:
+def _damage(remotely: bucket.BucketFixture, key: str, how: str) -> None:
     store = remotely.bucket.store
     raw = store.get(key)
     store.delete([key])

@@ -31,7 +31,7 @@ def test_health_and_metrics_cover_both_tiers(tmp_path: Path) -> None:
 
 
 @pytest.mark.s3
-def test_startup_logs_the_bucket_capabilities(tmp_path: Path, weed_server: weed.Weed) -> None:
+def test_startup_logs_the_bucket_capabilities(tmp_path: Path, weed_server: weed.SeaweedServer) -> None:
     remote = f"s3://{weed_server.bucket('probed')}/tier/"
     sets = ("--set", f"remote.s3.endpoint={weed_server.endpoint}", "--set", "remote.s3.region=us-east-1")
     with running(tmp_path / "data", remote, *sets, env=weed_server.env) as tierd:

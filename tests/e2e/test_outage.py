@@ -6,8 +6,8 @@ import pytest
 
 from kit import bucket, tiers
 from kit.daemon import running
-from kit.proxy import Proxy
-from kit.weed import Weed
+from kit.proxy import TcpProxy
+from kit.weed import SeaweedServer
 from tierd.config.topic_settings import MIB
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
@@ -22,7 +22,7 @@ SETS = (
 )
 
 
-def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: Weed, line: Proxy) -> None:
+def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServer, line: TcpProxy) -> None:
     remotely = bucket.in_weed(weed_server, "outage")
     sets = (*SETS, "--set", f"remote.s3.endpoint={line.endpoint}", "--set", "remote.s3.region=us-east-1")
     with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
@@ -52,5 +52,5 @@ def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: Weed, line:
         committed = bucket.ranges(tiers.state_of(tierd), "cut")
         assert [base for base, _ in committed] == [0, *(stop for _, stop in committed[:-1])]
         assert committed[-1][1] == len(sent)
-        assert bucket.unowned(remotely, tiers.state_of(tierd)) == []
+        assert bucket.find_orphans(remotely, tiers.state_of(tierd)) == []
         assert tierd.stop() == 0

@@ -12,7 +12,7 @@ import confluent_kafka
 import pytest
 
 from kit import tiers, traffic
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import Daemon, running
 
 pytestmark = pytest.mark.e2e
@@ -33,7 +33,7 @@ def test_empty_data_directory_is_refused_on_an_existing_archive(tmp_path: Path) 
     assert str(tmp_path / "bucket") in tiers.refused(Daemon(tmp_path / "new", bucket))
 
 
-def test_changing_the_remote_is_refused(tmp_path: Path, remotely: Remotely) -> None:
+def test_changing_the_remote_is_refused(tmp_path: Path, remotely: BucketFixture) -> None:
     first_url, second_url = remotely.below("one").url, remotely.below("two").url
     with running(tmp_path / "data", first_url, *remotely.sets) as tierd:
         tierd.stop()
@@ -62,7 +62,7 @@ def test_cloned_host_is_refused(tmp_path: Path) -> None:
         assert tierd.status()["claim"] == "held"
 
 
-def test_refused_bucket_is_not_remembered(tmp_path: Path, remotely: Remotely) -> None:
+def test_refused_bucket_is_not_remembered(tmp_path: Path, remotely: BucketFixture) -> None:
     taken, right = remotely.below("taken"), remotely.below("right")
     with running(tmp_path / "other", taken.url, *taken.sets) as tierd:
         traffic.produce_confluent(tierd.address, "t", traffic.stream("t", 0, 10, 100))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit import cli, tiers
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import running
 
 pytestmark = pytest.mark.e2e
@@ -15,9 +15,9 @@ SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1")
 
 
 def test_reads_continue_while_paused_and_pause_survives_a_kill(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: Remotely
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: BucketFixture
 ) -> None:
-    def verb(*args: str, code: int = 0) -> cli.Ended:
+    def verb(*args: str, code: int = 0) -> cli.CliResult:
         ended = cli.tierd(capsys, *args, "--data", tierd.data)
         assert ended.code == code, ended
         return ended

@@ -13,7 +13,7 @@ from confluent_kafka import KafkaError, Message
 from confluent_kafka.admin import AdminClient, ConfigResource
 
 from kit import kafka
-from kit.answers import LATEST, Asker, check
+from kit.answers import LATEST, KafkaConnection, check
 from kit.archived import aiven_bucket, tree
 from kit.daemon import running
 from kit.golden import golden
@@ -92,7 +92,7 @@ def test_freshly_formatted_kafka_serves_and_appends(tmp_path: Path) -> None:
         folders = {topic: broker.data / f"{topic}-0" for topic in ends}
         ids = {topic: (folder / file_names.PARTITION_METADATA).read_bytes() for topic, folder in folders.items()}
         broker.start()
-        with Asker(broker.address) as client:
+        with KafkaConnection(broker.address) as client:
             until("leads", lambda: all(client.list_offsets(topic, LATEST).leader_epoch > 1 for topic in ends))
             assert broker.recovered_nothing(len(ends) + 1)
             assert broker.complaints() == []
@@ -192,7 +192,7 @@ def logs(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.log"))
 
 
-def read(client: Asker, topic: str, end: int) -> bytes:
+def read(client: KafkaConnection, topic: str, end: int) -> bytes:
     data, offset = b"", 0
     while offset < end:
         got = client.fetch(topic, offset, 1_000_000)

@@ -9,15 +9,15 @@ import pytest
 from broker.client import Client, batch, offsets_of
 from e2e.disks import connect, read_all, sets, tierd
 from kit import mounts
-from kit.bucket import META, Remotely
-from kit.proxy import Proxy
+from kit.bucket import META, BucketFixture
+from kit.proxy import TcpProxy
 from kit.tiers import until
 from tierd.config.topic_settings import MIB
 
 pytestmark = pytest.mark.e2e
 
 
-def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remotely: Remotely) -> None:
+def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remotely: BucketFixture) -> None:
     options = sets(
         segment_bytes="1MiB", local_retention_ms="-1", file_delete_delay_ms="0", tierd_disk_evict_bytes="23MiB"
     )
@@ -40,18 +40,18 @@ def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remotely: Remo
 
 
 def breakable(
-    remotely: Remotely, request: pytest.FixtureRequest
-) -> tuple[Remotely, Callable[[], object], Callable[[], object]]:
+    remotely: BucketFixture, request: pytest.FixtureRequest
+) -> tuple[BucketFixture, Callable[[], object], Callable[[], object]]:
     """Return a bucket, a function that starts an outage, and one that ends it."""
     if remotely.folder is not None:  # a directory without tierd's metadata looks unmounted
         notes, aside = remotely.folder / META, remotely.folder.with_name("meta")
         return remotely, lambda: notes.rename(aside), lambda: aside.rename(notes)
-    line: Proxy = request.getfixturevalue("line")
+    line: TcpProxy = request.getfixturevalue("line")
     return remotely.through(line.endpoint), line.cut, line.join
 
 
 def test_outage_drops_the_oldest_records_only_if_configured(
-    tmp_path: Path, remotely: Remotely, request: pytest.FixtureRequest
+    tmp_path: Path, remotely: BucketFixture, request: pytest.FixtureRequest
 ) -> None:
     options = sets(
         segment_bytes="1MiB",

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kit import ceph, tiers, traffic
-from kit.bad_s3 import bad_s3
-from kit.bucket import Remotely, in_s3, unowned
+from kit.bad_s3 import s3_fault_proxy
+from kit.bucket import BucketFixture, find_orphans, in_s3
 from kit.cli import tierd
 from kit.daemon import Daemon
 from kit.http_message import Message
@@ -49,7 +49,7 @@ class Backdated(Provider):
 
 
 @contextmanager
-def daemon_on(data: Path, remotely: Remotely, *flags: str) -> Iterator[Daemon]:
+def daemon_on(data: Path, remotely: BucketFixture, *flags: str) -> Iterator[Daemon]:
     """Not started yet; killed at the end."""
     sets = [word for setting in SETTINGS for word in ("--set", setting)]
     daemon = Daemon(data, remotely.url, None, (*sets, *remotely.sets, *flags), remotely.env)
@@ -71,7 +71,7 @@ def life_cycle(tmp_path, capsys, monkeypatch):
         for variable, value in server.env.items():
             monkeypatch.setenv(variable, value)
         direct = in_s3(server, f"life-cycle-{name}")
-        with closing(direct.bucket.store), bad_s3(server.endpoint, provider=provider) as proxy:
+        with closing(direct.bucket.store), s3_fault_proxy(server.endpoint, provider=provider) as proxy:
             remotely = direct if provider is None else direct.through(proxy.endpoint)
             with daemon_on(tmp_path / "first", remotely, *flags) as daemon:
                 sent, originals = copy_evict_and_expire(daemon.start(), remotely)
@@ -94,7 +94,7 @@ def life_cycle(tmp_path, capsys, monkeypatch):
     return run
 
 
-def copy_evict_and_expire(daemon: Daemon, remotely: Remotely) -> tuple[list[traffic.Message], dict[str, bytes]]:
+def copy_evict_and_expire(daemon: Daemon, remotely: BucketFixture) -> tuple[list[traffic.Message], dict[str, bytes]]:
     """Archive a multipart and a single-part segment, and let another topic expire. Returns records and files."""
     sent = tiers.fill(daemon, "kept", 6)
     tiers.fill(daemon, "expired", 1)
@@ -116,7 +116,7 @@ def copy_evict_and_expire(daemon: Daemon, remotely: Remotely) -> tuple[list[traf
     return sent, originals
 
 
-def sweep(daemon: Daemon, remotely: Remotely, capsys: pytest.CaptureFixture[str]) -> None:
+def sweep(daemon: Daemon, remotely: BucketFixture, capsys: pytest.CaptureFixture[str]) -> None:
     """It removes an uncommitted object and an abandoned upload, and no segment."""
     keys, segments = remotely.bucket.keys, remotely.named("kept-*")
     topic_id = keys.parse(segments[0]).name.topic_id
@@ -126,10 +126,10 @@ def sweep(daemon: Daemon, remotely: Remotely, capsys: pytest.CaptureFixture[str]
     )
     remotely.put(orphan, b"never committed")
     remotely.bucket.store.begin_upload(abandoned)
-    assert len(unowned(remotely, tiers.state_of(daemon))) == 2
+    assert len(find_orphans(remotely, tiers.state_of(daemon))) == 2
     swept = tierd(capsys, "sweep", *daemon.place)
     assert swept.code == 0, swept
-    assert unowned(remotely, tiers.state_of(daemon)) == []
+    assert find_orphans(remotely, tiers.state_of(daemon)) == []
     assert remotely.named("kept-*") == segments
 
 
@@ -157,7 +157,7 @@ def test_ceph_rgw(life_cycle):
 def test_startup_names_the_opt_in_when_conditional_writes_are_rejected(minio_bucket, minio_server, tmp_path):
     remotely = minio_bucket.below("rejected-conditions")
     with (
-        bad_s3(minio_server.endpoint, provider=BackblazeB2()) as proxy,
+        s3_fault_proxy(minio_server.endpoint, provider=BackblazeB2()) as proxy,
         daemon_on(tmp_path / "data", remotely.through(proxy.endpoint)) as daemon,
     ):
         assert OPT_IN in tiers.refused(daemon)
@@ -176,7 +176,7 @@ class NoRangesAndThrottledUploads(Provider):
 def test_no_eviction_without_ranged_reads_and_the_probe_is_retried(minio_bucket, minio_server, tmp_path, capsys):
     provider = NoRangesAndThrottledUploads()
     with (
-        bad_s3(minio_server.endpoint, provider=provider) as proxy,
+        s3_fault_proxy(minio_server.endpoint, provider=provider) as proxy,
         daemon_on(tmp_path / "data", minio_bucket.below("no-ranges").through(proxy.endpoint)) as daemon,
     ):
         sent = tiers.fill(daemon.start(), "t", 1)

@@ -8,8 +8,8 @@ import pytest
 
 from kit import bucket, tiers, traffic
 from kit.daemon import Daemon, running
-from kit.proxy import Proxy
-from kit.weed import Weed
+from kit.proxy import TcpProxy
+from kit.weed import SeaweedServer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 
@@ -20,7 +20,7 @@ def at(endpoint: str) -> tuple[str, ...]:
     return (*SMALL, "--set", f"remote.s3.endpoint={endpoint}")
 
 
-def test_clone_started_during_an_outage_is_fenced(tmp_path: Path, weed_server: Weed, line: Proxy) -> None:
+def test_clone_started_during_an_outage_is_fenced(tmp_path: Path, weed_server: SeaweedServer, line: TcpProxy) -> None:
     remotely = bucket.in_weed(weed_server, "copied-host")
     with running(tmp_path / "data", remotely.url, *at(weed_server.endpoint), env=remotely.env) as tierd:
         sent = tiers.fill(tierd, "t", 3)
@@ -60,7 +60,7 @@ def test_clone_started_during_an_outage_is_fenced(tmp_path: Path, weed_server: W
         assert [base for base, _ in committed] == [0, *(stop for _, stop in committed[:-1])]
         manifests = [key for key in remotely.objects() if key.endswith(".rsm-manifest")]
         assert len(manifests) == len(committed), "one object for each range"
-        assert bucket.unowned(remotely, tiers.state_of(tierd)) == []
+        assert bucket.find_orphans(remotely, tiers.state_of(tierd)) == []
 
 
 def test_stale_state_directory_catches_up_with_the_bucket(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from kafka import KafkaConsumer, KafkaProducer
 from kafka.net.sasl.oauth import AbstractTokenProvider
 
 from kit import tiers, tools
-from kit.secured import MECHANISMS, PASSWORD, USER, Secured, running
+from kit.secured import MECHANISMS, PASSWORD, USER, SecuredDaemon, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 WAYS = [
@@ -31,7 +31,7 @@ LIFETIME_S = 4
 
 
 @pytest.fixture(scope="module")
-def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredDaemon]:
     with running(tmp_path_factory.mktemp("security"), f'connections.max.reauth.ms = "{LIFETIME_S}s"') as secured:
         yield secured
         assert secured.daemon.stop() == 0
@@ -46,7 +46,7 @@ def ids(way: object) -> str:
 
 
 @pytest.mark.parametrize("way", WAYS, ids=ids)
-def test_confluent_kafka(tierd: Secured, way: Way) -> None:
+def test_confluent_kafka(tierd: SecuredDaemon, way: Way) -> None:
     conf = tierd.librdkafka(*way)
     topic = f"c-{'-'.join(filter(None, way))}"
     producer = Producer(conf)
@@ -66,14 +66,14 @@ def test_confluent_kafka(tierd: Secured, way: Way) -> None:
 
 
 class Provider(AbstractTokenProvider):
-    def __init__(self, secured: Secured) -> None:
+    def __init__(self, secured: SecuredDaemon) -> None:
         self._secured = secured
 
     def token(self) -> str:
         return self._secured.token()
 
 
-def python_settings(tierd: Secured, listener: str, mechanism: str | None) -> dict[str, Any]:
+def python_settings(tierd: SecuredDaemon, listener: str, mechanism: str | None) -> dict[str, Any]:
     conf: dict[str, Any] = {"bootstrap_servers": tierd.address(listener)}
     conf["security_protocol"] = {"TLS": "SSL", "MUTUAL": "SSL", "SASL": "SASL_PLAINTEXT", "BOTH": "SASL_SSL"}[listener]
     conf["ssl_cafile"] = str(tierd.authority.file)
@@ -86,7 +86,7 @@ def python_settings(tierd: Secured, listener: str, mechanism: str | None) -> dic
 
 
 @pytest.mark.parametrize("way", WAYS, ids=ids)
-def test_kafka_python(tierd: Secured, way: Way) -> None:
+def test_kafka_python(tierd: SecuredDaemon, way: Way) -> None:
     conf = python_settings(tierd, *way)
     topic = f"p-{'-'.join(filter(None, way))}"
     producer = KafkaProducer(**conf)
@@ -100,7 +100,7 @@ def test_kafka_python(tierd: Secured, way: Way) -> None:
 
 
 class AioProvider(AioTokenProvider):
-    def __init__(self, secured: Secured) -> None:
+    def __init__(self, secured: SecuredDaemon) -> None:
         self._secured = secured
 
     async def token(self) -> str:
@@ -108,7 +108,7 @@ class AioProvider(AioTokenProvider):
 
 
 @pytest.mark.parametrize("way", [way for way in WAYS if way[0] != "SASL"], ids=ids)
-def test_aiokafka(tierd: Secured, way: Way) -> None:
+def test_aiokafka(tierd: SecuredDaemon, way: Way) -> None:
     listener, mechanism = way
     shown = (str(tierd.shown.certificate), str(tierd.shown.key)) if listener == "MUTUAL" else (None, None)
     conf: dict[str, Any] = {
@@ -135,7 +135,7 @@ def test_aiokafka(tierd: Secured, way: Way) -> None:
 
 
 @pytest.mark.kafka
-def test_kafka_tools(tierd: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kafka_tools(tierd: SecuredDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     token = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{tierd.folder}/token"
     monkeypatch.setenv("JAVA_TOOL_OPTIONS", token)
     with tools.running(tierd.daemon.address, tmp_path) as kafkas:
@@ -157,7 +157,7 @@ def test_kafka_tools(tierd: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyP
         manage_users(tierd, kafkas)
 
 
-def manage_users(tierd: Secured, kafkas: tools.Tools) -> None:
+def manage_users(tierd: SecuredDaemon, kafkas: tools.ToolRunner) -> None:
     """Create, describe and delete a user with kafka-configs over an authenticated listener."""
     file = str(tierd.java("BOTH", "SCRAM-SHA-512"))
     entity = ("--command-config", file, "--entity-type", "users", "--entity-name", "zoe")
@@ -190,7 +190,7 @@ def first_error(conf: dict[str, Any]) -> str:
     return output[0].str()
 
 
-def test_misconfigured_clients_get_clear_errors(tierd: Secured) -> None:
+def test_misconfigured_clients_get_clear_errors(tierd: SecuredDaemon) -> None:
     sasl = tierd.librdkafka("SASL", "PLAIN")
     assert "Invalid username or password" in first_error(sasl | {"sasl.password": "wrong"})
     scram = tierd.librdkafka("BOTH", "SCRAM-SHA-256")
@@ -209,7 +209,7 @@ def test_misconfigured_clients_get_clear_errors(tierd: Secured) -> None:
         tiers.until(why, lambda why=why: why in tierd.daemon.log.read_text(), timeout_s=30)  # type: ignore[misc]
 
 
-def test_clients_reauthenticate_before_the_session_expires(tierd: Secured) -> None:
+def test_clients_reauthenticate_before_the_session_expires(tierd: SecuredDaemon) -> None:
     errors: list[KafkaError] = []
     failed: list[KafkaError] = []
     producer = Producer(tierd.librdkafka("BOTH", "SCRAM-SHA-256") | {"error_cb": errors.append, "log_level": 0})
@@ -221,14 +221,14 @@ def test_clients_reauthenticate_before_the_session_expires(tierd: Secured) -> No
     assert (errors, failed) == ([], [])
 
 
-def test_renewed_certificates_are_loaded(tierd: Secured) -> None:
+def test_renewed_certificates_are_loaded(tierd: SecuredDaemon) -> None:
     tierd.authority.sign("renewed", file="server")
     renewed = "reloaded credentials or certificates"
     tiers.until(renewed, lambda: renewed in tierd.daemon.log.read_text(), timeout_s=30)
     assert AdminClient(tierd.librdkafka("TLS")).list_topics(timeout=20).brokers
 
 
-def test_user_is_removed_while_connected(tierd: Secured, tmp_path: Path) -> None:
+def test_user_is_removed_while_connected(tierd: SecuredDaemon, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("brief")
     tierd.daemon.verb("users", "add", "brief", "--password-file", str(tmp_path / "password"))
     conf = tierd.librdkafka("SASL", "SCRAM-SHA-512") | {"sasl.username": "brief", "sasl.password": "brief"}

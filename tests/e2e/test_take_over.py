@@ -8,9 +8,9 @@ import confluent_kafka
 import pytest
 
 from kit import bucket, tiers, traffic
-from kit.daemon import Daemon, DidNotStart, running
-from kit.proxy import Proxy
-from kit.weed import Weed
+from kit.daemon import Daemon, StartupFailed, running
+from kit.proxy import TcpProxy
+from kit.weed import SeaweedServer
 
 pytestmark = pytest.mark.e2e
 
@@ -70,7 +70,7 @@ def test_takeover_requires_a_reachable_bucket(tmp_path: Path) -> None:
         daemon.stop()
     finally:
         daemon.kill()
-    with pytest.raises(DidNotStart) as caught:
+    with pytest.raises(StartupFailed) as caught:
         with_take_over(daemon).start()
     assert caught.value.exit_code == 5
     assert "cannot take over" in caught.value.said
@@ -86,7 +86,7 @@ def _replace_contents(target: Path, source: Path) -> None:
 @pytest.mark.s3
 @pytest.mark.parametrize("catalog", [pytest.param("lost", marks=pytest.mark.full), "kept"])
 def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
-    tmp_path: Path, catalog: str, weed_server: Weed, line: Proxy
+    tmp_path: Path, catalog: str, weed_server: SeaweedServer, line: TcpProxy
 ) -> None:
     remotely = bucket.in_weed(weed_server, f"fallen-behind-{catalog}")
     sets = (*SMALL, *HEALTH, "--set", f"remote.s3.endpoint={line.endpoint}")
@@ -122,7 +122,7 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
 
 @pytest.mark.s3
 def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
-    tmp_path: Path, weed_server: Weed, line: Proxy
+    tmp_path: Path, weed_server: SeaweedServer, line: TcpProxy
 ) -> None:
     remotely = bucket.in_weed(weed_server, "two-histories")
     sets = (*SMALL, "--set", f"remote.s3.endpoint={line.endpoint}")

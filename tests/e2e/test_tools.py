@@ -8,7 +8,7 @@ import pytest
 from kit import tools
 from kit.daemon import running
 from kit.tool_uses import ALL, DELETE_RECORDS
-from kit.tools import Tools, Use
+from kit.tools import ToolCommand, ToolRunner
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(600)]
 
@@ -16,7 +16,7 @@ GROUPS = "consumer.group.ConsumerGroupCommand"
 
 
 @pytest.fixture(scope="module")
-def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tools]:
+def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ToolRunner]:
     folder = tmp_path_factory.mktemp("tools")
     (folder / "delete-records.json").write_text(DELETE_RECORDS)
     with running(folder / "data") as daemon, tools.running(daemon.address, folder) as kafka:
@@ -24,15 +24,15 @@ def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tools]:
         assert daemon.stop() == 0
 
 
-def test_tool_output_matches_kafka(kafka: Tools, figure: Callable[[str], None]) -> None:
+def test_tool_output_matches_kafka(kafka: ToolRunner, figure: Callable[[str], None]) -> None:
     short = [wrong for use in ALL if (wrong := kafka.use(use)) is not None]
     figure(f"Kafka's tools: {len(ALL) - len(short)} of {len(ALL)} uses passed")
     assert not short, "\n".join(short)
 
 
-def test_active_group_is_described_and_cannot_be_deleted(kafka: Tools) -> None:
+def test_active_group_is_described_and_cannot_be_deleted(kafka: ToolRunner) -> None:
     topic, group = "at-work", "workers"
-    assert kafka.use(Use("TopicCommand", f"--create --topic {topic} --partitions 2")) is None
+    assert kafka.use(ToolCommand("TopicCommand", f"--create --topic {topic} --partitions 2")) is None
     consumer = confluent_kafka.Consumer(
         {"bootstrap.servers": kafka.address, "group.id": group, "client.id": "me", "auto.offset.reset": "earliest"}
     )
@@ -41,7 +41,7 @@ def test_active_group_is_described_and_cannot_be_deleted(kafka: Tools) -> None:
         consumer.poll(0.1)
     consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 0, 0)], asynchronous=False)
     short = [
-        kafka.use(Use(GROUPS, args, expect))
+        kafka.use(ToolCommand(GROUPS, args, expect))
         for args, expect in (
             ("--list --state Stable", f"^{group} .*Stable"),
             (f"--describe --group {group} --state", r"range +Stable +1"),
@@ -53,5 +53,5 @@ def test_active_group_is_described_and_cannot_be_deleted(kafka: Tools) -> None:
         )
     ]
     consumer.close()
-    short.append(kafka.use(Use(GROUPS, f"--delete --group {group}", "successful")))
+    short.append(kafka.use(ToolCommand(GROUPS, f"--delete --group {group}", "successful")))
     assert not [wrong for wrong in short if wrong is not None]

@@ -57,11 +57,11 @@ def test_topic_deleted_during_an_outage_is_removed_from_the_bucket_later(tmp_pat
         tiers.read_back(tierd, "soon", again)
         assert (tiers.bases(folder, "late"), tiers.bases(folder, "stays")) == (uploaded["late"], uploaded["stays"])
         assert tierd.partition("stays")["copied_to"] == 2 * tiers.PER_MIB
-        assert bucket.unowned(remotely, state) == []
+        assert bucket.find_orphans(remotely, state) == []
         assert tierd.stop() == 0
 
 
-def _tombstones(remotely: bucket.Remotely) -> set[str]:
+def _tombstones(remotely: bucket.BucketFixture) -> set[str]:
     store, keys = remotely.bucket.store, remotely.bucket.keys
     files = [read_topic(store, keys, key.topic, key.topic_id) for key in list_topic_keys(store, keys)]
     return {file.topic for file in files if file is not None and file.deleted_ms is not None}

@@ -10,7 +10,7 @@ import pytest
 
 from broker.client import Client, batch
 from kit.daemon import Daemon
-from kit.mined import BROKER, MINE, MODULE, Mine, hit_file
+from kit.mined import BROKER, KILL_POINT_ENV, MODULE, KillPoint, hit_file
 from kit.transactions import SMALL, values
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -92,7 +92,7 @@ class World:
         host, port = self.tierd.address.rsplit(":", 1)
         return Client((host, int(port)))
 
-    def die_at(self, number: int, step: Mine, *, commit: bool) -> bool:
+    def die_at(self, number: int, step: KillPoint, *, commit: bool) -> bool:
         """Run transaction *number* and return whether the kill point was hit."""
         with self.connect() as client:
             writer = Writer(client)
@@ -162,7 +162,7 @@ class World:
 def world(tmp_path: Path) -> Iterator[World]:
     mine = tmp_path / "mine"
     tierd = Daemon(
-        tmp_path / "data", None, None, SMALL, {MINE: str(mine), "PYTHONPATH": os.pathsep.join(_paths())},
+        tmp_path / "data", None, None, SMALL, {KILL_POINT_ENV: str(mine), "PYTHONPATH": os.pathsep.join(_paths())},
         program=("-m", MODULE), warm=True,
     )  # fmt: skip
     try:
@@ -184,7 +184,7 @@ def rounds(world: World, steps: list[tuple[int, bool, bool]]) -> int:
     """Run *steps* (nth write, kill after it, commit) and count those that killed the broker."""
     hits = 0
     for number, (nth, after, commit) in enumerate(steps, 1):
-        mine = Mine(role=BROKER, step=WRITES, nth=nth, after=after, victims=(BROKER,))
+        mine = KillPoint(role=BROKER, step=WRITES, nth=nth, after=after, victims=(BROKER,))
         hits += world.die_at(number, mine, commit=commit)
         world.check(number, commit=commit)
     return hits

@@ -14,7 +14,7 @@ from kafka.structs import OffsetAndMetadata
 from kit import kafka, tiers, tools, traffic
 from kit.daemon import Daemon, running
 from kit.golden import golden
-from kit.transactions import SMALL, Copier, committed_offset, producer, read, values, write
+from kit.transactions import SMALL, TransactionalCopier, committed_offset, producer, read, values, write
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -34,7 +34,7 @@ def test_transactional_copy_is_exactly_once(tierd: Daemon) -> None:
     sent = list(traffic.stream("in", 0, 400, 100))
     traffic.produce_confluent(tierd.address, "in", sent)
     for number, share in enumerate((150, 250)):  # the second begins where the first was committed
-        copier = Copier(
+        copier = TransactionalCopier(
             address=tierd.address, source="in", target="out", group="copiers", transactional_id="copier",
             aborts=lambda n: n % 3 == 1,
         )  # fmt: skip
@@ -170,7 +170,7 @@ def test_kafka_message_copier_and_transaction_listing(tierd: Daemon, tmp_path: P
     assert len(values(tierd.address, "perf")) == 5000
 
 
-def rows(kafka_tools: tools.Tools, *args: str) -> list[list[str]]:
+def rows(kafka_tools: tools.ToolRunner, *args: str) -> list[list[str]]:
     """Return the output of kafka-transactions.sh as rows of fields."""
     output = kafka_tools.run("TransactionsCommand", *args)
     assert output.status == 0, output

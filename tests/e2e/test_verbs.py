@@ -20,14 +20,14 @@ TOP = {"version": str, "running": bool, "epoch": int, "claim": str, "partitions"
 NUMBERS = ("partition", "log_start", "local_start", "copied_to", "log_end", "local_bytes", "remote_bytes")
 
 
-RunCommand = Callable[..., cli.Ended]
+RunCommand = Callable[..., cli.CliResult]
 
 
 @pytest.fixture
 def verb(capsys: pytest.CaptureFixture[str]) -> RunCommand:
     """Run commands in this process, since starting a new one takes longer than the command."""
 
-    def ask(daemon: Daemon, *args: str, code: int = 0) -> cli.Ended:
+    def ask(daemon: Daemon, *args: str, code: int = 0) -> cli.CliResult:
         ended = cli.tierd(capsys, *args, "--data", daemon.data)
         assert ended.code == code, ended
         return ended

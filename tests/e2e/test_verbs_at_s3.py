@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kit.bucket import Remotely, in_weed
-from kit.cli import Ended, tierd
+from kit.bucket import BucketFixture, in_weed
+from kit.cli import CliResult, tierd
 from kit.golden import golden
 from kit.tiers import until
-from kit.weed import Weed
+from kit.weed import SeaweedServer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 
@@ -25,7 +25,7 @@ CLOSED += ["00000000000000000225", "00000000000000000300"]
 class ImportSetup:
     """A Kafka log directory, an empty bucket and the state directory for an import."""
 
-    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, there: Remotely) -> None:
+    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path, there: BucketFixture) -> None:
         self.capsys, self.source, self.state, self.there = capsys, root / "kafka", root / "state", there
         shutil.copytree(golden("kafka") / "clean" / PARTITION, self.source / PARTITION)
 
@@ -34,7 +34,7 @@ class ImportSetup:
         sets = [word for key, value in self.there.settings.items() for word in ("--set", f"{key}={value}")]
         return [*map(str, words), "--remote", self.there.url, *sets]
 
-    def ask(self, *words: str | Path) -> Ended:
+    def ask(self, *words: str | Path) -> CliResult:
         return tierd(self.capsys, *self.words(*words))
 
     def importing(self, *more: str) -> list[str]:
@@ -52,7 +52,7 @@ class ImportSetup:
 def place(
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
-    weed_server: Weed,
+    weed_server: SeaweedServer,
     monkeypatch: pytest.MonkeyPatch,
     request: pytest.FixtureRequest,
 ) -> ImportSetup:

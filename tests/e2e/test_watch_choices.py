@@ -24,11 +24,11 @@ from kio.schema.types import TopicName
 from kio.static.primitive import i32
 
 from kit import traffic
-from kit.answers import Asker
-from kit.daemon import DidNotStart
+from kit.answers import KafkaConnection
+from kit.daemon import StartupFailed
 from kit.kafka import START_S, Kafka, running
 from kit.tiers import alter, bases, create, delete, http, until
-from kit.watching import Watcher, as_another_user, watching
+from kit.watching import WatchDaemon, as_another_user, watching
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full]
 
@@ -74,7 +74,7 @@ class Topic:
 
     def move(self, log_dir: Path) -> None:
         topics = (moving.AlterReplicaLogDirTopic(name=TopicName(self.name), partitions=(i32(0),)),)
-        with Asker(self.kafka.address) as client:
+        with KafkaConnection(self.kafka.address) as client:
             client.call(
                 moving.AlterReplicaLogDirsRequest(dirs=(moving.AlterReplicaLogDir(path=str(log_dir), topics=topics),))
             )
@@ -86,7 +86,7 @@ class Topic:
         log_dirs = map(Path, self.kafka.settings["log.dirs"].split(","))
         return sorted(path for log_dir in log_dirs for path in log_dir.glob(f"{self.name}-0/*.log*"))
 
-    def must_be_archived(self, watcher: Watcher) -> None:
+    def must_be_archived(self, watcher: WatchDaemon) -> None:
         """Check that all closed segments are archived and every record is served."""
         end = int(self.logs[-1].stem)
         until(f"{self.name} is copied", lambda: (copied(watcher).get(self.name) or 0) >= end)
@@ -94,11 +94,11 @@ class Topic:
         assert traffic.digest(read) == traffic.digest(self.sent)
 
 
-def copied(watcher: Watcher) -> dict[str, int | None]:
+def copied(watcher: WatchDaemon) -> dict[str, int | None]:
     return {row["topic"]: row["copied_to"] for row in watcher.status()["partitions"]}
 
 
-def wait_for_status(watcher: Watcher, pattern: str) -> re.Match[str]:
+def wait_for_status(watcher: WatchDaemon, pattern: str) -> re.Match[str]:
     return until(f"status says {pattern}", lambda: re.search(pattern, json.dumps(watcher.status())))
 
 
@@ -183,7 +183,7 @@ def test_separate_user_keeps_segments_past_kafka_retention(
     for folder in (tmp_path, tmp_path / "bucket", kafka.home, kafka.home / "disk"):
         folder.chmod(0o777)
     if Path("/proc/sys/fs/protected_hardlinks").read_text() == "1\n":
-        with pytest.raises(DidNotStart, match="CAP_FOWNER"):
+        with pytest.raises(StartupFailed, match="CAP_FOWNER"):
             watching(kafka, tmp_path, *sets, launcher=as_another_user()).__enter__()
     with watching(kafka, tmp_path, *sets, f"watch.pin={pin}", launcher=as_another_user(*capabilities)) as watcher:
         watcher.verb("pause")

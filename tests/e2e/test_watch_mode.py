@@ -13,12 +13,12 @@ import pytest
 
 from kit import fleet, proxy, trial
 from kit.bucket import in_weed
-from kit.storm import Storm
+from kit.storm import ClusterFaults
 from kit.tiers import until
-from kit.trial import WAIT_S, Trial
+from kit.trial import WAIT_S, ClusterWorkload
 
 if TYPE_CHECKING:
-    from kit.weed import Weed
+    from kit.weed import SeaweedServer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3]
 
@@ -27,16 +27,19 @@ SEED = int(os.environ.get("STORM_SEED", "1"))
 
 
 @pytest.fixture
-def storm(tmp_path: Path, weed_server: "Weed") -> Iterator[Storm]:
+def storm(tmp_path: Path, weed_server: "SeaweedServer") -> Iterator[ClusterFaults]:
     direct = in_weed(weed_server, f"watched-{os.urandom(4).hex()}")
-    with proxy.through(weed_server.endpoint) as line:
+    with proxy.tcp_proxy_to(weed_server.endpoint) as line:
         remotely = replace(direct, settings=direct.settings | {"remote.s3.endpoint": line.endpoint})
-        with fleet.running(tmp_path, remotely, {"remote.retry.max.ms": "3s"}) as running, Trial(running) as clients:
+        with (
+            fleet.running(tmp_path, remotely, {"remote.retry.max.ms": "3s"}) as running,
+            ClusterWorkload(running) as clients,
+        ):
             clients.more(1_000)
-            yield Storm(running, clients, line, random.Random(SEED))
+            yield ClusterFaults(running, clients, line, random.Random(SEED))
 
 
-def check_archive(storm: Storm, place: Path) -> int:
+def check_archive(storm: ClusterFaults, place: Path) -> int:
     """Check that every watcher, the bucket alone and a new Kafka match the cluster; return the record count."""
     running, clients = storm.fleet, storm.clients
     clients.finish()
@@ -57,7 +60,9 @@ def check_archive(storm: Storm, place: Path) -> int:
 
 
 @pytest.mark.timeout(900)
-def test_archive_has_every_record_exactly_once(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
+def test_archive_has_every_record_exactly_once(
+    storm: ClusterFaults, tmp_path: Path, figure: Callable[[str], None]
+) -> None:
     storm.both_away()
     storm.reassigned()
     storm.broker_killed()
@@ -66,7 +71,9 @@ def test_archive_has_every_record_exactly_once(storm: Storm, tmp_path: Path, fig
 
 @pytest.mark.chaos
 @pytest.mark.timeout(0)
-def test_archive_survives_an_hour_of_random_faults(storm: Storm, tmp_path: Path, figure: Callable[[str], None]) -> None:
+def test_archive_survives_an_hour_of_random_faults(
+    storm: ClusterFaults, tmp_path: Path, figure: Callable[[str], None]
+) -> None:
     end_s = time.monotonic() + 60 * MINUTES
     while time.monotonic() < end_s:
         storm.anything()

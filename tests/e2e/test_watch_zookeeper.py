@@ -69,7 +69,7 @@ def test_history_of_a_topic_name(broker, remotely, tmp_path):
     writer = TopicWriter(broker.address, "t", 2)
     fill(writer, "imported")
     broker.stop()
-    trial.verb(remotely, "import", "--from", str(broker.data), "--state", str(tmp_path / "import"))
+    trial.run_command(remotely, "import", "--from", str(broker.data), "--state", str(tmp_path / "import"))
     broker.start()
     (imported_id,) = list_ids(remotely)
 

@@ -33,7 +33,7 @@ _SHOWN |= {"user", "key"}
 _SHOWN |= {"partition_index", "index", "partition"}
 
 
-def outline(entity: Any) -> Any:
+def summarize_response(entity: Any) -> Any:
     """Reduce a response to its error codes, its authorized operations, and the resources that they refer to."""
     kept: dict[str, Any] = {}
     for shape in field_specs(type(entity)):
@@ -41,7 +41,7 @@ def outline(entity: Any) -> Any:
         if shape.name == "configs":
             continue  # the set of configs does not depend on permissions
         if shape.array and shape.entity is not None:
-            rows = [outline(row) for row in value or ()]
+            rows = [summarize_response(row) for row in value or ()]
             kept[shape.name] = sorted((row for row in rows if not _is_internal(row)), key=json.dumps)
         elif shape.name.endswith("error_code") or shape.name.endswith("authorized_operations"):
             kept[shape.name] = int(value)
@@ -55,7 +55,7 @@ def _is_internal(row: dict[str, Any]) -> bool:
     return str(row.get("name") or row.get("topic") or "").startswith("__")
 
 
-class Asker:
+class AclProbe:
     """Two connections to a broker: a superuser, and a user who has only the permissions granted for each case."""
 
     def __init__(self, address: tuple[str, int], stack: ExitStack) -> None:
@@ -88,7 +88,7 @@ class Asker:
             response = self._call(self.user, case)
             self._change_acls(rows, gone=True)
             description = ", ".join(f"{op.name} {kind.name} {name}" for op, kind, name in grants)
-            yield description or "nothing", outline(response)
+            yield description or "nothing", summarize_response(response)
 
     def _call(self, client: Client, case: Case) -> Any:
         version = API[case.key].last if case.version is None else case.version
@@ -108,7 +108,7 @@ class Asker:
         return [self._with_ids(row) for row in value] if isinstance(value, list) else value
 
     def _codes(self, case: Case) -> set[int]:
-        return set(_codes(outline(self._call(self.master, case))))
+        return set(_codes(summarize_response(self._call(self.master, case))))
 
     def _change_acls(self, rows: list[dict[str, Any]], *, gone: bool = False) -> None:
         """Create or delete ACLs, and wait until the broker enforces the change."""
@@ -159,10 +159,10 @@ def _filter(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def said_by(address: tuple[str, int], wanted: Sequence[Case] | None = None) -> dict[str, dict[str, Any]]:
+def collect_responses(address: tuple[str, int], wanted: Sequence[Case] | None = None) -> dict[str, dict[str, Any]]:
     """Return the summaries of all responses, by case and grants."""
     with ExitStack() as stack:
-        asker = Asker(address, stack)
+        asker = AclProbe(address, stack)
         asker.prepare()
         return {case.name: dict(asker.ask(case)) for case in wanted or cases()}
 
@@ -174,17 +174,17 @@ SETTINGS = {
 }
 
 
-def said_by_kafka(home: Path) -> dict[str, dict[str, Any]]:
+def collect_kafka_responses(home: Path) -> dict[str, dict[str, Any]]:
     kafka = Kafka(home, SETTINGS).start()
     try:
-        return said_by(("127.0.0.1", kafka.port))
+        return collect_responses(("127.0.0.1", kafka.port))
     finally:
         kafka.kill()  # a clean shutdown needs permissions that the broker lacks here
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
-        responses = said_by_kafka(Path(folder))
+        responses = collect_kafka_responses(Path(folder))
     Path(sys.argv[1]).write_text(json.dumps(responses, indent=1, sort_keys=True) + "\n")
 
 

@@ -12,7 +12,7 @@ from typing import Final
 from kit import tools
 from kit.kafka import Kafka
 from kit.paths import TESTS
-from kit.tools import Tools
+from kit.tools import ToolRunner
 
 RECORDING: Final = TESTS / "e2e" / "kafka-access-tools.json"
 SETTINGS: Final = {
@@ -85,7 +85,7 @@ QUOTAS: Final = (
 )
 
 
-def said_by(kafka: Tools) -> dict[str, list[object]]:
+def collect_outputs(kafka: ToolRunner) -> dict[str, list[object]]:
     """Return the exit status and the output lines of each command. Lines are sorted, because the tools iterate over
     sets."""
     outputs: dict[str, list[object]] = {}
@@ -111,7 +111,7 @@ def main() -> None:
         kafka = Kafka(Path(folder) / "kafka", SETTINGS).start()
         try:
             with tools.running(kafka.address, Path(folder)) as runner:
-                outputs = said_by(runner)
+                outputs = collect_outputs(runner)
         finally:
             kafka.kill()
     Path(sys.argv[1]).write_text(json.dumps(outputs, indent=1) + "\n")

@@ -7,7 +7,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from kit.traffic import Message
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 def produce(address: str, topic: str, messages: Iterable[Message]) -> None:
@@ -72,7 +72,7 @@ async def _take(consumer: AIOKafkaConsumer, got: list[Message], count: int) -> N
 
 def _run(work: Coroutine[None, None, None]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await work
 
     asyncio.run(bounded())

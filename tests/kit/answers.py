@@ -76,7 +76,7 @@ class Fetched:
         return base
 
 
-class Asker:
+class KafkaConnection:
     """A blocking Kafka protocol connection. Requests are for partition 0 by default."""
 
     def __init__(self, address: str, timeout_s: float = 30) -> None:
@@ -85,7 +85,7 @@ class Asker:
         self._stream = self._socket.makefile("rb")
         self._correlation_id = 0
 
-    def __enter__(self) -> "Asker":
+    def __enter__(self) -> "KafkaConnection":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -202,7 +202,7 @@ def check(address: str, recording: Path, *, evicted: bool = False, topics: Colle
     for row in rows:
         ever_aborted[row["topic"]].update(map(tuple, row.get("aborted") or []))
     report, tally = Report(), Counter[tuple[str, bool]]()
-    with Asker(address) as asker:
+    with KafkaConnection(address) as asker:
         for row in rows:
             if row["api"] == "AbortedTransactions" or (topics is not None and row["topic"] not in topics):
                 continue
@@ -220,7 +220,7 @@ def check(address: str, recording: Path, *, evicted: bool = False, topics: Colle
     return report
 
 
-def _compare_offsets(asker: Asker, row: Mapping[str, Any], evicted: bool) -> str | None:
+def _compare_offsets(asker: KafkaConnection, row: Mapping[str, Any], evicted: bool) -> str | None:
     timestamp, isolation = row["timestamp"], row["isolation"]
     if timestamp == LATEST_TIERED or (timestamp == EARLIEST_LOCAL and evicted):
         return None
@@ -234,7 +234,7 @@ def _compare_offsets(asker: Asker, row: Mapping[str, Any], evicted: bool) -> str
     return _unequal(row, pairs)
 
 
-def _fetch(asker: Asker, row: Mapping[str, Any], patient: bool) -> tuple[Fetched, int]:
+def _fetch(asker: KafkaConnection, row: Mapping[str, Any], patient: bool) -> tuple[Fetched, int]:
     deadline, repeats = time.monotonic() + _RETRY_TIMEOUT_S, 0
     while True:
         got = asker.fetch(

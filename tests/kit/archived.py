@@ -41,7 +41,7 @@ def tree(folder: Path) -> dict[str, tuple[int, bytes]]:
     }
 
 
-class Serving:
+class InProcessArchive:
     """An archive mode broker on an event loop in a thread. Its tierer is a child process as usual."""
 
     def __init__(self, remote: str, state: Path, sets: dict[str, Any]) -> None:
@@ -94,10 +94,10 @@ class Serving:
 
 
 @contextmanager
-def serving(bucket: Path | str, state: Path, **sets: Any) -> Iterator[Serving]:
+def serving(bucket: Path | str, state: Path, **sets: Any) -> Iterator[InProcessArchive]:
     """Serve *bucket*, a directory or a URL. *sets* are settings, with `__` for each dot in the name."""
     remote = bucket if isinstance(bucket, str) else f"file:{bucket}"
-    started = Serving(remote, state, {key.replace("__", "."): value for key, value in sets.items()})
+    started = InProcessArchive(remote, state, {key.replace("__", "."): value for key, value in sets.items()})
     try:
         started.start()
         yield started

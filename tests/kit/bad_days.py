@@ -11,13 +11,13 @@ from pathlib import Path
 import confluent_kafka
 
 from kit import bucket, tiers, traffic
-from kit.bad_s3 import BadS3, bad_s3
-from kit.bucket import Remotely, in_weed
+from kit.bad_s3 import S3FaultProxy, s3_fault_proxy
+from kit.bucket import BucketFixture, in_weed
 from kit.daemon import Daemon
-from kit.faults import Plan
-from kit.reckoning import Reckoning
-from kit.streams import Follower, Ledger, Writer
-from kit.weed import Weed
+from kit.faults import FaultPlan
+from kit.reckoning import InvariantChecker
+from kit.streams import Ledger, VerifiableConsumer, VerifiableProducer
+from kit.weed import SeaweedServer
 from tierd.base.ids import Uuid
 from tierd.cli.common.control_client import send_request
 
@@ -131,23 +131,23 @@ _FORBIDDEN_ERRORS = frozenset(
 
 
 @dataclass
-class BadDays:
+class S3FaultRun:
     """A tierd behind the fault proxy, its clients, and the record of what was acknowledged."""
 
     place: Path
-    server: Weed
-    plan: Plan
+    server: SeaweedServer
+    plan: FaultPlan
     say: Callable[[str], None]
     settings: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.remotely: Remotely = in_weed(self.server, self.place.name.replace("_", "-").lower()[:40] or "bad")
+        self.remotely: BucketFixture = in_weed(self.server, self.place.name.replace("_", "-").lower()[:40] or "bad")
         self.ledgers = {topic: Ledger(topic, 1_000) for topic in SMALL} | {LARGE: Ledger(LARGE, 20_000)}
         self._pause = threading.Event()
 
-    def run(self) -> "BadDays":
+    def run(self) -> "S3FaultRun":
         """Run until all faults of the plan have occurred, then check the invariants."""
-        with bad_s3(self.server.endpoint, self.plan) as bad:
+        with s3_fault_proxy(self.server.endpoint, self.plan) as bad:
             daemon = self._daemon(bad)
             try:
                 daemon.start()
@@ -161,7 +161,7 @@ class BadDays:
                 daemon.kill()
         return self
 
-    def _daemon(self, bad: BadS3) -> Daemon:
+    def _daemon(self, bad: S3FaultProxy) -> Daemon:
         credentials = self.place / "credentials"
         bad.rotate(credentials)
         given = SETTINGS | self.remotely.settings | {"remote.s3.endpoint": bad.endpoint} | self.settings
@@ -169,10 +169,10 @@ class BadDays:
         env = {"AWS_SHARED_CREDENTIALS_FILE": str(credentials), "AWS_EC2_METADATA_DISABLED": "true"}
         return Daemon(self.place / "data", self.remotely.url, None, sets, env)
 
-    def _run_clients(self, daemon: Daemon, bad: BadS3) -> None:
+    def _run_clients(self, daemon: Daemon, bad: S3FaultProxy) -> None:
         ledgers = list(self.ledgers.values())
-        writer = Writer(daemon.address, ledgers, _REST_S)
-        follower = Follower(daemon.address, ledgers[0], "followers")
+        writer = VerifiableProducer(daemon.address, ledgers, _REST_S)
+        follower = VerifiableConsumer(daemon.address, ledgers[0], "followers")
         readers = [Reader(daemon.address, ledger, number) for number, ledger in enumerate(ledgers[-2:])]
         rotated = 0
         try:
@@ -207,7 +207,7 @@ class BadDays:
         tiers.delete(daemon, GONE)
         self.say(f"{GONE} was deleted after {self.plan.done.total()} faults")
 
-    def _sweep(self, daemon: Daemon, bad: BadS3) -> None:
+    def _sweep(self, daemon: Daemon, bad: S3FaultProxy) -> None:
         """Check that the sweep keeps objects and uploads from late requests at first, and deletes them two days
         later."""
         store, needed = self.remotely.bucket.store, self.remotely.named("bad-*.rsm-manifest")
@@ -216,7 +216,7 @@ class BadDays:
         store.begin_upload(late[1])
         store.begin_upload(needed[0].replace(".rsm-manifest", ".log"))  # as if its response was lost
         send_request(daemon.control, "sweep")
-        assert len(bucket.unowned(self.remotely, tiers.state_of(daemon))) == len(late)
+        assert len(bucket.find_orphans(self.remotely, tiers.state_of(daemon))) == len(late)
         assert daemon.stop() == 0
         bad.ahead, daemon.env["CLOCK_SKEW_S"] = _LATER, f"{_LATER.total_seconds():.0f}"
         daemon.start()
@@ -225,8 +225,8 @@ class BadDays:
         assert {one["keys"][0] for one in swept.result["leftovers"]} >= set(late), swept
         tiers.until("no upload is left", lambda: not list(store.list_uploads(self.remotely.bucket.keys.prefix)))
 
-    def _check_invariants(self, daemon: Daemon, bad: BadS3) -> None:
-        reckoning = Reckoning(daemon, self.remotely)
+    def _check_invariants(self, daemon: Daemon, bad: S3FaultProxy) -> None:
+        reckoning = InvariantChecker(daemon, self.remotely)
         reckoning.all_is_there(self.ledgers.values(), kept_bytes={})
         reckoning.all_is_owned()
         self._sweep(daemon, bad)

@@ -18,8 +18,8 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from kit.faults import ERRORS, Fault, Plan, asked
-from kit.http_message import Message, read_answer, read_request
+from kit.faults import ERRORS, Fault, FaultPlan, describe_request
+from kit.http_message import Message, read_request, read_response
 from kit.providers import ErrorResponse, Provider
 from kit.weed import ACCESS_KEY, SECRET_KEY
 
@@ -30,10 +30,10 @@ _PIECES = 8
 _DROP_S = 0.2
 
 
-class BadS3:
+class S3FaultProxy:
     """Listens on a free loopback port. Each connection has a thread, which serves one request at a time."""
 
-    def __init__(self, endpoint: str, plan: Plan, provider: Provider | None = None) -> None:
+    def __init__(self, endpoint: str, plan: FaultPlan, provider: Provider | None = None) -> None:
         host, _, port = endpoint.removeprefix("http://").rpartition(":")
         self._server = (host, int(port))
         self.plan = plan
@@ -119,7 +119,7 @@ class BadS3:
         if found is None or found[1] != self._key:
             self.refused_keys += 1
             return _send_error(client, request, 403, "InvalidAccessKeyId")
-        fault = self.plan.draw(asked(request))
+        fault = self.plan.draw(describe_request(request))
         if fault is Fault.RESET:
             return _reset(client)
         if fault is Fault.STALL:
@@ -136,7 +136,7 @@ class BadS3:
             forwarded = _signed(forwarded, self._server)
         server.sendall(forwarded.head(len(forwarded.body) if forwarded.body or forwarded.first[:3] == b"PUT" else None))
         server.sendall(forwarded.body)
-        response = read_answer(responses, request.first.split(b" ", 1)[0])
+        response = read_response(responses, request.first.split(b" ", 1)[0])
         if provider is not None:
             response = provider.on_response(request, response)
         return self._send_response(fault, request, response, client)
@@ -233,9 +233,11 @@ def _reset(client: socket.socket) -> bool:
 
 
 @contextmanager
-def bad_s3(endpoint: str, plan: Plan | None = None, provider: Provider | None = None) -> Iterator[BadS3]:
+def s3_fault_proxy(
+    endpoint: str, plan: FaultPlan | None = None, provider: Provider | None = None
+) -> Iterator[S3FaultProxy]:
     """Run a proxy in front of `http://HOST:PORT`. Without *plan* there are no random faults."""
-    proxy = BadS3(endpoint, plan or Plan(0, 0), provider)
+    proxy = S3FaultProxy(endpoint, plan or FaultPlan(0, 0), provider)
     try:
         yield proxy
     finally:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kit.minio import S3Server
-from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
+from kit.weed import ACCESS_KEY, SECRET_KEY, SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3, RemoteSettings
 from tierd.remote.crc import crc32c
@@ -24,7 +24,7 @@ _FINISHED = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Remotely:
+class BucketFixture:
     """The settings that point tierd at a bucket, and a direct connection to it for the test."""
 
     bucket: Bucket
@@ -70,11 +70,11 @@ class Remotely:
         file.write_text("".join(f'{key} = "{value}"\n' for key, value in self.settings.items()))
         return ["-c", str(file)]
 
-    def through(self, endpoint: str) -> "Remotely":
+    def through(self, endpoint: str) -> "BucketFixture":
         """Point tierd at a proxy. The test's own connection stays direct."""
         return replace(self, settings=self.settings | {"remote.s3.endpoint": endpoint})
 
-    def below(self, name: str) -> "Remotely":
+    def below(self, name: str) -> "BucketFixture":
         """Return a nested prefix of this bucket. This avoids new buckets, for which SeaweedFS allocates whole
         volumes."""
         if self.folder is not None:
@@ -100,17 +100,17 @@ class Remotely:
         assert list(self.bucket.store.list(self.bucket.keys.prefix)) == before
 
 
-def in_folder(folder: Path) -> Remotely:
+def in_folder(folder: Path) -> BucketFixture:
     remote = RemoteSettings(url=f"file:{folder}")
-    return Remotely(_open(remote), folder, remote)
+    return BucketFixture(_open(remote), folder, remote)
 
 
-def in_s3(server: S3Server | Weed, name: str) -> Remotely:
+def in_s3(server: S3Server | SeaweedServer, name: str) -> BucketFixture:
     """Create the bucket *name* on *server*; the archive's prefix is `tier/`."""
     s3 = S3(endpoint=server.endpoint, region="us-east-1", access_key_id=ACCESS_KEY, secret_access_key=SECRET_KEY)
     settings = {"remote.s3.endpoint": server.endpoint, "remote.s3.region": "us-east-1"}
     remote = RemoteSettings(url=f"s3://{server.bucket(name)}/tier/", s3=s3)
-    return Remotely(_open(remote), None, remote, settings, server.env)
+    return BucketFixture(_open(remote), None, remote, settings, server.env)
 
 
 in_weed = in_s3
@@ -143,7 +143,7 @@ def ranges(state: Path, topic: str) -> list[tuple[int, int]]:
         return db.execute(query, (topic,)).fetchall()
 
 
-def unowned(remotely: Remotely, state: Path) -> list[str]:
+def find_orphans(remotely: BucketFixture, state: Path) -> list[str]:
     """Describe the inconsistencies between bucket and catalog.
 
     These are objects and multipart uploads without a catalog row, committed segments with missing objects, and, in a
@@ -185,7 +185,7 @@ def _check_metadata_files(folder: Path, named: dict[str, tuple[int, int]]) -> li
     return wrong
 
 
-def left_of(prefix: str, remotely: Remotely, data: Path, state: Path) -> list[str]:
+def find_topic_leftovers(prefix: str, remotely: BucketFixture, data: Path, state: Path) -> list[str]:
     """List what remains of deleted topics named *prefix*... in the bucket, on disk and in the databases.
 
     Their tombstones in `tierd/topics/` are permanent and are not counted.

@@ -15,14 +15,14 @@ _DAY = datetime.timedelta(days=1)
 
 
 @dataclass(frozen=True, slots=True)
-class Signed:
+class IssuedCertificate:
     """A certificate and its key, as PEM files."""
 
     certificate: Path
     key: Path
 
 
-class Authority:
+class CertificateAuthority:
     """Writes its certificates and keys to *folder*."""
 
     def __init__(self, folder: Path, name: str = "test authority") -> None:
@@ -36,7 +36,7 @@ class Authority:
 
     def sign(
         self, name: str, *, file: str | None = None, password: str | None = None, days: int = 2, unit: str = "tests"
-    ) -> Signed:
+    ) -> IssuedCertificate:
         """Issue a certificate `CN=name,OU=unit` for localhost. It replaces an earlier one with the same *file*."""
         key = ec.generate_private_key(ec.SECP256R1())
         attributes = [(NameOID.ORGANIZATIONAL_UNIT_NAME, unit), (NameOID.COMMON_NAME, name)]
@@ -46,14 +46,14 @@ class Authority:
         certificate = builder.add_extension(x509.SubjectAlternativeName(addresses), False).sign(
             self._key, hashes.SHA256()
         )
-        signed = Signed(self._folder / f"{file or name}.pem", self._folder / f"{file or name}.key")
+        signed = IssuedCertificate(self._folder / f"{file or name}.pem", self._folder / f"{file or name}.key")
         locked = serialization.BestAvailableEncryption(password.encode()) if password else serialization.NoEncryption()
         pem = serialization.Encoding.PEM
         signed.key.write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, locked))
         signed.certificate.write_bytes(certificate.public_bytes(pem))
         return signed
 
-    def client(self, shown: Signed | None = None) -> ssl.SSLContext:
+    def client(self, shown: IssuedCertificate | None = None) -> ssl.SSLContext:
         """Return a client context that trusts this authority and presents the certificate *shown*, if given."""
         context = ssl.create_default_context(cafile=str(self.file))
         if shown is not None:

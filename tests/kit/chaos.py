@@ -17,13 +17,13 @@ import confluent_kafka
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from kit import bucket, traffic
-from kit.bucket import Remotely
-from kit.daemon import Daemon, DidNotStart
-from kit.deeds import DEEDS, LONG, SHORT, choose
-from kit.mined import BROKER, MINE, MODULE, Mine, hit_file
+from kit.bucket import BucketFixture
+from kit.daemon import Daemon, StartupFailed
+from kit.deeds import LONG, OPERATIONS, SHORT, choose_kill_point
+from kit.mined import BROKER, KILL_POINT_ENV, MODULE, KillPoint, hit_file
 from kit.paths import TESTS
-from kit.reckoning import Reckoning
-from kit.streams import Follower, Ledger, Writer
+from kit.reckoning import InvariantChecker
+from kit.streams import Ledger, VerifiableConsumer, VerifiableProducer
 from kit.tiers import until
 from tierd.base.errors import TierdError
 from tierd.cli.common.control_client import send_request
@@ -47,11 +47,11 @@ SETTINGS = {
 
 
 @dataclass
-class Rounds:
+class KillRounds:
     """One tierd across many kills, its clients, and the record of what was acknowledged."""
 
     place: Path
-    remotely: Remotely
+    remotely: BucketFixture
     seed: int
     say: Callable[[str], None]
     settings: dict[str, str] = field(default_factory=dict)
@@ -66,16 +66,16 @@ class Rounds:
         self.mine = self.place / "mine.json"
         given = SETTINGS | self.remotely.settings | self.settings
         sets = [word for pair in given.items() for word in ("--set", "=".join(pair))]
-        env = {MINE: str(self.mine), "PYTHONPATH": str(TESTS)} | self.remotely.env
+        env = {KILL_POINT_ENV: str(self.mine), "PYTHONPATH": str(TESTS)} | self.remotely.env
         self.daemon = Daemon(self.place / "data", self.remotely.url, None, sets, env, program=("-m", MODULE), warm=True)
         self.ledgers = {LONG: Ledger(LONG, 1_000), SHORT: Ledger(SHORT, 1_000)}
         self._pause = threading.Event()
         self._trying = threading.Thread()
 
     # --- the rounds --------------------------------------------------------------------------------------------------
-    def run(self, rounds: int) -> "Rounds":
+    def run(self, rounds: int) -> "KillRounds":
         """Kill tierd *rounds* times, about equally often in each operation, then check the invariants and stop it."""
-        operations = [*DEEDS, ANYTIME]
+        operations = [*OPERATIONS, ANYTIME]
         order = [operations[n % len(operations)] for n in range(rounds)]
         self.dice.shuffle(order)
         try:
@@ -83,7 +83,7 @@ class Rounds:
             for topic in (LONG, SHORT):
                 self.create(topic)
             self._run_rounds(order)
-            reckoning = Reckoning(self.daemon, self.remotely)
+            reckoning = InvariantChecker(self.daemon, self.remotely)
             reckoning.all_is_there(self.ledgers.values(), kept_bytes={SHORT: KEPT_BYTES})
             reckoning.nothing_else_is_there("gone-")
             assert self.daemon.stop() == 0
@@ -95,8 +95,8 @@ class Rounds:
         return self
 
     def _run_rounds(self, order: list[str]) -> None:
-        follower = Follower(self.daemon.address, self.ledgers[LONG], "followers")
-        writer = Writer(self.daemon.address, list(self.ledgers.values()))
+        follower = VerifiableConsumer(self.daemon.address, self.ledgers[LONG], "followers")
+        writer = VerifiableProducer(self.daemon.address, list(self.ledgers.values()))
         try:
             for number, operation in enumerate(order):
                 committed_before = self.ledgers[LONG].committed
@@ -113,10 +113,10 @@ class Rounds:
                 )
                 if self.dice.random() < 0.3:  # otherwise the client survives several kills
                     writer.finish()
-                    writer = Writer(self.daemon.address, list(self.ledgers.values()))
+                    writer = VerifiableProducer(self.daemon.address, list(self.ledgers.values()))
                 if self.dice.random() < 0.15:
                     follower.finish()
-                    follower = Follower(self.daemon.address, self.ledgers[LONG], "followers")
+                    follower = VerifiableConsumer(self.daemon.address, self.ledgers[LONG], "followers")
         finally:
             writer.finish()
             follower.finish()
@@ -127,7 +127,7 @@ class Rounds:
         """Kill during *operation*, restart, and return a description of where the kill occurred."""
         if operation == ANYTIME:
             return self._any_time()
-        mine = choose(operation, self.dice, in_folder=self.remotely.folder is not None)
+        mine = choose_kill_point(operation, self.dice, in_folder=self.remotely.folder is not None)
         tries = range(mine.nth, 0, -1) if mine.nth < 4 else (mine.nth, mine.nth // 2, 2, 1)
         for attempt, nth in enumerate(tries):
             self.mine.unlink(missing_ok=True)  # a previous kill point that was never reached
@@ -136,7 +136,7 @@ class Rounds:
                 self.create(topic)
                 traffic.produce_confluent(self.daemon.address, topic, self._gone(topic))
                 until("the tierer is back and copies it", lambda: self.verb("copy", wait=True, roll=True))
-            mine = Mine(role=mine.role, step=mine.step, nth=nth, after=mine.after, victims=mine.victims)
+            mine = KillPoint(role=mine.role, step=mine.step, nth=nth, after=mine.after, victims=mine.victims)
             mine.lay(self.mine)
             if self._drive(operation, topic):
                 break
@@ -190,7 +190,7 @@ class Rounds:
         self.daemon.kill()
         try:
             self.daemon.start()
-        except DidNotStart:
+        except StartupFailed:
             if hit_file(self.mine).exists():
                 return True
             raise
@@ -257,8 +257,8 @@ def kill_rounds(
     seed: int,
     say: Callable[[str], None],
     *,
-    remotely: Remotely | None = None,
+    remotely: BucketFixture | None = None,
     settings: dict[str, str] | None = None,
-) -> Rounds:
+) -> KillRounds:
     """Run the kill rounds, by default with a directory bucket, and check the invariants at the end."""
-    return Rounds(place, remotely or bucket.in_folder(place / "bucket"), seed, say, settings or {}).run(rounds)
+    return KillRounds(place, remotely or bucket.in_folder(place / "bucket"), seed, say, settings or {}).run(rounds)

@@ -15,22 +15,22 @@ from tierd.cli.main import run
 
 
 @dataclass(frozen=True)
-class Ended:
+class CliResult:
     code: int
     out: str
     err: str
 
 
-def tierd(capsys: pytest.CaptureFixture[str], *words: str | Path) -> Ended:
+def tierd(capsys: pytest.CaptureFixture[str], *words: str | Path) -> CliResult:
     """Run `tierd WORDS` and return its exit code and output."""
     capsys.readouterr()
     code = run([str(word) for word in words])
     out, err = capsys.readouterr()
-    return Ended(code, out, err)
+    return CliResult(code, out, err)
 
 
 @contextmanager
-def answering(state: Path, *answers: dict[str, Any]) -> Iterator[list[dict[str, Any]]]:
+def fake_daemon(state: Path, *answers: dict[str, Any]) -> Iterator[list[dict[str, Any]]]:
     """Fake a daemon at *state* that replies to one request with these lines. Yields the list of received requests."""
     got: list[dict[str, Any]] = []
     state.mkdir(parents=True, exist_ok=True)

@@ -17,7 +17,7 @@ _SESSION = "imds-session"
 _KEY = re.compile(r"Credential=([^/]+)/")
 
 
-class Cloud:
+class FakeCredentialServer:
     """A test sets the lifetime of credentials (`ttl_s`) and whether the sources are unavailable (`away`)."""
 
     def __init__(self) -> None:
@@ -74,8 +74,8 @@ class Cloud:
 
 
 @contextmanager
-def running() -> Iterator[Cloud]:
-    cloud = Cloud()
+def running() -> Iterator[FakeCredentialServer]:
+    cloud = FakeCredentialServer()
     try:
         yield cloud
     finally:
@@ -85,7 +85,7 @@ def running() -> Iterator[Cloud]:
 class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
-    def __init__(self, cloud: Cloud) -> None:
+    def __init__(self, cloud: FakeCredentialServer) -> None:
         self.cloud = cloud
         super().__init__(("127.0.0.1", 0), _Handler)
 

@@ -19,7 +19,7 @@ from kio.schema.metadata.v12 import request as metadata
 from kio.schema.types import BrokerId, TopicName
 from kio.static.primitive import i8, i32
 
-from kit.answers import Asker
+from kit.answers import KafkaConnection
 from kit.kafka import FLAGS, START_S, VOTERS, Kafka
 from kit.ports import free_ports
 from kit.tiers import until
@@ -162,7 +162,7 @@ class Cluster:
     def _send(self, request: Any) -> Any:
         """Send *request* to any running broker, which forwards it to the controller if necessary."""
         running = next(node for node in self.nodes.values() if node.is_running)
-        with Asker(running.address, START_S) as asker:
+        with KafkaConnection(running.address, START_S) as asker:
             return asker.call(request)
 
 

@@ -23,7 +23,7 @@ START_S = 60
 LEAN = KIT / "lean"
 
 
-class DidNotStart(AssertionError):
+class StartupFailed(AssertionError):
     """tierd exited or timed out before its ready line. Holds the exit code and the log output."""
 
     def __init__(self, exit_code: int | None, said: str) -> None:
@@ -46,7 +46,7 @@ class Daemon:
     """What `python` runs as tierd."""
     warm: bool = False
     """Start through the fork server. For tests that start tierd very often."""
-    _process: subprocess.Popen[str] | nursery.Born | None = None
+    _process: subprocess.Popen[str] | nursery.ForkedProcess | None = None
 
     @property
     def control(self) -> Path:
@@ -96,10 +96,10 @@ class Daemon:
         try:
             while not (line := lines.get(timeout=timeout_s)).startswith(READY):
                 if line == "":
-                    raise DidNotStart(self._process.wait(60), self.log.read_text())
+                    raise StartupFailed(self._process.wait(60), self.log.read_text())
         except Empty:
             self.kill()
-            raise DidNotStart(None, self.log.read_text()) from None
+            raise StartupFailed(None, self.log.read_text()) from None
         self.address = line.removeprefix(READY).strip()
         return self
 

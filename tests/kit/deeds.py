@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass
 
-from kit.mined import BROKER, TIERER, Mine
+from kit.mined import BROKER, TIERER, KillPoint
 
 LONG, SHORT = "chaos", "short"
 """A topic with unlimited retention, and one whose retention is constantly deleting segments."""
@@ -22,7 +22,7 @@ _SEGMENT = rf"/data/{LONG}-0/\d{{20}}\."
 _CHANGES = r"^bucket\.(put|begin_upload|put_part|complete)"
 _FOLDER = r"/bucket/(\.tierd-meta/(tmp|uploads|objects/chaos)|chaos)"
 
-DEEDS: dict[str, tuple[Step, ...]] = {
+OPERATIONS: dict[str, tuple[Step, ...]] = {
     "produce": (Step(BROKER, rf"^pwrite .*{_SEGMENT}log$", 60),),
     "roll": (
         Step(BROKER, rf"^(open|write_new|truncate|replace|set_mtime) .*{_SEGMENT}(log|index|timeindex|snapshot)$", 9),
@@ -68,17 +68,17 @@ DEEDS: dict[str, tuple[Step, ...]] = {
 }
 
 
-def choose(deed: str, dice: random.Random, *, in_folder: bool) -> Mine:
+def choose_kill_point(deed: str, dice: random.Random, *, in_folder: bool) -> KillPoint:
     """Return a random kill point in the operation. A startup is always interrupted by killing the starting process.
 
     *in_folder* means that the bucket is a directory, whose file system steps are candidates too.
     """
-    step = dice.choice([step for step in DEEDS[deed] if in_folder or "/bucket/" not in step.pattern])
+    step = dice.choice([step for step in OPERATIONS[deed] if in_folder or "/bucket/" not in step.pattern])
     victims = dice.choice([(BROKER,), (TIERER,), (BROKER, TIERER)])
     if deed == "start":
         victims = dice.choice([(BROKER,), (BROKER, TIERER)])
     if deed == "tierer again":
         victims = dice.choice([(TIERER,), (BROKER, TIERER)])
-    return Mine(
+    return KillPoint(
         role=step.role, step=step.pattern, nth=dice.randint(1, step.most), after=dice.random() < 0.5, victims=victims
     )

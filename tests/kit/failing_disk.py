@@ -13,7 +13,7 @@ from tierd.storage.fs.posix_disk import _FULL, PosixDisk, PosixFile
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class DiskFault:
     code: int
     steps: frozenset[str]
     """Names of methods of Disk and DiskFile; empty: all of them."""
@@ -29,11 +29,11 @@ class FailingDisk(PosixDisk):
     """Checks for a matching fault before every operation. A failed operation has no effect."""
 
     def __init__(self) -> None:
-        self._faults: list[Fault] = []
+        self._faults: list[DiskFault] = []
 
     def fail(self, code: int, *steps: str, below: Path, exactly: bool = False) -> None:
         """Make *steps* (by default all) fail with errno *code* under the path *below*, or *exactly* at that path."""
-        self._faults.append(Fault(code, frozenset(steps), below, exactly))
+        self._faults.append(DiskFault(code, frozenset(steps), below, exactly))
 
     def heal(self) -> None:
         self._faults.clear()

@@ -58,7 +58,7 @@ _KEY = re.compile(rb"/[^/?]+/[^?]+")
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class RequestInfo:
     """The properties of a request on which a plan may depend."""
 
     method: str
@@ -77,12 +77,12 @@ class Asked:
         return self.of_object and plain and (self.method == "GET" or (self.method == "PUT" and self.body_bytes > 0))
 
 
-def asked(request: Message) -> Asked:
+def describe_request(request: Message) -> RequestInfo:
     method, path, _ = request.first.split(b" ", 2)
-    return Asked(method.decode(), path.decode(), len(request.body))
+    return RequestInfo(method.decode(), path.decode(), len(request.body))
 
 
-class Plan:
+class FaultPlan:
     """Chooses a fault for about *share* of the requests, up to *most* faults in total. Thread-safe."""
 
     def __init__(
@@ -92,7 +92,7 @@ class Plan:
         *,
         most: int | None = None,
         weights: Mapping[Fault, int] = WEIGHTS,
-        only: Callable[[Asked], bool] = lambda _: True,
+        only: Callable[[RequestInfo], bool] = lambda _: True,
     ) -> None:
         self._random = random.Random(seed)
         self._share = share
@@ -105,7 +105,7 @@ class Plan:
         """The faults that have been injected."""
         self.requests = 0
 
-    def draw(self, request: Asked) -> Fault | None:
+    def draw(self, request: RequestInfo) -> Fault | None:
         """Choose the fault for *request*, if any, and count it as injected."""
         with self._lock:
             self.requests += 1
@@ -139,6 +139,6 @@ class Plan:
         return f"{self.done.total()} faults in {self.requests} requests: {kinds}"
 
 
-def always(faults: Sequence[Fault], *, only: Callable[[Asked], bool] = lambda _: True) -> Plan:
+def always(faults: Sequence[Fault], *, only: Callable[[RequestInfo], bool] = lambda _: True) -> FaultPlan:
     """Return a plan that injects one of *faults* into every request that *only* accepts."""
-    return Plan(1, 1.0, weights=dict.fromkeys(faults, 1), only=only)
+    return FaultPlan(1, 1.0, weights=dict.fromkeys(faults, 1), only=only)

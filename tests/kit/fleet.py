@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kit import cluster
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.cluster import Cluster
-from kit.watching import Watcher
+from kit.watching import WatchDaemon
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.heads import Head, read_head
 
@@ -25,9 +25,9 @@ TIERDS = {"remote.head.interval.ms": "1s", "watch.rescan.interval.ms": "1s", "re
 @dataclass(frozen=True, slots=True)
 class Fleet:
     kafka: Cluster
-    tierds: Mapping[int, Watcher]
+    tierds: Mapping[int, WatchDaemon]
     """By the node id of the watched broker."""
-    remotely: Remotely
+    remotely: BucketFixture
 
     def head(self, topic: str, topic_id: Uuid, partition: int = 0) -> Head | None:
         """Read a partition's head from the bucket."""
@@ -45,7 +45,7 @@ class Fleet:
 @contextmanager
 def running(
     home: Path,
-    remotely: Remotely,
+    remotely: BucketFixture,
     settings: Mapping[str, str] | None = None,
     brokers: Mapping[str, str] | None = None,
 ) -> Iterator[Fleet]:
@@ -54,7 +54,7 @@ def running(
     sets = [word for pair in given.items() for word in ("--set", "=".join(pair))]
     with cluster.running(home, BROKERS | dict(brokers or {})) as kafka:
         tierds = {
-            node: Watcher(
+            node: WatchDaemon(
                 home / f"tierd-{node}",
                 remotely.url,
                 home / f"tierd-{node}.state",
@@ -66,7 +66,7 @@ def running(
         }
         try:
             with ThreadPoolExecutor(len(tierds)) as threads:
-                list(threads.map(Watcher.start, tierds.values()))
+                list(threads.map(WatchDaemon.start, tierds.values()))
             yield Fleet(kafka, tierds, remotely)
         finally:
             for tierd in tierds.values():

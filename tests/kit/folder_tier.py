@@ -60,7 +60,7 @@ def view_of(directory: Path, settings: TopicSettings, *, last_stable: int | None
     )
 
 
-class FolderTier:
+class FakeLocalTier:
     """Eviction really deletes files. *changed* receives every new view, as the tierer would from the broker."""
 
     def __init__(self, changed: Callable[[PartitionView], None] = lambda _: None) -> None:

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kit.answers import LATEST, Asker
+from kit.answers import LATEST, KafkaConnection
 from kit.logs import TOPIC_ID, TP
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool, RemoteLogState
@@ -17,7 +17,7 @@ from tierd.storage.view import FollowedPartition
 
 
 @dataclass
-class Beside:
+class FollowedLogPair:
     """*reader* is the data directory of the following side."""
 
     writer: Log
@@ -60,7 +60,7 @@ class Replica:
 
     data: Path
     topic: str
-    asker: Asker
+    asker: KafkaConnection
     pins: Path
     """Closed segments are hard-linked here, so that Kafka's retention does not remove them."""
     pinned_from: int = 0

@@ -30,7 +30,7 @@ class Sent:
 
 
 @dataclass
-class History:
+class PartitionHistory:
     """The history of one partition, which is written by a single idempotent producer."""
 
     sent: list[Sent] = field(default_factory=list)
@@ -95,7 +95,7 @@ class History:
             assert holes, f"offsets {at} to {offset} are missing"
             self.gaps.add((at, offset))
 
-    def check_bucket(self, archived: "list[Archived]") -> None:
+    def check_bucket(self, archived: "list[ArchivedSegment]") -> None:
         """Check that the bucket's committed segments are a contiguous part of the history, without duplicates."""
         known = {sent.first: sent for sent in self.sent}
         at = archived[0].base if archived else 0
@@ -125,7 +125,7 @@ def batches(raw: bytes) -> list[Batch]:
 
 
 @dataclass(frozen=True, slots=True)
-class Archived:
+class ArchivedSegment:
     """A committed segment of a `file:` bucket, read without tierd's catalog."""
 
     base: int
@@ -133,12 +133,12 @@ class Archived:
     batches: list[Batch]
 
 
-def archived(bucket: Path, topic: str, topic_id: str, partition: int) -> list[Archived]:
+def archived(bucket: Path, topic: str, topic_id: str, partition: int) -> list[ArchivedSegment]:
     """Return the committed segments of a partition, sorted by base offset."""
     found = []
     for path in bucket.glob(f"{topic}-{topic_id}/{partition}/*.rsm-manifest"):
         log = path.with_suffix(".log")
         if log.exists() and path.with_suffix(".indexes").exists():
             manifest = parse_manifest(path.read_bytes(), str(path))
-            found.append(Archived(manifest.base, manifest.next_base, batches(log.read_bytes())))
+            found.append(ArchivedSegment(manifest.base, manifest.next_base, batches(log.read_bytes())))
     return sorted(found, key=lambda segment: segment.base)

@@ -51,7 +51,7 @@ def read_request(stream: BinaryIO, connection: socket) -> Message | None:
     return Message(message.first, message.headers, body).with_headers(expect=None)
 
 
-def read_answer(stream: BinaryIO, method: bytes) -> Message:
+def read_response(stream: BinaryIO, method: bytes) -> Message:
     """Raises ConnectionError if the server closes the connection first."""
     head = _head(stream)
     if head is None:
@@ -59,7 +59,7 @@ def read_answer(stream: BinaryIO, method: bytes) -> Message:
     message = Message(*head, b"")
     status = int(message.first.split(b" ", 2)[1])
     if 100 <= status < 200:
-        return read_answer(stream, method)
+        return read_response(stream, method)
     bare = method == b"HEAD" or status in (204, 304)
     return message if bare else Message(message.first, message.headers, _body(stream, message))
 

@@ -22,7 +22,7 @@ from queue import Empty, Queue
 
 import pytest
 
-from kit.answers import LATEST, Asker
+from kit.answers import LATEST, KafkaConnection
 from kit.paths import KIT
 from kit.ports import free_ports
 from kit.tiers import until
@@ -396,7 +396,7 @@ def fill(kafka: Kafka, source: Path, topics: Sequence[str]) -> None:
 
 def _leads(kafka: Kafka, source: Path, topics: Sequence[str]) -> bool:
     """Whether the broker leads all partitions. It logs "started" before its registration has bumped every epoch."""
-    with Asker(kafka.address) as asker:
+    with KafkaConnection(kafka.address) as asker:
         return all(
             asker.list_offsets(topic, LATEST, partition=number).leader_epoch > _epoch(source, topic)
             for topic in topics

@@ -22,7 +22,7 @@ class _Producer:
 
 
 @dataclass
-class History:
+class KeyedWorkload:
     """Appends random batches to a log. *clock_ms* advances with each batch and is both broker and record time."""
 
     dice: Random

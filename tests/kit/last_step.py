@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kit import nursery
-from kit.mined import TIERER, Mine, Sapper, lay_wires
-from kit.model_disk import ModelDisk
+from kit.mined import TIERER, KillPoint, StepInterceptor, instrument_durable_steps
+from kit.model_disk import PowerCutDisk
 from tierd.base.disk import Disk
 from tierd.storage.fs.posix_disk import PosixDisk
 
@@ -25,7 +25,7 @@ _CHANGING = "^(?!fsync)"
 """A kill before an fsync has the same result as a kill after it."""
 
 
-def dies(work: Work, step: int, place: Path, *, power_of: Path | None = None) -> bool:
+def crashes_at_step(work: Work, step: int, place: Path, *, power_of: Path | None = None) -> bool:
     """Return whether *work* crashed, or False if it has fewer than *step* steps.
 
     Unsynced data under *power_of* is lost in either case. *place* is a directory for temporary files.
@@ -35,7 +35,7 @@ def dies(work: Work, step: int, place: Path, *, power_of: Path | None = None) ->
     env = os.environ | {"TMPDIR": str(place)}
     with (place / "said").open("w") as output:
         fds = dict.fromkeys(range(3), output.fileno())
-        child = nursery.Born(nursery.of_tests().bear([__name__, str(order)], env, fds))
+        child = nursery.ForkedProcess(nursery.shared_server().bear([__name__, str(order)], env, fds))
     try:
         code = child.wait(_HANG_S)
     finally:
@@ -45,8 +45,10 @@ def dies(work: Work, step: int, place: Path, *, power_of: Path | None = None) ->
 
 
 def _killed(work: Work, step: int, file: Path) -> None:
-    lay_wires(Sapper(TIERER, file))
-    work(PosixDisk(), lambda: Mine(role=TIERER, step=_CHANGING, nth=step, after=False, victims=(TIERER,)).lay(file))
+    instrument_durable_steps(StepInterceptor(TIERER, file))
+    work(
+        PosixDisk(), lambda: KillPoint(role=TIERER, step=_CHANGING, nth=step, after=False, victims=(TIERER,)).lay(file)
+    )
 
 
 def _cut(work: Work, step: int, folder: Path) -> None:
@@ -54,7 +56,7 @@ def _cut(work: Work, step: int, folder: Path) -> None:
         disk.lose_unsynced()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    disk = ModelDisk(folder)
+    disk = PowerCutDisk(folder)
     work(disk, lambda: disk.power_on(step, off))
     disk.lose_unsynced()
 

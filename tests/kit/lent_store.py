@@ -26,6 +26,6 @@ class _InstrumentedStore:
         return request if hasattr(ObjectStore, name) else real
 
 
-def lent(store: ObjectStore, clock: Clock) -> MemoryStore:
+def instrument_store(store: ObjectStore, clock: Clock) -> MemoryStore:
     """Give *store* the `before` hook of a MemoryStore. Objects carry real timestamps, so *clock* must start at now."""
     return cast(MemoryStore, _InstrumentedStore(store, clock))

@@ -87,7 +87,7 @@ def records_in(raw):
     ]
 
 
-class Importing:
+class ImportHarness:
     """A source directory, a directory bucket and an import state directory."""
 
     def __init__(self, capsys, root):

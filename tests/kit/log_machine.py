@@ -16,8 +16,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from kit import compaction
 from kit.log_model import Model, client_batch, stored
-from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, by_time, largest_timestamp, slice_bytes
-from kit.model_disk import ModelDisk, PowerCut
+from kit.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, by_time, largest_timestamp, slice_bytes
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import OutOfOrderSequence
@@ -36,11 +36,11 @@ PART = st.floats(0, 1)
 BOUNDED = settings(max_examples=25, stateful_step_count=40, deadline=None)
 
 
-def until_the_power_goes(work: Callable[..., None]) -> Callable[..., None]:
+def reboot_on_power_cut(work: Callable[..., None]) -> Callable[..., None]:
     """Reboot if the power is cut during *work*."""
 
     @wraps(work)
-    def done(self: "LogModel", **how: Any) -> None:
+    def done(self: "LogStateMachine", **how: Any) -> None:
         try:
             work(self, **how)
         except PowerCut:
@@ -49,7 +49,7 @@ def until_the_power_goes(work: Callable[..., None]) -> Callable[..., None]:
     return done
 
 
-class LogModel(RuleBasedStateMachine):
+class LogStateMachine(RuleBasedStateMachine):
     """The operations that apply to every log."""
 
     settings_of_topic: TopicSettings = TIERED
@@ -57,7 +57,7 @@ class LogModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.root = Path(tempfile.mkdtemp(prefix="tierd-model-"))
-        self.place = Place(self.root, self.settings_of_topic, disk=ModelDisk(self.root))
+        self.place = DataDirectory(self.root, self.settings_of_topic, disk=PowerCutDisk(self.root))
         self.directory = self.place.open()
         self.log: Log = self.place.new_log(self.directory)
         self.model = Model()
@@ -71,8 +71,8 @@ class LogModel(RuleBasedStateMachine):
         shutil.rmtree(self.root)
 
     @property
-    def disk(self) -> ModelDisk:
-        assert isinstance(self.place.disk, ModelDisk)
+    def disk(self) -> PowerCutDisk:
+        assert isinstance(self.place.disk, PowerCutDisk)
         return self.place.disk
 
     # -- the power --
@@ -87,7 +87,7 @@ class LogModel(RuleBasedStateMachine):
         lost = self.how != KILLED
         if lost:
             self.disk.lose_unsynced(self.chance if self.how == SOME else None)
-            self.place.disk = ModelDisk(self.root)
+            self.place.disk = PowerCutDisk(self.root)
         else:
             self.disk.power_on()
         self.directory = self.place.open()
@@ -120,7 +120,7 @@ class LogModel(RuleBasedStateMachine):
         codec=st.sampled_from([0, 0, 0, 1, 4]),
         producer=PRODUCERS,
     )
-    @until_the_power_goes
+    @reboot_on_power_cut
     def append(self, keys: list[int], size: int, late_ms: int, codec: int, producer: int | None) -> None:
         producer = None if producer in self.model.strangers else producer
         sequence = 0 if producer is None else self.model.next_sequence(producer)
@@ -148,13 +148,13 @@ class LogModel(RuleBasedStateMachine):
     # -- file operations --
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def roll(self) -> None:
         empty = not self.log.view().active_bytes
         assert self.log.roll() != empty
 
     @rule(active=st.booleans())
-    @until_the_power_goes
+    @reboot_on_power_cut
     def flush(self, active: bool) -> None:
         job = self.log.unflushed(active=active)
         if job is not None:
@@ -164,7 +164,7 @@ class LogModel(RuleBasedStateMachine):
         assert self.log.recovery_point >= self.log.view().active_base or job is None
 
     @rule(part=PART)
-    @until_the_power_goes
+    @reboot_on_power_cut
     def evict(self, part: float) -> None:
         before, target = self.log.local_start, int(self.model.end * part)
         self.local_limit = max(self.local_limit, target)
@@ -174,7 +174,7 @@ class LogModel(RuleBasedStateMachine):
         self.local_limit = now
 
     @rule(part=PART)
-    @until_the_power_goes
+    @reboot_on_power_cut
     def delete_records(self, part: float) -> None:
         self.move_log_start(max(self.model.log_start, int(self.model.end * part)))
 
@@ -186,7 +186,7 @@ class LogModel(RuleBasedStateMachine):
         self.local_limit = self.log.local_start
 
     @rule(keep_bytes=st.integers(0, 4000))
-    @until_the_power_goes
+    @reboot_on_power_cut
     def retain(self, keep_bytes: int) -> None:
         view = self.log.view()
         start = log_start_after_retention(
@@ -202,17 +202,17 @@ class LogModel(RuleBasedStateMachine):
         assert not view.closed or self.log.size_bytes - view.closed[0].size_bytes < keep_bytes
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def purge(self) -> None:
         self.directory.purge()
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def write_checkpoints(self) -> None:
         self.directory.write_checkpoints()
 
     @rule(clean=st.booleans())
-    @until_the_power_goes
+    @reboot_on_power_cut
     def restart(self, clean: bool) -> None:
         local_start, views, points = self.log.local_start, self.log.closed(), self.log.recovery_point
         self.directory.close(clean=clean)
@@ -279,7 +279,7 @@ class LogModel(RuleBasedStateMachine):
         assert self.log.last_stable == self.model.end
 
 
-class CompactedModel(LogModel):
+class CompactedLogStateMachine(LogStateMachine):
     """Also compacts the segments above the evicted (uploaded) ones."""
 
     settings_of_topic = COMPACTED
@@ -289,7 +289,7 @@ class CompactedModel(LogModel):
         self.copied_to: int | None = None
 
     @rule()
-    @until_the_power_goes
+    @reboot_on_power_cut
     def clean(self) -> None:
         copied_to = self.log.local_start
         plan = compaction.plan(self.log, T0, copied_to)

@@ -64,7 +64,7 @@ def _names(pattern: str, topic: str) -> bool:
 
 
 @dataclass
-class Place:
+class DataDirectory:
     """A data directory that can be opened, closed and opened again."""
 
     root: Path
@@ -122,10 +122,10 @@ class Place:
 
 
 @dataclass
-class Opened:
+class OpenLog:
     """An open data directory with one log."""
 
-    place: Place
+    place: DataDirectory
     directory: LogDirectory
     log: Log
 
@@ -214,7 +214,7 @@ def log_bytes(log: Log) -> bytes:
     return b"".join(out)
 
 
-def searched(search: Search[Result]) -> Result:
+def run_search(search: Search[Result]) -> Result:
     """Run a timestamp search to completion, executing its scans in this thread."""
     try:
         scan = next(search)
@@ -228,8 +228,8 @@ def searched(search: Search[Result]) -> Result:
 
 
 def by_time(log: Log, timestamp_ms: int, *, committed: bool = False) -> TimestampOffset | None:
-    return searched(log.by_time(timestamp_ms, committed=committed))
+    return run_search(log.by_time(timestamp_ms, committed=committed))
 
 
 def largest_timestamp(log: Log, *, committed: bool = False) -> TimestampOffset | None:
-    return searched(log.largest_timestamp(committed=committed))
+    return run_search(log.largest_timestamp(committed=committed))

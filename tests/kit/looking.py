@@ -25,7 +25,7 @@ END = 240
 
 
 @dataclass(frozen=True)
-class Seen:
+class InventoryScan:
     topics: dict[Uuid, ArchivedTopic]
     changes: InventoryChanges
 
@@ -38,7 +38,7 @@ class Seen:
         return tuple(self.changes.rearranged)
 
 
-class Looking:
+class InventoryHarness:
     """A recorded bucket in memory, with a read-only inventory of it."""
 
     def __init__(self, root: Path, variant: str = "plain") -> None:
@@ -58,9 +58,9 @@ class Looking:
     def put(self, key: str, data: bytes) -> None:
         self.store.put(key, data, crc32c=crc.crc32c(data))
 
-    def look(self) -> "Seen":
+    def look(self) -> "InventoryScan":
         self.gets.clear()
-        return Seen(self.survey.scan(), self.survey.take_changes())
+        return InventoryScan(self.survey.scan(), self.survey.take_changes())
 
     def topic(self) -> ArchivedTopic:
         (topic,) = self.look().topics.values()
@@ -95,7 +95,7 @@ class Looking:
             self.put(info.key.replace(str(PLAIN), str(topic_id)), data)
 
 
-def head_of(looking: Looking) -> Head:
+def head_of(looking: InventoryHarness) -> Head:
     """Return the head that tierd would write for the scanned segments."""
     entries = tuple(to_head_entry(row) for row in looking.catalog.segments(PART))
     return Head(

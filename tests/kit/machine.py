@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from kit import mortal_tierer, nursery
 from kit.clock import FakeClock
-from kit.model_disk import ModelDisk, PowerCut
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.exit_codes import Exit
 from tierd.broker.broker import Broker
@@ -40,7 +40,7 @@ Result = TypeVar("Result")
 _TIERER = mortal_tierer.__name__
 HANG_S = 600
 """A timeout that indicates a hang even on a very busy machine."""
-nursery.instead_of({_TIERER: (_TIERER,)}, nursery.of_tests)
+nursery.patch_subprocess_exec({_TIERER: (_TIERER,)}, nursery.shared_server)
 
 
 @dataclass
@@ -119,7 +119,7 @@ class Machine:
             shutil.copy(copy, self.catalog)
 
 
-class Life:
+class MachineRun:
     """One run of tierd, from boot to power cut. After the cut, calls raise PowerCut. Always call `end`."""
 
     def __init__(
@@ -128,7 +128,7 @@ class Life:
         *,
         dies_after: int | None = None,
         tierer_dies: str | None = None,
-        disk: ModelDisk | None = None,
+        disk: PowerCutDisk | None = None,
         recover: bool = False,
     ) -> None:
         """Cut the power after *dies_after* disk steps, or at *tierer_dies* (`before:N` or `after:N` bucket writes).
@@ -137,7 +137,7 @@ class Life:
         a lost one.
         """
         self.machine = machine
-        self.disk = disk or ModelDisk(machine.root, foreign=machine.not_ours)
+        self.disk = disk or PowerCutDisk(machine.root, foreign=machine.not_ours)
         self.disk.power_on(dies_after, self._cut)
         self.recover = recover
         self.broker: Broker | None = None

@@ -28,7 +28,7 @@ EPOCH = 3
 
 
 @dataclass
-class MadePartition:
+class PartitionBuilder:
     topic: str
     partition: int = 0
     topic_id: Uuid = field(default_factory=lambda: Uuid(b"\x01" + os.urandom(15)))
@@ -130,7 +130,7 @@ class MadePartition:
             store.put(KEYS.segment(name, kind), data, crc32c=crc.crc32c(data))
 
 
-def bucket_of(parts: Iterable[tuple[MadePartition, list[tuple[int, int]]]]) -> Bucket:
+def bucket_of(parts: Iterable[tuple[PartitionBuilder, list[tuple[int, int]]]]) -> Bucket:
     store = MemoryStore(FakeClock())
     for part, ranges in parts:
         part.copied(store, *ranges)

@@ -22,7 +22,7 @@ from kit import nursery
 
 MODULE = __spec__.name
 """The name to pass to `python -m`."""
-MINE = "TIERD_MINE"
+KILL_POINT_ENV = "TIERD_MINE"
 BROKER, TIERER = "broker", "tierer"
 _DISK = ("open", "write_new", "fsync_file", "fsync_dir", "replace", "link_new", "unlink", "mkdir", "rmdir", "set_mtime")
 _FILE = ("pwrite", "truncate", "fsync")
@@ -37,7 +37,7 @@ _CATALOG = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mine:
+class KillPoint:
     """Kills *victims* before or after the *nth* step of process *role* that matches *step*."""
 
     role: str
@@ -58,7 +58,7 @@ def hit_file(file: Path) -> Path:
     return file.with_name(file.name + ".hit")
 
 
-class Sapper:
+class StepInterceptor:
     """Intercepts the durable steps of this process. Thread-safe."""
 
     def __init__(self, role: str, file: Path) -> None:
@@ -67,7 +67,7 @@ class Sapper:
         self._parent = os.getppid()
         self._lock = threading.Lock()
         self._seen = 0
-        self._kill_point: Mine | None = None
+        self._kill_point: KillPoint | None = None
         self._file_version: tuple[int, int] | None = None
         self.nursery: int | None = None
         """The pid of the fork server, a child that does nothing durable and must not be killed."""
@@ -85,7 +85,7 @@ class Sapper:
             self._count(mine, what)
         return result
 
-    def _matching_kill_point(self, what: str) -> Mine | None:
+    def _matching_kill_point(self, what: str) -> KillPoint | None:
         try:
             with self._lock:
                 mine = self._load()
@@ -93,24 +93,24 @@ class Sapper:
             return None
         return mine if mine.role == self._role and re.search(mine.step, what) is not None else None
 
-    def _load(self) -> Mine:
+    def _load(self) -> KillPoint:
         """Return the currently armed kill point. Raises FileNotFoundError."""
         facts = self._file.stat()
         if self._kill_point is None or self._file_version != (facts.st_ino, facts.st_mtime_ns):
             raw = json.loads(self._file.read_text())
-            self._kill_point = Mine(**{**raw, "victims": tuple(raw["victims"])})
+            self._kill_point = KillPoint(**{**raw, "victims": tuple(raw["victims"])})
             self._file_version = facts.st_ino, facts.st_mtime_ns
             self._seen = 0
         return self._kill_point
 
-    def _count(self, mine: Mine, what: str) -> None:
+    def _count(self, mine: KillPoint, what: str) -> None:
         with self._lock:
             self._seen += 1
             if self._seen != mine.nth:
                 return
         self._kill(mine, what)
 
-    def _kill(self, mine: Mine, what: str) -> None:
+    def _kill(self, mine: KillPoint, what: str) -> None:
         fresh = self._file.with_suffix(".done")
         fresh.write_text(f"{self._role} {'after' if mine.after else 'before'} {what}")
         fresh.replace(hit_file(self._file))
@@ -133,7 +133,7 @@ def children() -> set[int]:
     return {int(pid) for task in tasks for pid in (task / "children").read_text().split()}
 
 
-def _instrument(sapper: Sapper, owner: type, name: str, say: Callable[[Sequence[Any]], str]) -> None:
+def _instrument(sapper: StepInterceptor, owner: type, name: str, say: Callable[[Sequence[Any]], str]) -> None:
     real = getattr(owner, name)
 
     @functools.wraps(real)
@@ -164,7 +164,7 @@ def _named(text: str) -> Callable[[Sequence[Any]], str]:
     return lambda _: text
 
 
-def lay_wires(sapper: Sapper) -> None:
+def instrument_durable_steps(sapper: StepInterceptor) -> None:
     """Route every durable step of this process through *sapper*."""
     from tierd.broker.partitions.registry import Registry
     from tierd.remote.file.multipart import FileUpload
@@ -191,19 +191,19 @@ def lay_wires(sapper: Sapper) -> None:
 
 def main() -> None:
     """Run the broker, or the tierer that an instrumented broker starts."""
-    file = Path(os.environ[MINE])
+    file = Path(os.environ[KILL_POINT_ENV])
     if sys.argv[1] == TIERER:
-        lay_wires(Sapper(TIERER, file))
+        instrument_durable_steps(StepInterceptor(TIERER, file))
         del sys.argv[1]
         runpy.run_module("tierd.tiering", run_name="__main__", alter_sys=True)
         return
     from tierd.__main__ import main as tierd
 
     tierers = nursery.forked()
-    sapper = Sapper(BROKER, file)
+    sapper = StepInterceptor(BROKER, file)
     sapper.nursery = tierers.pid
-    lay_wires(sapper)
-    nursery.instead_of({"tierd.tiering": (MODULE, TIERER)}, lambda: tierers)
+    instrument_durable_steps(sapper)
+    nursery.patch_subprocess_exec({"tierd.tiering": (MODULE, TIERER)}, lambda: tierers)
     tierd()
 
 

@@ -142,7 +142,7 @@ class MixedGroup:
             yield name, member.member_type, member.member_epoch, counts, sorted(member.subscribed_topic_names)
 
 
-def up_and_down(group: MixedGroup, *, eager: bool) -> None:
+def upgrade_and_downgrade(group: MixedGroup, *, eager: bool) -> None:
     """Members of both protocols join a classic member and leave again, which upgrades and downgrades the group."""
     group.join("c")
     group.sync("c", take_all=True)
@@ -208,7 +208,7 @@ def static(group: MixedGroup) -> None:
     group.beat("a", 2, instance="i")
 
 
-def strangers(group: MixedGroup) -> None:
+def non_consumer_group(group: MixedGroup) -> None:
     """A group whose protocol type is not "consumer" cannot be upgraded."""
     group.join("c", protocol_type="connect")
     group.beat("a")

@@ -28,7 +28,7 @@ class PowerCut(Exception):
 
 
 @dataclass(slots=True, eq=False)
-class Node:
+class Inode:
     """An inode: a file under any of its names, or a directory if `folder` is set."""
 
     folder: bool = False
@@ -94,7 +94,7 @@ class _Change:
     """An atomic change of directory entries: the names removed and the names added."""
 
     gone: tuple[Path, ...]
-    made: tuple[tuple[Path, Node], ...]
+    made: tuple[tuple[Path, Inode], ...]
 
     def touches(self, folder: Path) -> bool:
         return folder in self.folders
@@ -104,10 +104,10 @@ class _Change:
         return {path.parent for path in (*self.gone, *(path for path, _ in self.made))}
 
 
-class ModelFile:
+class PowerCutFile:
     """A DiskFile of a ModelDisk."""
 
-    def __init__(self, disk: "ModelDisk", file: PosixFile, node: Node) -> None:
+    def __init__(self, disk: "PowerCutDisk", file: PosixFile, node: Inode) -> None:
         self._disk = disk
         self._file = file
         self._node = node
@@ -148,7 +148,7 @@ class ModelFile:
 
 
 @dataclass(eq=False)
-class ModelDisk:
+class PowerCutDisk:
     """*room_bytes* is how much may still be written before DiskFull, or None for no limit."""
 
     root: Path
@@ -165,12 +165,12 @@ class ModelDisk:
     def __post_init__(self) -> None:
         self._real = PosixDisk()
         self.lock = threading.RLock()
-        self._names: dict[Path, Node] = {}
+        self._names: dict[Path, Inode] = {}
         for folder, _, files in os.walk(self.root):
-            self._names[Path(folder)] = Node(folder=True)
+            self._names[Path(folder)] = Inode(folder=True)
             for path in (Path(folder, name) for name in files):
                 if not self.foreign(path):
-                    self._names[path] = Node(durable_bytes=path.stat().st_size, paths={path})
+                    self._names[path] = Inode(durable_bytes=path.stat().st_size, paths={path})
         self._durable = dict(self._names)
         self._journal: list[_Change] = []
 
@@ -212,13 +212,13 @@ class ModelDisk:
             raise DiskFull("the model disk is full")
         self.room_bytes -= size_bytes
 
-    def open(self, path: Path, *, create: bool = False) -> ModelFile:
+    def open(self, path: Path, *, create: bool = False) -> PowerCutFile:
         with self.lock:
             if create and path not in self._names:
                 self.step(f"create {path.name}")
                 self.use(0)
-                self._change(made=((path, Node()),))
-            return ModelFile(self, self._real.open(path, create=create), self._names[path])
+                self._change(made=((path, Inode()),))
+            return PowerCutFile(self, self._real.open(path, create=create), self._names[path])
 
     def write_new(self, path: Path, data: Buffer) -> None:
         with self.lock:
@@ -226,7 +226,7 @@ class ModelDisk:
             self.step(f"write_new {path.name}")
             self.use(len(raw))
             if path not in self._names:
-                self._change(made=((path, Node()),))
+                self._change(made=((path, Inode()),))
             else:
                 self._keep_all(path)
             self._real.write_new(path, raw)
@@ -298,7 +298,7 @@ class ModelDisk:
             missing = [folder for folder in (path, *path.parents) if not folder.exists()]
             self._real.mkdir(path)
             for folder in reversed(missing):
-                self._change(made=((folder, Node(folder=True)),))
+                self._change(made=((folder, Inode(folder=True)),))
 
     def rmdir(self, path: Path) -> None:
         with self.lock:
@@ -313,7 +313,7 @@ class ModelDisk:
     def free_bytes(self, path: Path) -> int:
         return self._real.free_bytes(path) if self.room_bytes is None else self.room_bytes
 
-    def _change(self, gone: tuple[Path, ...] = (), made: tuple[tuple[Path, Node], ...] = ()) -> None:
+    def _change(self, gone: tuple[Path, ...] = (), made: tuple[tuple[Path, Inode], ...] = ()) -> None:
         change = _Change(gone, made)
         for path in (*gone, *(path for path, _ in made)):
             if (before := self._names.get(path)) is not None:
@@ -344,7 +344,7 @@ class ModelDisk:
             for path, copy in kept.items():
                 os.link(copy, path)
 
-    def _surviving(self, names: dict[Path, Node], scratch: Path, chance: Random | None) -> dict[Path, Path]:
+    def _surviving(self, names: dict[Path, Inode], scratch: Path, chance: Random | None) -> dict[Path, Path]:
         """Return, for each file in *names*, a temporary link to it with its surviving content."""
         copies: dict[int, Path] = {}
         for node in names.values():
@@ -359,7 +359,7 @@ class ModelDisk:
                 os.truncate(copy, node.durable_bytes)
         return {path: copies[id(node)] for path, node in names.items() if not node.folder}
 
-    def _reachable(self, path: Path, names: dict[Path, Node]) -> bool:
+    def _reachable(self, path: Path, names: dict[Path, Inode]) -> bool:
         """Whether every folder above it has survived, too."""
         return all(folder in names for folder in path.parents if self.root in folder.parents)
 
@@ -371,13 +371,13 @@ def _remove(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def _apply(change: _Change, names: dict[Path, Node]) -> None:
+def _apply(change: _Change, names: dict[Path, Inode]) -> None:
     for path in change.gone:
         names.pop(path, None)
     names.update(change.made)
 
 
-def _cut(node: Node, path: Path, chance: Random | None) -> None:
+def _cut(node: Inode, path: Path, chance: Random | None) -> None:
     """Reduce the file to its surviving content."""
     with path.open("r+b") as file:
         size = os.fstat(file.fileno()).st_size

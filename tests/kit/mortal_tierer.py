@@ -21,7 +21,7 @@ from tierd.tiering.service import modes, process, resources
 Result = TypeVar("Result")
 
 
-class MortalStore:
+class CrashingStore:
     """An ObjectStore that kills the process at write number *last*: before it, or after it but before it returns."""
 
     def __init__(self, store: ObjectStore, last: int, *, after: bool) -> None:
@@ -66,7 +66,7 @@ def main() -> None:
 
         def mortal(*of: Any, **how: Any) -> Bucket:
             bucket = open_store(*of, **how)
-            store: Any = MortalStore(bucket.store, int(last), after=when == "after")
+            store: Any = CrashingStore(bucket.store, int(last), after=when == "after")
             return Bucket(store, bucket.keys, bucket.url)
 
         vars(resources)["open_store"] = mortal

@@ -26,7 +26,7 @@ from tierd.tiering.watch.watch_tierer import WatchTierer
 KEYS = Keys("p/")
 
 
-class Neighbour:
+class WatchTiererHarness:
     """Archives one topic, and fills gaps at once instead of waiting for other nodes."""
 
     def __init__(self, root: Path, store: MemoryStore, log_dir: Path, node: int, bootstrap: str, topic: str) -> None:

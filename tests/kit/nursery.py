@@ -50,7 +50,7 @@ _HIGH = 100
 """A descriptor number above all that the fork server uses."""
 
 
-class Nursery:
+class ForkServer:
     """The client of a fork server. Thread-safe."""
 
     def __init__(self, sock: socket.socket, pid: int) -> None:
@@ -81,7 +81,7 @@ def _adopting() -> Iterator[None]:
 
 
 @functools.cache
-def of_tests() -> Nursery:
+def shared_server() -> ForkServer:
     """Return this process's fork server, which runs until this process exits."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     paths = os.pathsep.join(map(str, (KIT / "lean", TESTS, REPOSITORY)))
@@ -96,10 +96,10 @@ def of_tests() -> Nursery:
         process.wait()
 
     atexit.register(end)
-    return Nursery(ours, process.pid)
+    return ForkServer(ours, process.pid)
 
 
-def forked() -> Nursery:
+def forked() -> ForkServer:
     """Fork a server with everything that this process has imported. Call it before creating threads, files or a
     loop."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -108,11 +108,11 @@ def forked() -> Nursery:
         ours.close()
         _serve(theirs)
     theirs.close()
-    return Nursery(ours, pid)
+    return ForkServer(ours, pid)
 
 
 # --- handles for forked processes - ---------------------------------------------------------------------------------
-class Born:
+class ForkedProcess:
     """The subset of subprocess.Popen that tests use."""
 
     def __init__(self, pid: int, stdout: IO[str] | None = None) -> None:
@@ -143,7 +143,7 @@ class Born:
         self.send_signal(signal.SIGKILL)
 
 
-class BornAsync(Born):
+class AsyncForkedProcess(ForkedProcess):
     """The subset of asyncio.subprocess.Process that tierd uses."""
 
     async def wait(self) -> int:  # type: ignore[override]
@@ -159,17 +159,17 @@ class BornAsync(Born):
         return self.returncode
 
 
-def popen(command: Sequence[str], *, stderr: IO[str], env: Mapping[str, str]) -> Born:
+def popen(command: Sequence[str], *, stderr: IO[str], env: Mapping[str, str]) -> ForkedProcess:
     """Start `PYTHON -m MODULE ARGS...` through the fork server, with its stdout in a pipe."""
     module = command.index("-m") + 1
     reading, writing = os.pipe()
     with open(os.devnull) as nothing, open(writing, "w") as out:
         fds = {0: nothing.fileno(), 1: out.fileno(), 2: stderr.fileno()}
-        pid = of_tests().bear(command[module:], env, fds)
-    return Born(pid, open(reading))
+        pid = shared_server().bear(command[module:], env, fds)
+    return ForkedProcess(pid, open(reading))
 
 
-def instead_of(started: Mapping[str, Sequence[str]], nursery: Callable[[], Nursery]) -> None:
+def patch_subprocess_exec(started: Mapping[str, Sequence[str]], nursery: Callable[[], ForkServer]) -> None:
     """Patch asyncio so that `PYTHON -m MODULE --fd N ...` runs the program `started[MODULE]` through the fork
     server."""
     real = asyncio.create_subprocess_exec
@@ -181,7 +181,7 @@ def instead_of(started: Mapping[str, Sequence[str]], nursery: Callable[[], Nurse
         words = ["3" if before == "--fd" else word for before, word in itertools.pairwise(command[module:])]
         with open(os.devnull) as nothing:
             fds = {0: nothing.fileno(), 1: 1, 2: 2, 3: pass_fds[0]}
-            return BornAsync(nursery().bear([*started[command[module]], *words], env, fds))
+            return AsyncForkedProcess(nursery().bear([*started[command[module]], *words], env, fds))
 
     vars(asyncio)["create_subprocess_exec"] = start
 

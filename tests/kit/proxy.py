@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 _CHUNK_BYTES = 65_536
 
 
-class Proxy:
+class TcpProxy:
     """Listens on a free loopback port. While it is cut, connections are accepted and reset."""
 
     def __init__(self, host: str, port: int) -> None:
@@ -109,10 +109,10 @@ def _reset(sock: socket.socket) -> None:
 
 
 @contextmanager
-def through(endpoint: str) -> Iterator[Proxy]:
+def tcp_proxy_to(endpoint: str) -> Iterator[TcpProxy]:
     """Run a proxy in front of `http://HOST:PORT`."""
     host, _, port = endpoint.removeprefix("http://").rpartition(":")
-    proxy = Proxy(host, int(port))
+    proxy = TcpProxy(host, int(port))
     try:
         yield proxy
     finally:

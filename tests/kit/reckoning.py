@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kit import bucket, traffic
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import Daemon
 from kit.streams import Ledger
 from tierd.base.exit_codes import Exit
@@ -20,9 +20,9 @@ BACKLOG_S = 1_800
 
 
 @dataclass(frozen=True, slots=True)
-class Reckoning:
+class InvariantChecker:
     daemon: Daemon
-    remotely: Remotely
+    remotely: BucketFixture
 
     @property
     def state(self) -> Path:
@@ -80,11 +80,13 @@ class Reckoning:
     def nothing_else_is_there(self, deleted: str) -> None:
         """Check that nothing remains of topics whose names start with *deleted*, and that no object is orphaned."""
         data = self.daemon.data
-        self._await("left of deleted topics", lambda: bucket.left_of(deleted, self.remotely, data, self.state))
+        self._await(
+            "left of deleted topics", lambda: bucket.find_topic_leftovers(deleted, self.remotely, data, self.state)
+        )
         self.all_is_owned()
 
     def all_is_owned(self) -> None:
-        self._await("orphaned", lambda: bucket.unowned(self.remotely, self.state))
+        self._await("orphaned", lambda: bucket.find_orphans(self.remotely, self.state))
 
     def _await(self, what: str, check: Callable[[], list[str]]) -> None:
         found: list[str] = []

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from kit.answers import Asker, Fetched
+from kit.answers import Fetched, KafkaConnection
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.txn_index import parse_txn_index
 
@@ -24,7 +24,7 @@ def record(address: str, topics: Iterable[str], data: Path, into: Path) -> Path:
 
     The aborted transactions are also recorded, from the broker's data directory *data*.
     """
-    with Asker(address) as asker, into.open("w") as out:
+    with KafkaConnection(address) as asker, into.open("w") as out:
         for topic in topics:
             headers = _headers(asker, topic)
             ever = {"api": "AbortedTransactions", "aborted": _aborted(data, topic)}
@@ -33,7 +33,7 @@ def record(address: str, topics: Iterable[str], data: Path, into: Path) -> Path:
     return into
 
 
-def _headers(asker: Asker, topic: str) -> list[BatchHeader]:
+def _headers(asker: KafkaConnection, topic: str) -> list[BatchHeader]:
     """Return the headers of all batches that the broker serves."""
     offset, found = asker.list_offsets(topic, -2).offset, []
     while batches := _batches(asker.fetch(topic, offset, ALL).records):
@@ -66,7 +66,7 @@ def _some(headers: list[BatchHeader]) -> list[BatchHeader]:
     return [*headers[::step], *headers[-2:]]
 
 
-def _times(asker: Asker, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
+def _times(asker: KafkaConnection, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
     times = {time for header in _some(headers) for time in (header.max_timestamp_ms, header.max_timestamp_ms + 1)}
     for timestamp in (*SPECIAL_TIMES, *sorted(times)):
         for isolation in (0, 1):
@@ -82,7 +82,7 @@ def _times(asker: Asker, topic: str, headers: list[BatchHeader]) -> Iterator[dic
             }
 
 
-def _fetches(asker: Asker, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
+def _fetches(asker: KafkaConnection, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
     end = asker.list_offsets(topic, -1).offset
     edges = {offset for header in _some(headers) for offset in (header.base_offset, header.last_offset)}
     for offset in sorted({-1, 0, *edges, end, end + 1}):

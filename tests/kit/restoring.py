@@ -23,7 +23,7 @@ from tierd.tiering.restore.restorer import RestoreProgress, Restorer
 
 
 @dataclass
-class Restoring:
+class RestoreHarness:
     """One restore, which may take several runs."""
 
     bucket: Bucket
@@ -81,7 +81,7 @@ def files(folder: Path) -> dict[str, bytes]:
     return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-class Dying(FailingDisk):
+class DyingDisk(FailingDisk):
     """A disk that fails permanently after the given number of steps."""
 
     def __init__(self, steps: int) -> None:

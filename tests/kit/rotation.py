@@ -11,17 +11,17 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from kit.tiers import until
-from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
+from kit.weed import ACCESS_KEY, SECRET_KEY, SeaweedServer
 
 SERVER = ("-s3.iam.readOnly=false",)
 """The options with which the server must be started."""
 _USER = "rotated"
 
 
-class Rotation:
+class RotatingUser:
     """Writes the file `credentials` in *folder*."""
 
-    def __init__(self, server: Weed, folder: Path) -> None:
+    def __init__(self, server: SeaweedServer, folder: Path) -> None:
         self.file = folder / "credentials"
         self._endpoint = server.endpoint
         self._iam: Any = boto3.client(

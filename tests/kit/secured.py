@@ -11,7 +11,7 @@ from typing import Any
 import jwt
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from kit.certificates import Authority, Signed
+from kit.certificates import CertificateAuthority, IssuedCertificate
 from kit.daemon import Daemon
 
 USER, PASSWORD = "alice", "open sesame"
@@ -44,13 +44,13 @@ security.protocol = "SASL_SSL"
 
 
 @dataclass
-class Secured:
+class SecuredDaemon:
     """The running daemon and the clients' credentials."""
 
     daemon: Daemon
     folder: Path
-    authority: Authority
-    shown: Signed
+    authority: CertificateAuthority
+    shown: IssuedCertificate
     """The client certificate of alice."""
     key: Any
 
@@ -110,10 +110,10 @@ _PROTOCOL = {"TLS": "SSL", "MUTUAL": "SSL", "SASL": "SASL_PLAINTEXT", "BOTH": "S
 
 
 @contextmanager
-def running(root: Path, more: str = "", *words: str) -> Iterator[Secured]:
+def running(root: Path, more: str = "", *words: str) -> Iterator[SecuredDaemon]:
     """Run the daemon with the user alice. *more* is added to `[listener]`, and *words* to the command line."""
     folder = root / "security"
-    authority = Authority(folder)
+    authority = CertificateAuthority(folder)
     authority.sign("server")
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     row = json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key()))
@@ -123,6 +123,6 @@ def running(root: Path, more: str = "", *words: str) -> Iterator[Secured]:
     daemon = Daemon(root / "data", extra=("-c", str(root / "tierd.toml"), *words))
     daemon.verb("users", "add", USER, "--password-file", str(root / "password"))
     try:
-        yield Secured(daemon.start(), folder, authority, authority.sign(USER.capitalize(), file=USER), key)
+        yield SecuredDaemon(daemon.start(), folder, authority, authority.sign(USER.capitalize(), file=USER), key)
     finally:
         daemon.kill()

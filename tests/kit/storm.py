@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from kit.fleet import Fleet
-from kit.proxy import Proxy
+from kit.proxy import TcpProxy
 from kit.tiers import until
-from kit.trial import KEPT_MS, WAIT_S, Trial
+from kit.trial import KEPT_MS, WAIT_S, ClusterWorkload
 from kit.witness import offsets
 
 _RECORDS_PER_STEP = 600
@@ -20,10 +20,10 @@ _SKEWS_S = (0, 200, -200, 7_200, -7_200)
 
 
 @dataclass
-class Storm:
+class ClusterFaults:
     fleet: Fleet
-    clients: Trial
-    line: Proxy
+    clients: ClusterWorkload
+    line: TcpProxy
     """The proxy between the tierds and their bucket."""
     dice: random.Random
     done: Counter[str] = field(default_factory=Counter)

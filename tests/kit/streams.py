@@ -27,7 +27,7 @@ class Ledger:
         return traffic.message(self.topic, number, self.size_bytes)
 
 
-class Writer:
+class VerifiableProducer:
     """An idempotent producer that writes to its topics at a steady rate until `finish`."""
 
     def __init__(self, address: str, ledgers: list[Ledger], rest_s: float = _RESTING_S) -> None:
@@ -95,7 +95,7 @@ class Writer:
         assert not self._thread.is_alive(), "the producer did not end"
 
 
-class Follower:
+class VerifiableConsumer:
     """A group consumer that commits what it reads, and records a failure if its position ever skips or goes back."""
 
     def __init__(self, address: str, ledger: Ledger, group: str) -> None:

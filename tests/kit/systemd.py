@@ -62,7 +62,7 @@ class Systemd:
         return self.call("systemctl", "show", "--value", "--property", name, unit).strip()
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Return the reason why systemd cannot be started here, or None."""
     if os.geteuid() != 0:
         return "needs root"
@@ -85,7 +85,7 @@ def running() -> Iterator[Systemd]:
         outer.wait(60)
 
 
-def seen_by_services() -> str:
+def bind_path_settings() -> str:
     """Return unit settings that expose this Python installation and the repository, even if they are under /home."""
     paths = dict.fromkeys([sys.prefix, sys.base_prefix, str(REPOSITORY)])
     return "ProtectHome=tmpfs\nBindReadOnlyPaths=" + " ".join(paths)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from kit.clock import FakeClock
-from kit.folder_tier import FolderTier
+from kit.folder_tier import FakeLocalTier
 from kit.golden import golden
 from tierd.base.ids import Uuid
 from tierd.config.model import RemoteSettings
@@ -28,7 +28,7 @@ KEYS = Keys("p/")
 REMOTE = RemoteSettings(url="file:/memory")
 
 
-def who(directory_id: str = "d", incarnation: bytes = b"") -> RunIdentity:
+def run_identity(directory_id: str = "d", incarnation: bytes = b"") -> RunIdentity:
     holder = ClaimHolder(directory_id=directory_id, machine_id="m", inode=1)
     return RunIdentity(holder=holder, host="host-a", incarnation=Uuid(incarnation or os.urandom(16)))
 
@@ -37,7 +37,7 @@ def no_report(progress: CommandProgress) -> None:
     """Ignore the progress."""
 
 
-class Bench:
+class TiererHarness:
     """A tierer with its catalog and its fake broker."""
 
     def __init__(
@@ -51,7 +51,7 @@ class Bench:
         keys: Keys = KEYS,
     ) -> None:
         self.root, self.store, self.clock, self.keys = root, store, clock, keys
-        self.local = FolderTier()
+        self.local = FakeLocalTier()
         (root / state).mkdir(exist_ok=True)
         self.catalog = Catalog.open(root / state / "catalog.sqlite")
         self.options = TiererOptions(remote=remote, state_dir=root / state, retry_ms=1, startup_timeout_ms=50)
@@ -100,24 +100,24 @@ class Bench:
         await self.tierer.close()
 
 
-async def copied(root: Path, store: MemoryStore, clock: FakeClock) -> tuple[Bench, PartitionView]:
+async def copied(root: Path, store: MemoryStore, clock: FakeClock) -> tuple[TiererHarness, PartitionView]:
     """Return a tierer that holds the claim and has uploaded a recorded partition, but has not written its head."""
-    bench = Bench(root, store, clock)
+    bench = TiererHarness(root, store, clock)
     view = bench.adopt("codec-none-0")
-    await bench.open(who())
+    await bench.open(run_identity())
     await bench.copy_only()
     return bench, view
 
 
-def drive(
+def run_with_tierer(
     tmp_path: Path,
-    work: Callable[[Bench], Awaitable[None]],
+    work: Callable[[TiererHarness], Awaitable[None]],
     remote: RemoteSettings = REMOTE,
     ring: KeyRing = NO_KEYS,
 ) -> None:
     async def run() -> None:
         clock = FakeClock()
-        bench = Bench(tmp_path, MemoryStore(clock), clock, remote=remote, ring=ring)
+        bench = TiererHarness(tmp_path, MemoryStore(clock), clock, remote=remote, ring=ring)
         try:
             await work(bench)
         finally:

@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from kit import traffic
-from kit.daemon import Daemon, DidNotStart
+from kit.daemon import Daemon, StartupFailed
 from tierd.cli.common.control_client import send_request
 from tierd.config.topic_settings import MIB
 
@@ -78,7 +78,7 @@ def _run_command(daemon: Daemon, command: str, **how: bool) -> None:
 
 def refused(daemon: Daemon) -> str:
     """Assert that startup is refused, and return the log output."""
-    with pytest.raises(DidNotStart) as caught:
+    with pytest.raises(StartupFailed) as caught:
         daemon.start()
     assert caught.value.exit_code == 4, caught.value.said
     return caught.value.said

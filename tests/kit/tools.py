@@ -17,13 +17,13 @@ _NEEDS_NO_ADDRESS = frozenset({"ProducerPerformance"})
 _SUBCOMMAND_FIRST = frozenset({"ClusterTool"})
 
 
-class Said(NamedTuple):
+class ToolResult(NamedTuple):
     status: int
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Use:
+class ToolCommand:
     """A tool, its arguments, and the expected result."""
 
     tool: str
@@ -34,14 +34,14 @@ class Use:
     refuses: bool = False
     """The tool is expected to exit with a non-zero status."""
 
-    def shortfall(self, result: Said) -> str | None:
+    def shortfall(self, result: ToolResult) -> str | None:
         """Return a description of how the result differs from the expectation, or None."""
         if (result.status == 0) is not self.refuses and re.search(self.expect, result.text, re.MULTILINE | re.DOTALL):
             return None
         return f"{self.tool} {self.words}: status {result.status}, said {result.text[-1500:]!r}"
 
 
-class Tools:
+class ToolRunner:
     """Runs commands against the broker at *address*, one at a time."""
 
     def __init__(self, jvm: "subprocess.Popen[bytes]", address: str, folder: Path) -> None:
@@ -49,7 +49,7 @@ class Tools:
         self.address = address
         self._places = {"{at}": address, "{folder}": str(folder)}
 
-    def run(self, tool: str, *words: str) -> Said:
+    def run(self, tool: str, *words: str) -> ToolResult:
         """*tool* is a class below org.apache.kafka.tools, or a full name."""
         assert self._jvm.stdin is not None
         assert self._jvm.stdout is not None
@@ -60,9 +60,9 @@ class Tools:
         self._jvm.stdin.flush()
         head = self._jvm.stdout.readline().split()
         assert len(head) == 2, f"the JVM ended while it ran {name}"
-        return Said(int(head[0]), self._jvm.stdout.read(int(head[1])).decode(errors="replace"))
+        return ToolResult(int(head[0]), self._jvm.stdout.read(int(head[1])).decode(errors="replace"))
 
-    def use(self, use: Use) -> str | None:
+    def use(self, use: ToolCommand) -> str | None:
         """Run a command, and return a description of an unexpected result, or None."""
         words = use.words
         for name, place in self._places.items():
@@ -71,13 +71,13 @@ class Tools:
 
 
 @contextmanager
-def running(address: str, folder: Path) -> Iterator[Tools]:
+def running(address: str, folder: Path) -> Iterator[ToolRunner]:
     """Skips the test without Java, as `kafka.java` does."""
     command = ["java", *kafka.FLAGS, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
     command += ["--add-opens", "java.base/java.lang=ALL-UNNAMED"]
     command += ["-cp", f"{kafka.jars()}/*", str(kafka.JAVA / "Tools.java"), str(_LIMIT_S)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as jvm:
-        yield Tools(jvm, address, folder)
+        yield ToolRunner(jvm, address, folder)
         assert jvm.stdin is not None
         jvm.stdin.close()
         assert jvm.wait(_LIMIT_S) == 0

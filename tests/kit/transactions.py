@@ -10,7 +10,7 @@ from tierd.wire.errors import ErrorCode
 SMALL = ("--set", "offsets.topic.num.partitions=3", "--set", "transaction.state.log.num.partitions=3")
 """Settings that make the internal topics quick to create."""
 WAIT_S = 60.0
-AGAIN = (
+RETRIABLE_ERRORS = (
     ErrorCode.CONCURRENT_TRANSACTIONS,
     ErrorCode.COORDINATOR_NOT_AVAILABLE,
     ErrorCode.COORDINATOR_LOAD_IN_PROGRESS,
@@ -74,7 +74,7 @@ def values(address: str, topic: str, *, committed: bool = True, partitions: int 
 
 
 @dataclass(slots=True, kw_only=True)
-class Copier:
+class TransactionalCopier:
     """A consume-transform-produce loop that commits its offsets in the transaction, so each record is copied once."""
 
     address: str

@@ -13,12 +13,22 @@ import confluent_kafka
 
 from kit import kafka
 from kit.archived import ArchiveDaemon
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.daemon import Daemon
 from kit.fleet import Fleet
 from kit.kafka import Kafka
 from kit.tiers import until
-from kit.witness import Ledger, Part, ReadingAlong, Row, Steady, Transactions, compare, offsets, read_all
+from kit.witness import (
+    IdempotentProducerThread,
+    Ledger,
+    LiveConsumer,
+    Part,
+    Row,
+    TransactionalProducerThread,
+    compare,
+    offsets,
+    read_all,
+)
 
 STEADY, PAID = "steady", "paid"
 KEPT_MS = 300_000
@@ -28,7 +38,7 @@ _AGAIN_S = 3
 """The retry interval, because brokers take a moment to apply the shorter `segment.ms`."""
 
 
-class Trial:
+class ClusterWorkload:
     """An idempotent and a transactional producer, each with a topic, and live consumers on Kafka and on one tierd."""
 
     def __init__(self, fleet: Fleet, partitions: int = 2, **config: object) -> None:
@@ -38,13 +48,13 @@ class Trial:
         self.ledger = Ledger()
         bootstrap = fleet.kafka.bootstrap
         self._writers = [
-            Steady(bootstrap, self.ledger, [part for part in self.parts if part[0] == STEADY]),
-            Transactions(bootstrap, self.ledger, [part for part in self.parts if part[0] == PAID]),
+            IdempotentProducerThread(bootstrap, self.ledger, [part for part in self.parts if part[0] == STEADY]),
+            TransactionalProducerThread(bootstrap, self.ledger, [part for part in self.parts if part[0] == PAID]),
         ]
-        self._along = ReadingAlong(bootstrap, self.parts)
+        self._along = LiveConsumer(bootstrap, self.parts)
         tierd = fleet.tierds[1]
         until("tierd has the topics", lambda: len(tierd.status()["partitions"]) >= len(self.parts), timeout_s=WAIT_S)
-        self._at_tierd = ReadingAlong(tierd.address, self.parts)
+        self._at_tierd = LiveConsumer(tierd.address, self.parts)
         self.ends: dict[Part, int] = {}
         self.seen: dict[Part, list[Row]] = {}
 
@@ -108,7 +118,7 @@ class Trial:
 
 
 @contextmanager
-def archive(place: Path, remotely: Remotely) -> Iterator[ArchiveDaemon]:
+def archive(place: Path, remotely: BucketFixture) -> Iterator[ArchiveDaemon]:
     """Run an archive mode tierd on the bucket."""
     daemon = ArchiveDaemon(place / "archive", remotely.url, place / "archive.state", remotely.sets, remotely.env)
     try:
@@ -118,20 +128,20 @@ def archive(place: Path, remotely: Remotely) -> Iterator[ArchiveDaemon]:
 
 
 @contextmanager
-def restored(place: Path, remotely: Remotely) -> Iterator[Kafka]:
+def restored(place: Path, remotely: BucketFixture) -> Iterator[Kafka]:
     """Run a new Kafka on a full restore of the bucket."""
     with kafka.formatted(place / "restored") as broker:
-        verb(remotely, "restore", "--to", str(broker.data), "--kafka")
+        run_command(remotely, "restore", "--to", str(broker.data), "--kafka")
         yield broker.start()
 
 
-def verify(remotely: Remotely) -> dict[str, Any]:
+def verify(remotely: BucketFixture) -> dict[str, Any]:
     """Run `tierd verify --deep`, assert success, and return its report."""
-    report: dict[str, Any] = json.loads(verb(remotely, "verify", "--deep", "--json"))
+    report: dict[str, Any] = json.loads(run_command(remotely, "verify", "--deep", "--json"))
     return report
 
 
-def verb(remotely: Remotely, *words: str) -> str:
+def run_command(remotely: BucketFixture, *words: str) -> str:
     """Run a command that needs no daemon, and return its output."""
     command = [sys.executable, "-m", "tierd", *words, "--remote", remotely.url, *remotely.sets]
     env = Daemon(Path(), env=remotely.env).environment

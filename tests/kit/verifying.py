@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, drive, who
+from kit.tierer_bench import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.remote import crc
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
@@ -22,7 +22,7 @@ DEEP = replace(FRESH, deep=True)
 
 
 @dataclass
-class Looked:
+class VerifyHarness:
     """Each call is one run of verify. The checkpoint is kept between runs, as the command does."""
 
     bucket: Bucket
@@ -46,7 +46,7 @@ class Looked:
         ).run()
 
 
-def told(report: VerifyReport) -> list[tuple[Verdict, int, int]]:
+def verdicts(report: VerifyReport) -> list[tuple[Verdict, int, int]]:
     (partition,) = report.checkpoint.reports
     return [(found.verdict, found.start, found.stop) for found in partition.ranges]
 
@@ -70,19 +70,19 @@ def topic_of(view: PartitionView, *, adopted: bool = True, **config: str) -> Top
     )
 
 
-def with_copy(tmp_path: Path, work: Callable[[Bench, Looked, list[RemoteSegment]], None]) -> None:
+def with_copy(tmp_path: Path, work: Callable[[TiererHarness, VerifyHarness, list[RemoteSegment]], None]) -> None:
     """Run *work* on a partition of several segments that is fully uploaded and has a head."""
 
-    async def run(bench: Bench) -> None:
+    async def run(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who(), topics=(topic_of(view),))
+        await bench.open(run_identity(), topics=(topic_of(view),))
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         rows = [row.remote for row in bench.catalog.segments(view.id)]
         assert len(rows) > 3
-        work(bench, Looked(Bucket(bench.store, KEYS, "memory:")), rows)
+        work(bench, VerifyHarness(Bucket(bench.store, KEYS, "memory:")), rows)
 
-    drive(tmp_path, run)
+    run_with_tierer(tmp_path, run)
 
 
 def replaced(store: ObjectStore, key: str, change: Callable[[bytes], bytes]) -> None:

@@ -7,7 +7,7 @@ import confluent_kafka
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from kit.tiers import until
-from kit.watching import Watcher
+from kit.watching import WatchDaemon
 
 WAIT_S = 180
 _SEGMENT_MS = 1_000
@@ -92,7 +92,7 @@ def running_watcher(kafka, home, remotely, *sets):
     home.mkdir(parents=True, exist_ok=True)
     intervals = ("remote.refresh.interval.ms=1s", "remote.head.interval.ms=1s", "watch.rescan.interval.ms=500")
     extra = [*remotely.sets, *(f"--set={one}" for one in (*intervals, "http.address=127.0.0.1:0", *sets))]
-    watcher = Watcher(
+    watcher = WatchDaemon(
         home / "tierd", remotely.url, home / "state", extra, remotely.env, kafka_config=kafka.configuration
     )
     try:

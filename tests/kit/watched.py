@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kit.logs import SMALL, TOPIC_ID, TP, Place, fill
+from kit.logs import SMALL, TOPIC_ID, TP, DataDirectory, fill
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import TopicSettings
@@ -18,7 +18,7 @@ FAR_MS = 2**45
 
 
 @dataclass
-class Watched:
+class WatchedLogDir:
     """Use `write` to append, `look` to scan, and `pins` to pin segments."""
 
     root: Path
@@ -39,7 +39,7 @@ class Watched:
 
     def write(self, batches: int, *, size: int = 100) -> None:
         """Append to the log, creating it if necessary."""
-        place = Place(self.root, self.settings)
+        place = DataDirectory(self.root, self.settings)
         directory = place.open()
         log = directory.logs.get(TP) or directory.create(TP, TOPIC_ID, self.settings)
         log.begin(log.leader_epoch + 1, 0)
@@ -77,11 +77,11 @@ class Watched:
 PART = PartitionId(TOPIC_ID, 0)
 
 
-def stock_of(pins: PinStore) -> PinnedSegments:
+def pinned_segments(pins: PinStore) -> PinnedSegments:
     stock = pins.segments(PART)
     assert stock is not None
     return stock
 
 
 def bases_of(pins: PinStore) -> list[int]:
-    return [one.base for one in stock_of(pins).closed]
+    return [one.base for one in pinned_segments(pins).closed]

@@ -15,14 +15,14 @@ START_S = 180
 
 
 @dataclass
-class Watcher(Daemon):
+class WatchDaemon(Daemon):
     """A watch mode process. `data` only determines where its log is written; `state` is required."""
 
     kafka_config: Path = field(default_factory=Path)
     launcher: Sequence[str] = ()
     """A command prefix, placed before `python`."""
 
-    def start(self, *, timeout_s: float = START_S) -> "Watcher":
+    def start(self, *, timeout_s: float = START_S) -> "WatchDaemon":
         super().start(timeout_s=timeout_s)
         return self
 
@@ -48,11 +48,11 @@ def as_another_user(*capabilities: str) -> list[str]:
 
 
 @contextmanager
-def watching(kafka: Kafka, home: Path, *sets: str, launcher: Sequence[str] = ()) -> Iterator[Watcher]:
+def watching(kafka: Kafka, home: Path, *sets: str, launcher: Sequence[str] = ()) -> Iterator[WatchDaemon]:
     """Run watch mode with a directory bucket. *sets* are KEY=VALUE settings."""
     (home / "bucket").mkdir(parents=True, exist_ok=True)
     extra = [f"--set={one}" for one in ("remote.refresh.interval.ms=1s", "remote.head.interval.ms=1s", *sets)]
-    started = Watcher(
+    started = WatchDaemon(
         home / "tierd", f"file:{home / 'bucket'}", home / "state", extra,
         kafka_config=kafka.configuration, launcher=launcher,
     )  # fmt: skip

@@ -46,7 +46,7 @@ def options(endpoint: str, **changes: Any) -> S3Options:
 
 
 @dataclass(frozen=True, slots=True)
-class Weed:
+class SeaweedServer:
     """A running server."""
 
     endpoint: str
@@ -91,7 +91,7 @@ def command() -> str | None:
 
 
 @contextmanager
-def running(*more: str) -> Iterator[Weed]:
+def running(*more: str) -> Iterator[SeaweedServer]:
     """A fresh server, with *more* options; ready when the block begins, ended and removed after it."""
     weed = command()
     if weed is None:
@@ -107,7 +107,7 @@ def running(*more: str) -> Iterator[Weed]:
         process = subprocess.Popen(arguments, env=env, stdout=output, stderr=output, cwd=folder)
         try:
             _wait_ready(process, ports[0], folder)
-            yield Weed(f"http://127.0.0.1:{ports[0]}", folder, process.pid, ports[4])
+            yield SeaweedServer(f"http://127.0.0.1:{ports[0]}", folder, process.pid, ports[4])
         finally:
             process.send_signal(signal.SIGKILL)
             process.wait()

@@ -76,7 +76,7 @@ class _ProducerThread(threading.Thread):
         assert not self.is_alive(), f"{self.name} did not end"
 
 
-class Steady(_ProducerThread):
+class IdempotentProducerThread(_ProducerThread):
     """An idempotent producer with acks=all."""
 
     def __init__(self, bootstrap: str, ledger: Ledger, parts: list[Part]) -> None:
@@ -103,7 +103,7 @@ class Steady(_ProducerThread):
             self.ledger.failed.append(f"{m.key()!r}: {error}")
 
 
-class Transactions(_ProducerThread):
+class TransactionalProducerThread(_ProducerThread):
     """A transactional producer that aborts every third transaction. Those with an unknown outcome are not recorded."""
 
     def __init__(self, bootstrap: str, ledger: Ledger, parts: list[Part]) -> None:
@@ -229,7 +229,7 @@ class Reader:
 _TRANSIENT_ERRORS = frozenset({KafkaError._ALL_BROKERS_DOWN, KafkaError._TRANSPORT, KafkaError._RESOLVE})
 
 
-class ReadingAlong(threading.Thread):
+class LiveConsumer(threading.Thread):
     """A Reader in a thread that runs concurrently with the producers."""
 
     def __init__(self, bootstrap: str, parts: Iterable[Part]) -> None:

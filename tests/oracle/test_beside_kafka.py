@@ -10,11 +10,11 @@ from statistics import median
 import confluent_kafka
 import pytest
 
-from kit.answers import LATEST, Asker
+from kit.answers import LATEST, KafkaConnection
 from kit.kafka import Kafka, running
 from kit.tiers import until
 from kit.transactions import producer, write
-from kit.watching import Watcher, watching
+from kit.watching import WatchDaemon, watching
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -31,7 +31,7 @@ SETTINGS = {
 @dataclass
 class WatchedKafka:
     kafka: Kafka
-    served: Watcher
+    served: WatchDaemon
 
 
 def transaction_values(number: int) -> list[bytes]:
@@ -112,7 +112,7 @@ def test_tail_latency_does_not_depend_on_the_scan_interval(
 ) -> None:
     writer = confluent_kafka.Producer({"bootstrap.servers": watched.kafka.address, "linger.ms": 0})
     late_ms: list[int] = []
-    with Asker(watched.kafka.address) as asker:
+    with KafkaConnection(watched.kafka.address) as asker:
         end = asker.list_offsets(TOPIC, LATEST).offset
     settings = {"bootstrap.servers": watched.served.address, "group.id": "late", "isolation.level": "read_uncommitted"}
     with closing(confluent_kafka.Consumer({**settings, "enable.auto.commit": False})) as reader:

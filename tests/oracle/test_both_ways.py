@@ -17,7 +17,7 @@ from kit.daemon import running
 from kit.golden import golden
 from kit.kafka import Kafka, opened
 from kit.kafka import running as kafka_running
-from kit.logs import T0, Place, batch, golden_batches, golden_settings
+from kit.logs import T0, DataDirectory, batch, golden_batches, golden_settings
 from kit.recording import record
 from kit.transactions import SMALL
 from tierd.base.ids import TopicPartition, Uuid
@@ -50,7 +50,7 @@ GROUP, TXN_GROUP = "readers", "readers-in-transactions"
 
 def write_with_tierd(root: Path) -> Path:
     """Create a data directory with every kind of topic, through the storage engine and then through clients."""
-    place = Place(root)
+    place = DataDirectory(root)
     directory = place.open()
     for topic, recording in REPLAYED.items():
         replay(directory, topic, golden("kafka") / recording / f"{topic}-0")

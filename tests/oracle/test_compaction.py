@@ -13,8 +13,8 @@ import pytest
 
 from kit.compaction import COMPACTED, batches, clean, markers, records, shapes
 from kit.kafka import opened
-from kit.keyed import History
-from kit.logs import TOPIC_ID, Place
+from kit.keyed import KeyedWorkload
+from kit.logs import TOPIC_ID, DataDirectory
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import HOUR_MS, MIB
 from tierd.storage.format import file_names
@@ -47,12 +47,12 @@ WAIT_S = 60
 @pytest.mark.timeout(300)
 def test_three_compaction_rounds_match_kafka(tmp_path: Path) -> None:
     histories = [
-        History(Random(number), keys=5 + 4 * number, codecs=codecs, clock_ms=now_ms() - HOUR_MS, large=0.2)
+        KeyedWorkload(Random(number), keys=5 + 4 * number, codecs=codecs, clock_ms=now_ms() - HOUR_MS, large=0.2)
         for number, codecs in enumerate(CODECS)
     ]
     theirs: Path | None = None
     for cleaning in range(3):
-        ours = Place(tmp_path / f"ours-{cleaning}", SETTINGS)
+        ours = DataDirectory(tmp_path / f"ours-{cleaning}", SETTINGS)
         if theirs is not None:
             # Both continue from Kafka's result, with its delete horizons, emptied batches and indexes.
             take_over(theirs, ours.data)
@@ -71,7 +71,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def write(place: Place, histories: list[History], epoch: int) -> None:
+def write(place: DataDirectory, histories: list[KeyedWorkload], epoch: int) -> None:
     with _opened(place) as directory:
         for number, history in enumerate(histories):
             tp = TopicPartition(TOPIC, number)
@@ -82,13 +82,13 @@ def write(place: Place, histories: list[History], epoch: int) -> None:
 
 
 @contextmanager
-def _opened(place: Place) -> Iterator[LogDirectory]:
+def _opened(place: DataDirectory) -> Iterator[LogDirectory]:
     directory = place.open()
     yield directory
     directory.close(clean=True)
 
 
-def cleaned_by_us(place: Place) -> None:
+def cleaned_by_us(place: DataDirectory) -> None:
     with _opened(place) as directory:
         for log in directory.logs.values():
             log.settings = GROUPED
@@ -128,7 +128,7 @@ def take_over(source: Path, target: Path) -> None:
         shutil.copy(source / name, target / name)
 
 
-def compare(ours: Path, theirs: Path, histories: list[History]) -> None:
+def compare(ours: Path, theirs: Path, histories: list[KeyedWorkload]) -> None:
     for tp, history in zip(_partitions(ours), histories, strict=True):
         mine, other = (data / file_names.partition_directory(tp) for data in (ours, theirs))
         assert records(mine) == records(other), tp

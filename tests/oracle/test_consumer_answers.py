@@ -12,7 +12,7 @@ import pytest
 from broker.client import Client
 from kit.daemon import running
 from kit.kafka import running as kafka_running
-from kit.mixed_group import MixedGroup, static, strangers, up_and_down
+from kit.mixed_group import MixedGroup, non_consumer_group, static, upgrade_and_downgrade
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -203,10 +203,10 @@ def run_scripts(address: str, seeds: range) -> list[list[tuple[Any, ...]]]:
 def run_protocol_migrations(address: str) -> list[list[tuple[Any, ...]]]:
     with connected(address) as client:
         groups = [MixedGroup(client, f"mixed-{n}", TOPIC, PARTITIONS) for n in range(4)]
-        up_and_down(groups[0], eager=True)
-        up_and_down(groups[1], eager=False)
+        upgrade_and_downgrade(groups[0], eager=True)
+        upgrade_and_downgrade(groups[1], eager=False)
         static(groups[2])
-        strangers(groups[3])
+        non_consumer_group(groups[3])
     return [group.said for group in groups]
 
 

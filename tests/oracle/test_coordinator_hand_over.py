@@ -10,7 +10,7 @@ from broker.client import Client, batch
 from kit.daemon import running
 from kit.kafka import opened
 from kit.kafka import running as kafka_running
-from kit.transactions import AGAIN, SMALL, values
+from kit.transactions import RETRIABLE_ERRORS, SMALL, values
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(300)]
 FIRST, SECOND, THIRD, ABORTED = range(1, 5)
 """The value sizes that identify the transactions."""
 STATE = "__transaction_state"
-NOT_YET = (*AGAIN, ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+NOT_YET = (*RETRIABLE_ERRORS, ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
 """Retriable errors during startup or while a transaction is completing."""
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kit.answers import Asker
+from kit.answers import KafkaConnection
 from kit.followed import Replica
 from kit.kafka import Kafka, running
-from kit.logs import Place, searched, slice_bytes
+from kit.logs import DataDirectory, run_search, slice_bytes
 from kit.transactions import producer, write
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import TopicSettings
@@ -93,10 +93,10 @@ def test_followed_log_returns_every_record_written(kafka: Kafka, tmp_path: Path)
         for number, txn_values in enumerate(values):
             write(writer, TOPIC, txn_values, commit=number % 4 > 0)
 
-    place = Place(tmp_path / "reader").open()
+    place = DataDirectory(tmp_path / "reader").open()
     (tmp_path / "pins").mkdir()
     try:
-        with Asker(kafka.address) as asker:
+        with KafkaConnection(kafka.address) as asker:
             replica = Replica(kafka.data, TOPIC, asker, tmp_path / "pins")
             seen = replica.look()
             logs = FollowedLogPool(place.context, place.path, lambda _: None)
@@ -110,7 +110,7 @@ def test_followed_log_returns_every_record_written(kafka: Kafka, tmp_path: Path)
                     every.read_on()
                 writing.result()
             for timestamp_ms in every.times[-200::7]:
-                found, theirs = searched(log.by_time(timestamp_ms)), asker.list_offsets(TOPIC, timestamp_ms)
+                found, theirs = run_search(log.by_time(timestamp_ms)), asker.list_offsets(TOPIC, timestamp_ms)
                 assert found is not None
                 assert (found.offset, found.timestamp_ms, found.leader_epoch) == (
                     theirs.offset,

@@ -9,7 +9,7 @@ import pytest
 from broker.client import Client, batch
 from kit.daemon import running
 from kit.kafka import running as kafka_running
-from kit.transactions import AGAIN, SMALL
+from kit.transactions import RETRIABLE_ERRORS, SMALL
 from tierd.storage.format.batch import iter_batches
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -33,7 +33,7 @@ class Script:
     def with_retries(self, send: Callable[[], tuple[int, ...]]) -> tuple[int, ...]:
         for _ in range(3000):
             response = send()
-            if response[0] not in AGAIN:
+            if response[0] not in RETRIABLE_ERRORS:
                 return response
         pytest.fail(f"always {ErrorCode(response[0]).name}")
 

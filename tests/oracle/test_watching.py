@@ -12,7 +12,7 @@ from confluent_kafka import KafkaError, Producer
 
 from kit.cluster import Cluster, running
 from kit.kafka import START_S
-from kit.neighbour import KEYS, Neighbour
+from kit.neighbour import KEYS, WatchTiererHarness
 from kit.tiers import until
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
@@ -30,14 +30,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-Instances = dict[int, Neighbour]
+Instances = dict[int, WatchTiererHarness]
 
 
 @asynccontextmanager
 async def running_instances(root: Path, cluster: Cluster, topic: str) -> AsyncIterator[Instances]:
     store = MemoryStore(SystemClock())
     instances = {
-        node: Neighbour(root, store, kafka.data, node, cluster.bootstrap, topic)
+        node: WatchTiererHarness(root, store, kafka.data, node, cluster.bootstrap, topic)
         for node, kafka in cluster.nodes.items()
     }
     for instance in instances.values():
@@ -71,7 +71,7 @@ async def archive(instances: Instances) -> None:
     await rounds(instances)
 
 
-async def pin(instance: Neighbour) -> None:
+async def pin(instance: WatchTiererHarness) -> None:
     """Run until all closed segments are stable."""
     await repeat_until(instance.pin, lambda: not instance.tierer.pin_manager.pins.unconfirmed_ends)
 
@@ -89,7 +89,7 @@ def expire(cluster: Cluster, topic: str, below: int) -> None:
     cluster.alter(topic, retention_bytes=-1)
 
 
-def assert_archived(instance: Neighbour, part: PartitionId, sent: list[bytes]) -> None:
+def assert_archived(instance: WatchTiererHarness, part: PartitionId, sent: list[bytes]) -> None:
     """The bucket must have everything except the active segment."""
     kept = instance.records(part)
     assert kept == dict(enumerate(sent[: len(kept)]))

@@ -13,7 +13,7 @@ import click
 from kit import daemon, kafka
 from kit import secured as kit_secured
 from kit.franz import go
-from kit.secured import Secured
+from kit.secured import SecuredDaemon
 from peers import outcome
 from peers.environment import version
 from peers.outcome import Report, explained
@@ -31,7 +31,7 @@ def kafka_settings(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 @contextmanager
-def broker(suite: Suite, work: Path, use_kafka: bool) -> Iterator[tuple[str, Secured | None]]:
+def broker(suite: Suite, work: Path, use_kafka: bool) -> Iterator[tuple[str, SecuredDaemon | None]]:
     """Start a fresh tierd or Kafka with the suite's settings, and yield its address and secured listeners."""
     settings = dict(setting.split("=") for setting in suite.settings)
     if use_kafka:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kit.franz import go
-from kit.secured import PASSWORD, USER, Secured
+from kit.secured import PASSWORD, USER, SecuredDaemon
 from peers.environment import HERE, python
 from peers.outcome import Outcome, Reasons, of_go, of_junit
 
@@ -30,7 +30,7 @@ class Job:
     address: str
     work: Path
     checkouts: Path | None
-    secured: Secured | None = None
+    secured: SecuredDaemon | None = None
 
     def checkout(self, name: str) -> Path:
         """Raises CannotRun."""
@@ -86,7 +86,7 @@ def _aiokafka(job: Job) -> list[Outcome]:
     return _pytest(job, directory, [*options, *tests], env)
 
 
-def _secure(secured: Secured, folder: Path) -> None:
+def _secure(secured: SecuredDaemon, folder: Path) -> None:
     """Create the user and certificate files that aiokafka's tests expect."""
     _user(secured, "test")
     client = secured.authority.sign("client", password=AIOKAFKAS_PASSWORD)
@@ -96,7 +96,7 @@ def _secure(secured: Secured, folder: Path) -> None:
     shutil.copy(client.key, folder / "client.key")
 
 
-def _user(secured: Secured, name: str) -> None:
+def _user(secured: SecuredDaemon, name: str) -> None:
     """Add a user whose password is its name."""
     password = secured.folder / f"password-of-{name}"
     password.write_text(name)

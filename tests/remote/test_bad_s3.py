@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import pytest
 
 from kit import weed
-from kit.bad_s3 import bad_s3
-from kit.faults import Asked, Fault, Plan, always
-from kit.weed import Weed
+from kit.bad_s3 import s3_fault_proxy
+from kit.faults import Fault, FaultPlan, RequestInfo, always
+from kit.weed import SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote import crc
@@ -36,7 +36,7 @@ ONCE = RetryPolicy(tries=1)
 
 
 @pytest.fixture(scope="module")
-def bucket(weed_server: Weed) -> str:
+def bucket(weed_server: SeaweedServer) -> str:
     """A bucket with one object."""
     name = weed_server.bucket("bad-store")
     with store_of(weed_server.endpoint, name, ONCE, PATIENT_MS) as good:
@@ -46,9 +46,9 @@ def bucket(weed_server: Weed) -> str:
 
 @contextmanager
 def faulty_store(
-    server: Weed, bucket: str, plan: Plan, policy: RetryPolicy = ONCE, timeout_ms: int = TIMEOUT_MS
+    server: SeaweedServer, bucket: str, plan: FaultPlan, policy: RetryPolicy = ONCE, timeout_ms: int = TIMEOUT_MS
 ) -> Iterator[S3Store]:
-    with bad_s3(server.endpoint, plan) as bad, store_of(bad.endpoint, bucket, policy, timeout_ms) as store:
+    with s3_fault_proxy(server.endpoint, plan) as bad, store_of(bad.endpoint, bucket, policy, timeout_ms) as store:
         yield store
 
 
@@ -83,7 +83,9 @@ REQUESTS: dict[str, Callable[[S3Store], object]] = {
 
 @pytest.mark.s3
 @pytest.mark.parametrize("fault", [Fault.DRIP, Fault.STALL, Fault.RESET, Fault.LOST])
-def test_every_request_fails_when_the_server_stalls_or_resets(weed_server: Weed, bucket: str, fault: Fault) -> None:
+def test_every_request_fails_when_the_server_stalls_or_resets(
+    weed_server: SeaweedServer, bucket: str, fault: Fault
+) -> None:
     with faulty_store(weed_server, bucket, always([fault])) as store:
         for name, request in REQUESTS.items():
             with pytest.raises(RemoteUnavailable):
@@ -91,10 +93,10 @@ def test_every_request_fails_when_the_server_stalls_or_resets(weed_server: Weed,
 
 
 @pytest.mark.s3
-def test_response_truncated_at_any_point_is_an_error(weed_server: Weed, bucket: str) -> None:
+def test_response_truncated_at_any_point_is_an_error(weed_server: SeaweedServer, bucket: str) -> None:
     """This includes truncated headers, which http.client would accept as complete."""
     for seed in range(4):
-        plan = Plan(seed, 1, weights={Fault.TRUNCATED: 1})
+        plan = FaultPlan(seed, 1, weights={Fault.TRUNCATED: 1})
         with faulty_store(weed_server, bucket, plan) as store:
             for name, request in REQUESTS.items():
                 with pytest.raises(RemoteUnavailable):
@@ -102,8 +104,8 @@ def test_response_truncated_at_any_point_is_an_error(weed_server: Weed, bucket: 
 
 
 @pytest.mark.s3
-def test_stalled_request_is_retried(weed_server: Weed, bucket: str) -> None:
-    first = Plan(1, 1, most=1, weights={Fault.DRIP: 1})
+def test_stalled_request_is_retried(weed_server: SeaweedServer, bucket: str) -> None:
+    first = FaultPlan(1, 1, most=1, weights={Fault.DRIP: 1})
     with faulty_store(weed_server, bucket, first, RetryPolicy(tries=9, limit_ms=60_000), 500) as store:
         put(store, "again", b"x")
         assert store.requests["put_object"] >= 2
@@ -112,7 +114,9 @@ def test_stalled_request_is_retried(weed_server: Weed, bucket: str) -> None:
 
 @pytest.mark.s3
 @pytest.mark.parametrize("fault", [Fault.EXPIRED, Fault.EXPIRED_403])
-def test_head_with_expired_credentials_raises_access_refused(weed_server: Weed, bucket: str, fault: Fault) -> None:
+def test_head_with_expired_credentials_raises_access_refused(
+    weed_server: SeaweedServer, bucket: str, fault: Fault
+) -> None:
     """The response to HEAD has no body with an error code."""
     with faulty_store(weed_server, bucket, always([fault]), ONCE, PATIENT_MS) as store, pytest.raises(AccessRefused):
         store.head("there")
@@ -120,13 +124,15 @@ def test_head_with_expired_credentials_raises_access_refused(weed_server: Weed, 
 
 @pytest.mark.s3
 @pytest.mark.parametrize("fault", [Fault.SLOW_DOWN, Fault.LOST, Fault.DONE_500, Fault.RESET])
-def test_probe_results_are_unaffected_by_transient_errors(weed_server: Weed, bucket: str, fault: Fault) -> None:
+def test_probe_results_are_unaffected_by_transient_errors(
+    weed_server: SeaweedServer, bucket: str, fault: Fault
+) -> None:
     """Every second request fails. A retried write whose condition does not hold must still fail."""
     with store_of(weed_server.endpoint, bucket, ONCE, PATIENT_MS) as good:
         right = probe(good, "probe/")
     count = iter(range(1000))
 
-    def every_other(_: Asked) -> bool:
+    def every_other(_: RequestInfo) -> bool:
         return next(count) % 2 == 0
 
     again = RetryPolicy(tries=5, first_ms=1, longest_ms=2, limit_ms=60_000)
@@ -138,9 +144,9 @@ def test_probe_results_are_unaffected_by_transient_errors(weed_server: Weed, buc
 
 
 @pytest.mark.s3
-def test_default_retry_policy_retries_after_a_full_timeout(weed_server: Weed, bucket: str) -> None:
-    once = Plan(1, 1, most=1, weights={Fault.STALL: 1})
-    with bad_s3(weed_server.endpoint, once) as bad, store_of(bad.endpoint, bucket, None, 2_000) as store:
+def test_default_retry_policy_retries_after_a_full_timeout(weed_server: SeaweedServer, bucket: str) -> None:
+    once = FaultPlan(1, 1, most=1, weights={Fault.STALL: 1})
+    with s3_fault_proxy(weed_server.endpoint, once) as bad, store_of(bad.endpoint, bucket, None, 2_000) as store:
         assert store.get("there", 0, 3) == BIG[:3]
         assert store.requests["get_object"] > 1
 

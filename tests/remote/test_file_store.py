@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from kit.clock import FakeClock
 from kit.golden import golden
-from kit.model_disk import ModelDisk, PowerCut
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.remote import crc
@@ -52,7 +52,7 @@ def test_crash_during_overwrite_leaves_the_old_or_new_object(tmp_path: Path, los
         root = tmp_path / str(dies_at)
         root.mkdir()
         old = put(open_file_store(root), "a/head", b"one", metadata={"v": "1"})
-        disk = ModelDisk(root, dies_at)
+        disk = PowerCutDisk(root, dies_at)
         try:
             put(open_file_store(root, disk), "a/head", b"two", metadata={"v": "2"}, if_match=old.etag)
         except PowerCut:
@@ -80,7 +80,7 @@ def test_crash_during_create_leaves_a_complete_object_or_none(tmp_path: Path, cr
     for dies_at in itertools.count(1):
         root = tmp_path / str(dies_at)
         root.mkdir()
-        disk = ModelDisk(root, dies_at)
+        disk = PowerCutDisk(root, dies_at)
         try:
             create(open_file_store(root, disk), "t/0/x.log", data)  # type: ignore[operator]
         except PowerCut:
@@ -101,7 +101,7 @@ def test_crash_during_create_leaves_a_complete_object_or_none(tmp_path: Path, cr
 
 def test_delete_survives_power_loss(tmp_path: Path) -> None:
     put(open_file_store(tmp_path), "a/b/c", b"x")
-    disk = ModelDisk(tmp_path)
+    disk = PowerCutDisk(tmp_path)
     open_file_store(tmp_path, disk).delete(["a/b/c"])
     disk.lose_unsynced()
     assert list(open_file_store(tmp_path).list("")) == []
@@ -109,7 +109,7 @@ def test_delete_survives_power_loss(tmp_path: Path) -> None:
 
 
 def test_full_disk_raises_bucket_full_until_space_is_freed(tmp_path: Path) -> None:
-    disk = ModelDisk(tmp_path, room_bytes=100)
+    disk = PowerCutDisk(tmp_path, room_bytes=100)
     store = open_file_store(tmp_path, disk)
     with pytest.raises(BucketFull):
         put(store, "k", b"x" * 200)
@@ -121,7 +121,9 @@ def test_full_disk_raises_bucket_full_until_space_is_freed(tmp_path: Path) -> No
 @pytest.mark.parametrize("variant", ["plain", "plain-chunks", "txn"])
 def test_a_plain_copy_of_an_aiven_bucket_opens(variant: str) -> None:
     """The copy is read unchanged, and nothing is written to it."""
-    store = FileStore(golden("aiven") / f"bucket-{variant}", disk=ModelDisk(Path("/nonexistent"), 1), clock=FakeClock())
+    store = FileStore(
+        golden("aiven") / f"bucket-{variant}", disk=PowerCutDisk(Path("/nonexistent"), 1), clock=FakeClock()
+    )
     keys = Keys("tier/")
     segments = 0
     for info in store.list("tier/"):

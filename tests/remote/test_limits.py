@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from kit.clock import FakeClock
-from kit.weed import ACCESS_KEY, SECRET_KEY, Weed
+from kit.weed import ACCESS_KEY, SECRET_KEY, SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.model import S3, RemoteSettings
@@ -196,7 +196,7 @@ def test_file_store_obeys_rate_limits(tmp_path: Path) -> None:
 
 
 @pytest.mark.s3
-def test_s3_store_obeys_rate_limits(weed_server: Weed) -> None:
+def test_s3_store_obeys_rate_limits(weed_server: SeaweedServer) -> None:
     secret = SecretStr(SECRET_KEY)
     s3 = S3(endpoint=weed_server.endpoint, region="us-east-1", access_key_id=ACCESS_KEY, secret_access_key=secret)
     remote = RemoteSettings(upload_per_second=_FAST, download_per_second=_FAST, requests_per_second=100, s3=s3)

@@ -8,7 +8,7 @@ import pytest
 
 from kit.bucket import in_folder, in_weed
 from kit.clock import FakeClock
-from kit.weed import Weed
+from kit.weed import SeaweedServer
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.memory_store import MemoryStore
@@ -97,7 +97,7 @@ def test_head_with_a_missing_or_corrupt_page_is_rewritten(store: MemoryStore, le
 
 
 @pytest.mark.s3
-def test_paged_heads_work_on_file_and_s3_stores(tmp_path: Path, weed_server: Weed) -> None:
+def test_paged_heads_work_on_file_and_s3_stores(tmp_path: Path, weed_server: SeaweedServer) -> None:
     for remotely in (in_folder(tmp_path), in_weed(weed_server, "pages")):
         with closing(remotely.bucket.store) as store:
             for now in (range(100, 2_110), range(150, 3_100), range(0)):

@@ -26,7 +26,7 @@ from tierd.remote.s3.request_defaults import read_customer_key
 from tierd.remote.s3.store import S3Options, S3Store
 
 if TYPE_CHECKING:
-    from kit.weed import Weed
+    from kit.weed import SeaweedServer
 
 PART = 5 << 20
 KEY = bytes(range(32))
@@ -155,7 +155,7 @@ def test_server_side_encryption_headers_are_sent_on_create(moto_endpoint: str, m
 
 @pytest.mark.s3
 def test_sse_c_key_is_sent_with_data_requests_and_never_logged(
-    weed_server: "Weed", tmp_path: Path, caplog: pytest.LogCaptureFixture
+    weed_server: "SeaweedServer", tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "sse-c"
     file.write_bytes(KEY)

@@ -20,7 +20,7 @@ from tierd.remote.s3.store import S3Store
 from tierd.remote.wrappers.availability import MonitoredStore
 
 if TYPE_CHECKING:
-    from kit.weed import Weed
+    from kit.weed import SeaweedServer
 
 _NUMBER = count(1)
 QUICK = RetryPolicy(tries=3, first_ms=1, longest_ms=2)
@@ -46,7 +46,7 @@ def either(request: pytest.FixtureRequest) -> Iterator[S3Store]:
     if request.param == "moto":
         store = store_at(request.getfixturevalue("moto_endpoint"))
     else:
-        server: Weed = request.getfixturevalue("weed_server")
+        server: SeaweedServer = request.getfixturevalue("weed_server")
         store = store_at(server.endpoint)
     store.client.put_bucket_versioning(Bucket=store.bucket, VersioningConfiguration={"Status": "Enabled"})
     yield store
@@ -181,7 +181,7 @@ def test_versions_of_one_key_are_joined_across_pages(moto: S3Store) -> None:
 
 
 @pytest.mark.s3
-def test_deleting_a_locked_version_reports_the_lock_expiry(weed_server: "Weed") -> None:
+def test_deleting_a_locked_version_reports_the_lock_expiry(weed_server: "SeaweedServer") -> None:
     store = store_at(weed_server.endpoint, lock=True)
     put(store, "k")
     until = (datetime.now(UTC) + timedelta(days=3)).replace(microsecond=0)

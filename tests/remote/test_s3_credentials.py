@@ -7,7 +7,7 @@ import pytest
 
 from kit import cloud
 from kit.clock import FakeClock
-from kit.cloud import BODY, Cloud
+from kit.cloud import BODY, FakeCredentialServer
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused
 from tierd.remote.s3.credential_reloader import MIN_RELOAD_INTERVAL_MS
@@ -18,7 +18,7 @@ QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=2)
 
 
 @pytest.fixture
-def provider(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Cloud]:
+def provider(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeCredentialServer]:
     """A fake credential provider and S3 server. This machine's own AWS configuration is hidden."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_PROFILE"):
         monkeypatch.delenv(name, raising=False)
@@ -30,18 +30,18 @@ def provider(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Cloud]
 
 
 @pytest.fixture
-def instance(provider: Cloud, monkeypatch: pytest.MonkeyPatch) -> Cloud:
+def instance(provider: FakeCredentialServer, monkeypatch: pytest.MonkeyPatch) -> FakeCredentialServer:
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "false")
     monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", provider.url)
     return provider
 
 
-def store_at(provider: Cloud, clock: Clock, profile: str | None = None) -> S3Store:
+def store_at(provider: FakeCredentialServer, clock: Clock, profile: str | None = None) -> S3Store:
     options = S3Options(endpoint=provider.url, region="us-east-1", path_style=True, profile=profile, timeout_ms=10_000)
     return S3Store("b", options, clock=clock, policy=QUICK)
 
 
-def test_instance_credentials_are_reloaded_when_refused(instance: Cloud) -> None:
+def test_instance_credentials_are_reloaded_when_refused(instance: FakeCredentialServer) -> None:
     """The provider returns the same credentials until shortly before they expire, so the refusal is the signal."""
     instance.ttl_s = 1_000  # botocore itself refreshes credentials with less than 5 to 15 minutes left
     store = store_at(instance, FakeClock())
@@ -54,7 +54,7 @@ def test_instance_credentials_are_reloaded_when_refused(instance: Cloud) -> None
     store.close()
 
 
-def test_reload_of_revoked_instance_credentials_is_rate_limited(instance: Cloud) -> None:
+def test_reload_of_revoked_instance_credentials_is_rate_limited(instance: FakeCredentialServer) -> None:
     clock = FakeClock()
     instance.ttl_s = 6 * 3600
     store = store_at(instance, clock)
@@ -70,7 +70,7 @@ def test_reload_of_revoked_instance_credentials_is_rate_limited(instance: Cloud)
     store.close()
 
 
-def test_recovers_when_instance_metadata_was_unavailable_at_startup(instance: Cloud) -> None:
+def test_recovers_when_instance_metadata_was_unavailable_at_startup(instance: FakeCredentialServer) -> None:
     clock = FakeClock()
     instance.away = True
     store = store_at(instance, clock)
@@ -84,7 +84,9 @@ def test_recovers_when_instance_metadata_was_unavailable_at_startup(instance: Cl
     store.close()
 
 
-def test_replaced_web_identity_token_is_used(provider: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_replaced_web_identity_token_is_used(
+    provider: FakeCredentialServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     file = tmp_path / "token"
     file.write_text(provider.token)
     monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", str(file))
@@ -101,7 +103,9 @@ def test_replaced_web_identity_token_is_used(provider: Cloud, monkeypatch: pytes
     store.close()
 
 
-def test_container_credentials_are_refreshed(provider: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_container_credentials_are_refreshed(
+    provider: FakeCredentialServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     file = tmp_path / "token"
     file.write_text(provider.token)
     monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{provider.url}/container")
@@ -113,7 +117,7 @@ def test_container_credentials_are_refreshed(provider: Cloud, monkeypatch: pytes
 
 
 def test_profile_and_environment_credentials_are_used(
-    provider: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    provider: FakeCredentialServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     first = provider.give()
     lines = [

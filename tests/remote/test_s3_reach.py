@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kit.certificates import Authority
+from kit.certificates import CertificateAuthority
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3
 from tierd.remote.errors import RemoteUnavailable
@@ -118,7 +118,7 @@ def test_proxy_from_the_environment_and_its_overrides(server: Server, monkeypatc
 
 
 def test_custom_ca_bundle_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    authority = Authority(tmp_path)
+    authority = CertificateAuthority(tmp_path)
     signed = authority.sign("s3")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(str(signed.certificate), str(signed.key))

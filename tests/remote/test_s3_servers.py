@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 import pytest
 
 from kit import weed
-from kit.bad_s3 import bad_s3
+from kit.bad_s3 import s3_fault_proxy
 from kit.clock import FakeClock
 from kit.http_message import Message
 from kit.providers import (
@@ -77,7 +77,7 @@ class Scripted(Provider):
 
 @pytest.fixture(scope="module")
 def proxy(moto_endpoint):
-    with bad_s3(moto_endpoint) as running:
+    with s3_fault_proxy(moto_endpoint) as running:
         yield running
 
 

@@ -11,7 +11,7 @@ import pytest
 from kit.archived import tree
 from kit.cli import tierd
 from kit.log_dirs import (
-    Importing,
+    ImportHarness,
     expected,
     records_in,
     rename_segment,
@@ -21,7 +21,7 @@ from kit.log_dirs import (
     write_partition,
     write_segment,
 )
-from kit.logs import SMALL, Place, log_bytes
+from kit.logs import SMALL, DataDirectory, log_bytes
 from kit.watched import FAR_MS
 from tierd.storage.format import file_names
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -93,7 +93,7 @@ class GeneratedPartition:
 
 def served(log_dir, root, *, clean):
     """The records and status figures of each partition after the daemon's recovery of a copy."""
-    place = Place(root)
+    place = DataDirectory(root)
     shutil.copytree(log_dir, place.data)
     if not clean:
         (place.data / file_names.CLEAN_SHUTDOWN).unlink()
@@ -126,7 +126,7 @@ def pinned(log_dir, pin_dir):
 
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 20))])
 def test_all_readers_find_the_same_records(seed, tmp_path, capsys):
-    rng, place = random.Random(seed), Importing(capsys, tmp_path)
+    rng, place = random.Random(seed), ImportHarness(capsys, tmp_path)
     generated = {f"t-{n}": GeneratedPartition(rng, place.source, f"t-{n}") for n in range(PARTITIONS)}
     for mark in ("delete", "future", "stray"):
         write_partition(place.source, "old-0", [0, 5]).rename(place.source / f"old-0.{'a' * 32}-{mark}")

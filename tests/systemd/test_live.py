@@ -16,7 +16,9 @@ MESSAGES = 200
 
 pytestmark = [
     pytest.mark.full,
-    pytest.mark.skipif(systemd.missing() is not None, reason=f"a systemd of our own {systemd.missing()}"),
+    pytest.mark.skipif(
+        systemd.unavailable_reason() is not None, reason=f"a systemd of our own {systemd.unavailable_reason()}"
+    ),
 ]
 
 
@@ -29,7 +31,7 @@ def host() -> Iterator[Systemd]:
         (at / NAME).write_text(UNIT.read_text().replace("/usr/bin/tierd", f"{sys.executable} -m tierd"))
         (at / f"{NAME}.d").mkdir()
         (at / f"{NAME}.d/here.conf").write_text(
-            f"[Service]\n{systemd.seen_by_services()}\nWatchdogSec=10\n"
+            f"[Service]\n{systemd.bind_path_settings()}\nWatchdogSec=10\n"
             "StandardOutput=append:/run/tierd.out\nStandardError=append:/run/tierd.err\n"
         )
         host.call("systemctl", "daemon-reload")

@@ -20,7 +20,9 @@ sys.exit(check_hard_links(PosixDisk(), Path("/var/lib/kafka/data"), Path("/var/l
 
 pytestmark = [
     pytest.mark.full,
-    pytest.mark.skipif(systemd.missing() is not None, reason=f"a systemd of our own {systemd.missing()}"),
+    pytest.mark.skipif(
+        systemd.unavailable_reason() is not None, reason=f"a systemd of our own {systemd.unavailable_reason()}"
+    ),
 ]
 
 
@@ -44,7 +46,7 @@ def check_links_under(host: Systemd, unit: str, *more: str) -> str:
         "Type=oneshot",
         f"ExecStart={sys.executable} /run/try.py",
         "StandardError=truncate:/run/try.err",
-        systemd.seen_by_services(),
+        systemd.bind_path_settings(),
         *more,
     ]
     (host.root / systemd.UNITS[1:] / "try.service").write_text("\n".join([*kept, *own]))

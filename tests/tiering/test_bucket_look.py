@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import Bench, drive, who
+from kit.tierer_bench import TiererHarness, run_identity, run_with_tierer
 from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule
 
 RULE = LifecycleRule(
@@ -17,7 +17,7 @@ HARMLESS = replace(RULE, expires=False)
 
 
 def test_lifecycle_rule_added_later_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         rules, checks, loop, checked = [HARMLESS], [], asyncio.get_running_loop(), asyncio.Event()
 
         def facts() -> BucketConfig:
@@ -34,7 +34,7 @@ def test_lifecycle_rule_added_later_is_reported_once(tmp_path: Path, caplog: pyt
             return any("'tidy'" in line for line in bench.tierer.notes())
 
         bench.store.facts = facts  # type: ignore[attr-defined]  # only the S3 store has this method
-        await bench.open(who())
+        await bench.open(run_identity())
         bench.tierer.context.options = replace(bench.options, bucket_config_poll_ms=100)
         bench.tierer.schedule()
         assert not await warned()
@@ -46,4 +46,4 @@ def test_lifecycle_rule_added_later_is_reported_once(tmp_path: Path, caplog: pyt
         assert not await warned()
 
     with caplog.at_level(logging.WARNING):
-        drive(tmp_path, work)
+        run_with_tierer(tmp_path, work)

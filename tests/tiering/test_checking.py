@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import Bench, drive, who
+from kit.tierer_bench import TiererHarness, run_identity, run_with_tierer
 from tierd.base.ids import Uuid
 from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
@@ -22,13 +22,13 @@ NOON_MS = 12 * HOUR_MS
 
 
 def with_verification(
-    tmp_path: Path, settings: VerifySchedule, work: Callable[[Bench, PartitionView, list[str]], Awaitable[None]]
+    tmp_path: Path, settings: VerifySchedule, work: Callable[[TiererHarness, PartitionView, list[str]], Awaitable[None]]
 ) -> None:
     """Run *work* on an uploaded partition, with a list that collects the keys read from then on."""
 
-    async def run(bench: Bench) -> None:
+    async def run(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         bench.tierer.context.options = replace(
@@ -39,16 +39,16 @@ def with_verification(
         bench.clock.advance(-bench.clock.now_ms() % DAY_MS + NOON_MS)
         await work(bench, view, read)
 
-    drive(tmp_path, run)
+    run_with_tierer(tmp_path, run)
 
 
-def _segment_id_at(bench: Bench, view: PartitionView, offset: int) -> Uuid | None:
+def _segment_id_at(bench: TiererHarness, view: PartitionView, offset: int) -> Uuid | None:
     found = bench.catalog.covering(view.id, offset)
     return None if found is None else found.segment_id
 
 
 def test_runs_only_in_its_window_and_when_due(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, read: list[str]) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
         await bench.tierer.verifier.tick()
         assert not read, "the window is closed at noon"
         bench.clock.advance(NOON_MS)
@@ -67,7 +67,7 @@ def test_runs_only_in_its_window_and_when_due(tmp_path: Path) -> None:
 
 
 def test_disabled_by_default(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, read: list[str]) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
         await bench.tierer.verifier.tick()
         assert not read
 
@@ -75,7 +75,7 @@ def test_disabled_by_default(tmp_path: Path) -> None:
 
 
 def test_budget_spreads_a_run_over_several_windows(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, read: list[str]) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
         file = bench.options.state_dir / VERIFY_BY_CLOCK
         runs = 0
         while not runs or checkpoint.load_checkpoint(file).cursor is not None:  # type: ignore[union-attr]
@@ -91,7 +91,7 @@ def test_budget_spreads_a_run_over_several_windows(tmp_path: Path) -> None:
 
 
 def test_corrupt_segment_is_reported_and_uploaded_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: Bench, view: PartitionView, read: list[str]) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
         row = bench.catalog.segments(view.id)[1]
         raw = bytearray(bench.store.get(row.remote.log_key, 0, row.remote.log_bytes))
         raw[-1] ^= 1
@@ -112,7 +112,7 @@ def test_corrupt_segment_is_reported_and_uploaded_again(tmp_path: Path, caplog: 
 
 
 def test_corrupt_checkpoint_is_renamed_and_replaced(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, read: list[str]) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
         file = bench.options.state_dir / VERIFY_BY_CLOCK
         file.write_bytes(b"nonsense")
         await bench.tierer.verifier.tick()

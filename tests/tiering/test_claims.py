@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.folder_tier import FolderTier
+from kit.folder_tier import FakeLocalTier
 from kit.golden import golden
-from kit.tierer_bench import KEYS, Bench, copied, who
+from kit.tierer_bench import KEYS, TiererHarness, copied, run_identity
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import DAY_MS
@@ -40,18 +40,18 @@ def test_each_run_claims_a_higher_epoch_with_its_first_appends(tmp_path: Path) -
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first = Bench(tmp_path, store, clock)
+        first = TiererHarness(tmp_path, store, clock)
         view = first.adopt("codec-none-0")
-        assert (await first.open(who())).claim.epoch == 5
+        assert (await first.open(run_identity())).claim.epoch == 5
         claim = read_newest_claim(store, KEYS)
         assert claim is not None
         assert claim.first_append(view.id) == view.log_end
         await first.copy()
         await first.close()
 
-        again = Bench(tmp_path, store, clock)
+        again = TiererHarness(tmp_path, store, clock)
         again.local.views[view.id] = replace(view, closed=(), log_end=0, local_start=0)  # the disk fell behind
-        report = await again.open(who(), local_epoch=-1)
+        report = await again.open(run_identity(), local_epoch=-1)
         assert (report.claim.state, report.claim.epoch) == (ClaimState.HELD, 6)
         claim = read_newest_claim(store, KEYS)
         assert claim is not None
@@ -65,9 +65,9 @@ def test_lost_catalog_is_rebuilt_identically(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first = Bench(tmp_path, store, clock)
+        first = TiererHarness(tmp_path, store, clock)
         views = [first.adopt(name) for name in ("codec-none-0", "txn-0", "compacted-0", "timestamps-0")]
-        await first.open(who())
+        await first.open(run_identity())
         await first.copy()
         first.local.set(views[0].id, log_start=80)
         await first.tierer.publisher.tick()
@@ -75,9 +75,9 @@ def test_lost_catalog_is_rebuilt_identically(tmp_path: Path) -> None:
         remotes = [first.catalog.remote_partition(view.id) for view in views]
         await first.close()
 
-        again = Bench(tmp_path, store, clock, "rebuilt")
+        again = TiererHarness(tmp_path, store, clock, "rebuilt")
         again.local.views = {view.id: view for view in views}
-        report = await again.open(who())
+        report = await again.open(run_identity())
         assert [report.remotes[view.id] for view in views] == remotes
         after = [row.remote for view in views for row in again.catalog.segments(view.id)]
         assert [replace(segment, log_etag=None, indexes_etag=None) for segment in after] == [
@@ -92,19 +92,19 @@ def test_lost_catalog_is_rebuilt_identically(tmp_path: Path) -> None:
 def test_wrong_bucket_is_refused(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
-        first = Bench(tmp_path, MemoryStore(clock), clock)
+        first = TiererHarness(tmp_path, MemoryStore(clock), clock)
         view = first.adopt("codec-none-0")
-        await first.open(who())
+        await first.open(run_identity())
         await first.close()
         empty, foreign = MemoryStore(clock), MemoryStore(clock)
-        other_owner = Bench(tmp_path, foreign, clock, "stranger")
-        await other_owner.open(who("x"))
+        other_owner = TiererHarness(tmp_path, foreign, clock, "stranger")
+        await other_owner.open(run_identity("x"))
         await other_owner.close()
         for store in (empty, foreign):
-            other = Bench(tmp_path, store, clock)
+            other = TiererHarness(tmp_path, store, clock)
             other.local.views[view.id] = view
             with pytest.raises(WrongBucket, match="check --remote"):
-                await other.open(who())
+                await other.open(run_identity())
             assert (read_archive(store, KEYS) is None) == (store is empty)
             await other.close()
 
@@ -115,7 +115,7 @@ def test_pending_claim_is_lost_if_another_run_claims_first(tmp_path: Path) -> No
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first = Bench(tmp_path, store, clock)
+        first = TiererHarness(tmp_path, store, clock)
         view = first.adopt("codec-none-0")
 
         opening = True
@@ -126,7 +126,7 @@ def test_pending_claim_is_lost_if_another_run_claims_first(tmp_path: Path) -> No
             raise RemoteUnavailable("away")
 
         store.before = unavailable
-        report = await first.open(who())
+        report = await first.open(run_identity())
         opening = False
         assert (report.claim.state, report.claim.epoch) == (ClaimState.PENDING, 1_005)
         assert report.topics == ()
@@ -134,9 +134,9 @@ def test_pending_claim_is_lost_if_another_run_claims_first(tmp_path: Path) -> No
 
         reachable = MemoryStore(clock)  # the same objects through a working connection
         reachable._objects = store._objects
-        other = Bench(tmp_path, reachable, clock, "other")
+        other = TiererHarness(tmp_path, reachable, clock, "other")
         other.local.views[view.id] = view
-        assert (await other.open(who("x"))).claim.state is ClaimState.HELD
+        assert (await other.open(run_identity("x"))).claim.state is ClaimState.HELD
         store.before = lambda operation, key: None
         await first.local.until(lambda: bool(first.local.claims))
         assert first.local.claims[-1].state is ClaimState.LOST
@@ -153,10 +153,10 @@ def test_fenced_owner_writes_no_head(tmp_path: Path) -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
         first, view = await copied(tmp_path, store, clock)
-        new_owner = Bench(tmp_path, store, clock, "taker")
+        new_owner = TiererHarness(tmp_path, store, clock, "taker")
         with pytest.raises(StartRefused, match="host-a"):
-            await new_owner.open(who("x"))
-        assert (await new_owner.open(who("x"), recover=True)).claim.epoch == 6
+            await new_owner.open(run_identity("x"))
+        assert (await new_owner.open(run_identity("x"), recover=True)).claim.epoch == 6
         await first.tierer.publisher.tick()
         assert first.local.claims[-1].state is ClaimState.LOST
         assert read_head(store, KEYS, "codec-none", view.id.topic_id, 0) is None
@@ -175,8 +175,8 @@ def test_bucket_written_by_aivens_plugin_is_loaded(tmp_path: Path) -> None:
         store = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=clock)
         catalog = Catalog.open(tmp_path / "catalog.sqlite")
         options = TiererOptions(remote=RemoteSettings(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
-        tierer = OwnTierer(options, clock, Bucket(store, Keys(), "file:bucket"), catalog, FolderTier())
-        request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=who(), recover=False, claimed=None)
+        tierer = OwnTierer(options, clock, Bucket(store, Keys(), "file:bucket"), catalog, FakeLocalTier())
+        request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=run_identity(), recover=False, claimed=None)
         with pytest.raises(StartRefused, match="holds an archive"):
             await tierer.open(request)
         report = await tierer.open(replace(request, recover=True))
@@ -201,10 +201,10 @@ def test_upload_in_flight_is_not_committed_after_a_takeover(tmp_path: Path) -> N
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        old, new = Bench(tmp_path, store, clock), Bench(tmp_path / "other", store, clock)
+        old, new = TiererHarness(tmp_path, store, clock), TiererHarness(tmp_path / "other", store, clock)
         view = old.adopt("codec-none-0")
         old.local.views[view.id] = replace(view, closed=())
-        await old.open(who())
+        await old.open(run_identity())
         clock.advance(COMMIT_WITHIN_MS)
         started = asyncio.Event()
         loop, claimed = asyncio.get_running_loop(), threading.Event()
@@ -217,7 +217,7 @@ def test_upload_in_flight_is_not_committed_after_a_takeover(tmp_path: Path) -> N
         store.before = hold
         old.local.set(view.id, closed=view.closed)
         await asyncio.wait_for(started.wait(), 60)
-        await new.open(who("elsewhere"), recover=True)
+        await new.open(run_identity("elsewhere"), recover=True)
         claimed.set()
         await old.local.until(lambda: old.tierer.context.claim.state is ClaimState.LOST)
         assert not [key for key in old.objects() if key.endswith("manifest")]
@@ -239,12 +239,12 @@ def test_idle_owner_detects_a_takeover(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        old, new = Bench(tmp_path, store, clock), Bench(tmp_path / "other", store, clock)
+        old, new = TiererHarness(tmp_path, store, clock), TiererHarness(tmp_path / "other", store, clock)
         old.options = replace(old.options, owner_interval_ms=50)
         old.tierer.context.options = old.options
-        await old.open(who())
+        await old.open(run_identity())
         old.tierer.schedule()
-        await new.open(who("elsewhere"), recover=True)
+        await new.open(run_identity("elsewhere"), recover=True)
         await old.local.until(lambda: old.tierer.context.claim.state is ClaimState.LOST)
         await old.close()
         await new.close()
@@ -258,7 +258,7 @@ def test_claim_is_retried_until_the_disk_has_space(tmp_path: Path, step: str, mo
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        bench = Bench(tmp_path, store, clock)
+        bench = TiererHarness(tmp_path, store, clock)
         view = bench.adopt("codec-none-0")
 
         def unavailable(operation: str, key: str) -> None:
@@ -266,7 +266,7 @@ def test_claim_is_retried_until_the_disk_has_space(tmp_path: Path, step: str, mo
             raise RemoteUnavailable("away")
 
         store.before = unavailable
-        assert (await bench.open(who())).claim.state is ClaimState.PENDING
+        assert (await bench.open(run_identity())).claim.state is ClaimState.PENDING
         attempts = iter(range(3))
         original = getattr(bench.catalog, step)
 

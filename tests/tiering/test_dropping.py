@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import KEYS, Bench, drive, who
+from kit.tierer_bench import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import Gap, read_head
@@ -79,20 +79,20 @@ def _unavailable(operation: str, key: str) -> None:
     raise RemoteUnavailable("S3 503")
 
 
-Work = Callable[[Bench, PartitionView, FakeDisk], Awaitable[None]]
+Work = Callable[[TiererHarness, PartitionView, FakeDisk], Awaitable[None]]
 LIMIT = 8000
 
 
 def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] | None = None) -> None:
     """Upload one of five segments, then fail the next upload. *after* can discard the responses instead."""
 
-    async def run(bench: Bench) -> None:
+    async def run(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         first = view.closed[0].next_base
         bench.local.views[view.id] = replace(view, recovery_point=first)
         disk = FakeDisk(free=10**9)
         bench.tierer.dropper = create_dropper(bench, disk)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.local.until(
             lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == first
         )
@@ -107,16 +107,16 @@ def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] |
         bench.store.before = _unavailable
         await work(bench, bench.local.views[view.id], disk)
 
-    drive(tmp_path, run)
+    run_with_tierer(tmp_path, run)
 
 
-def create_dropper(bench: Bench, disk: FakeDisk) -> EmergencyDropper:
+def create_dropper(bench: TiererHarness, disk: FakeDisk) -> EmergencyDropper:
     dropping = EmergencyDropper(bench.tierer.context, bench.tierer.scheduler, bench.tierer.retention, disk)
     dropping.limit_bytes = LIMIT
     return dropping
 
 
-async def drop(bench: Bench, part: PartitionId) -> tuple[int, int]:
+async def drop(bench: TiererHarness, part: PartitionId) -> tuple[int, int]:
     """Tick until something is dropped, because an upload attempt may be in progress."""
     while not bench.catalog.dropped.of(part):
         await bench.tierer.dropper.tick()
@@ -125,18 +125,18 @@ async def drop(bench: Bench, part: PartitionId) -> tuple[int, int]:
     return gap.start, gap.stop
 
 
-def restore_bucket(bench: Bench) -> None:
+def restore_bucket(bench: TiererHarness) -> None:
     bench.store.before = bench.store.after = lambda operation, key: None
 
 
-def gaps_in_the_bucket(bench: Bench, view: PartitionView) -> list[tuple[int, int, str]]:
+def gaps_in_the_bucket(bench: TiererHarness, view: PartitionView) -> list[tuple[int, int, str]]:
     stored = read_head(bench.store, KEYS, view.name.topic, view.id.topic_id, view.name.partition)
     assert stored is not None
     return [(gap.start, gap.stop, gap.who) for gap in stored.head.gaps]
 
 
 def test_nothing_is_dropped_with_free_space_no_limit_or_a_clock_jump(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         dropping = bench.tierer.dropper
         for free, limit in ((LIMIT, LIMIT), (0, None)):
             disk.free, dropping.limit_bytes = free, limit
@@ -150,7 +150,7 @@ def test_nothing_is_dropped_with_free_space_no_limit_or_a_clock_jump(tmp_path: P
 
 
 def test_uploaded_segments_are_evicted_first_during_an_outage(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = LIMIT - 1
         for _ in range(3):  # files awaiting deletion count as free space
             await bench.tierer.dropper.tick()
@@ -161,7 +161,7 @@ def test_uploaded_segments_are_evicted_first_during_an_outage(tmp_path: Path) ->
 
 
 def test_nothing_is_dropped_while_uploads_are_paused(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         await bench.tierer.pause(Pause(since_ms=0, why="w"), dry=False)
         disk.free = 0
         for _ in range(3):
@@ -172,7 +172,7 @@ def test_nothing_is_dropped_while_uploads_are_paused(tmp_path: Path) -> None:
 
 
 def test_drop_records_a_gap_that_readers_skip(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         second = view.closed[1]
         assert await drop(bench, view.id) == (second.base, second.next_base)
@@ -211,7 +211,7 @@ def test_drop_records_a_gap_that_readers_skip(tmp_path: Path) -> None:
 
 
 def test_longer_outage_extends_the_gap(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         start, stop = await drop(bench, view.id)
         bench.clock.advance(120_000)  # the files are gone by now, and the disk is as full as before
@@ -230,7 +230,7 @@ def test_longer_outage_extends_the_gap(tmp_path: Path) -> None:
     "cut", ["before the gap is recorded", "before the files are deleted", "before the head is written"]
 )
 def test_crash_during_a_drop_leaves_no_unrecorded_gap(tmp_path: Path, cut: str) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free, second = 0, view.closed[1]
         evict, record_drop = bench.local.evict, bench.catalog.drop_uncopied
 
@@ -258,11 +258,11 @@ def test_crash_during_a_drop_leaves_no_unrecorded_gap(tmp_path: Path, cut: str) 
         bench.catalog.drop_uncopied = record_drop  # type: ignore[method-assign]
 
         restore_bucket(bench)
-        again = Bench(tmp_path, bench.store, bench.clock)
+        again = TiererHarness(tmp_path, bench.store, bench.clock)
         again.local.views[view.id] = now
         again.tierer.dropper = create_dropper(again, FakeDisk(free=10**9))
         try:
-            await again.open(who())
+            await again.open(run_identity())
             await again.tierer.dropper.tick()
             assert again.local.views[view.id].local_start == (second.next_base if recorded else second.base)
             await again.copy()
@@ -284,7 +284,7 @@ def test_upload_committed_despite_a_lost_response_is_not_a_gap(tmp_path: Path) -
         if operation == "put" and key.endswith(ObjectKind.MANIFEST):
             raise RemoteUnavailable("the answer is lost")
 
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         second = view.closed[1]
         assert await drop(bench, view.id) == (second.base, second.next_base)
@@ -298,7 +298,7 @@ def test_upload_committed_despite_a_lost_response_is_not_a_gap(tmp_path: Path) -
 
 
 def test_gap_is_kept_until_the_partition_is_deleted(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         start, stop = await drop(bench, view.id)
         assert bench.catalog.is_known_gap(view.id, start, stop)

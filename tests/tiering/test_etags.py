@@ -7,7 +7,7 @@ import pytest
 
 from kit.clock import FakeClock
 from kit.remote_log import content
-from kit.tierer_bench import KEYS, drive, no_report, who
+from kit.tierer_bench import KEYS, no_report, run_identity, run_with_tierer
 from tierd.base.errors import CorruptFile
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
@@ -43,7 +43,7 @@ def with_other_records(log):
 
 async def archive_partition(bench):
     view = bench.adopt("codec-none-0")
-    await bench.open(who())
+    await bench.open(run_identity())
     await bench.copy()
     return view, [row.remote for row in bench.catalog.segments(view.id)]
 
@@ -81,7 +81,7 @@ def test_new_etag_is_checked_once_and_recorded(tmp_path):
         await read_segment(bench, bench.catalog, segment)
         assert requests == ["get", "get"]
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("server", ["reports etags", "omits etags", "rejects every if-match"])
@@ -101,7 +101,7 @@ def test_empty_etag_in_the_catalog_is_not_sent(tmp_path, server):
         bench.store.get = strict_get
         assert await read_segment(bench, bench.catalog, segments[1]) == get(row.remote.log_key)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("recorded", ["outdated", "empty"])
@@ -118,7 +118,7 @@ def test_other_valid_batches_of_the_same_size_are_rejected(tmp_path, recorded):
         upload_again(bench.store, segment.log_key, original)
         assert await read_segment(bench, bench.catalog, segment) == original
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_copy_requests_an_etag_that_the_upload_response_omits(tmp_path):
@@ -134,7 +134,7 @@ def test_copy_requests_an_etag_that_the_upload_response_omits(tmp_path):
         assert segments[0].log_etag == bench.store.head(segments[0].log_key).etag
         assert segments[0].indexes_etag == bench.store.head(segments[0].indexes_key).etag
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_rebuild_reports_new_etags_and_does_not_trust_them(tmp_path):
@@ -157,7 +157,7 @@ def test_rebuild_reports_new_etags_and_does_not_trust_them(tmp_path):
         finally:
             catalog.close()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_archive_mode_checks_the_content_of_a_rewritten_object(tmp_path):
@@ -177,7 +177,7 @@ def test_archive_mode_checks_the_content_of_a_rewritten_object(tmp_path):
         finally:
             catalog.close()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_archive_mode_rereads_a_head_without_an_etag(tmp_path):
@@ -195,7 +195,7 @@ def test_archive_mode_rereads_a_head_without_an_etag(tmp_path):
         finally:
             catalog.close()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_eviction_keeps_the_local_copy_of_a_replaced_object(tmp_path):
@@ -211,4 +211,4 @@ def test_eviction_keeps_the_local_copy_of_a_replaced_object(tmp_path):
         await bench.local.until(lambda: not bench.local.remotes[view.id].lost)
         assert await read_segment(bench, bench.catalog, replaced) == original
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

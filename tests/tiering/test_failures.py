@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kit.tierer_bench import KEYS, SETTINGS, drive, who
+from kit.tierer_bench import KEYS, SETTINGS, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
@@ -38,7 +38,7 @@ def reported(bench):
 async def opened(bench):
     view = bench.adopt("codec-none-0", replace(SETTINGS, tierd_delete_delay_ms=0))
     topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
-    await bench.open(who(), topics=(topic,))
+    await bench.open(run_identity(), topics=(topic,))
     return view
 
 
@@ -72,7 +72,7 @@ def test_copy_fails_and_reports_a_failing_write(tmp_path, fragment, operation, w
         assert (await bench.copy()).outcome is Outcome.DONE
         assert reported(bench) == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_failing_delete_is_reported_but_does_not_fail_copy(tmp_path):
@@ -88,7 +88,7 @@ def test_failing_delete_is_reported_but_does_not_fail_copy(tmp_path):
         await bench.tierer.retention.deleter.tick()
         assert reported(bench) == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_locked_object_is_reported_but_does_not_fail_copy(tmp_path):
@@ -101,7 +101,7 @@ def test_locked_object_is_reported_but_does_not_fail_copy(tmp_path):
         assert reported(bench) == [(Operation.REFUSED_DELETE, "codec-none-0", "1 segments: WORM protected")]
         assert (await bench.copy()).outcome is Outcome.DONE
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("error", [REFUSAL, NotFound("key")])
@@ -116,7 +116,7 @@ def test_sweep_survives_a_bucket_error(tmp_path, error):
         await bench.tierer.sweeper.tick()
         assert reported(bench) == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_group_and_access_files_recover_from_a_lost_response(tmp_path, series, o
         await bench.tierer.write_backup(series, b"second")
         assert reported(bench) == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_failing_ownership_check_is_reported_and_keeps_the_claim(tmp_path):
@@ -153,7 +153,7 @@ def test_failing_ownership_check_is_reported_and_keeps_the_claim(tmp_path):
         assert await bench.tierer.context.ownership.verify()
         assert reported(bench) == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_deletes_suspended_by_a_clock_jump_are_reported(tmp_path):
@@ -167,7 +167,7 @@ def test_deletes_suspended_by_a_clock_jump_are_reported(tmp_path):
         bench.clock.step_wall(-DAY_MS)
         assert reported(bench) == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_single_transient_error_is_not_reported():

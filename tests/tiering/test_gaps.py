@@ -9,8 +9,8 @@ from sqlite3 import Connection
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, drive, no_report, who
-from kit.verifying import told
+from kit.tierer_bench import KEYS, TiererHarness, no_report, run_identity, run_with_tierer
+from kit.verifying import verdicts
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
@@ -60,12 +60,12 @@ def test_only_complete_lost_ranges_can_be_selected() -> None:
         select_ranges([], None, None, "t-0")
 
 
-def with_lost(tmp_path: Path, work: Callable[[Bench, PartitionView, RemoteSegment], Awaitable[None]]) -> None:
+def with_lost(tmp_path: Path, work: Callable[[TiererHarness, PartitionView, RemoteSegment], Awaitable[None]]) -> None:
     """Upload and evict everything, then delete one segment's `.log` from the bucket."""
 
-    async def run(bench: Bench) -> None:
+    async def run(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         await bench.tierer.commands.evict(no_report)
@@ -74,10 +74,10 @@ def with_lost(tmp_path: Path, work: Callable[[Bench, PartitionView, RemoteSegmen
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
         await work(bench, bench.local.views[view.id], lost)
 
-    drive(tmp_path, run)
+    run_with_tierer(tmp_path, run)
 
 
-def verified(bench: Bench) -> VerifyReport:
+def verified(bench: TiererHarness) -> VerifyReport:
     return Verifier(
         Bucket(bench.store, KEYS, "memory:"),
         FakeClock(),
@@ -89,12 +89,12 @@ def verified(bench: Bench) -> VerifyReport:
     ).run()
 
 
-def not_ok(bench: Bench) -> list[tuple[Verdict, int, int]]:
-    return [found for found in told(verified(bench)) if found[0] is not Verdict.OK]
+def not_ok(bench: TiererHarness) -> list[tuple[Verdict, int, int]]:
+    return [found for found in verdicts(verified(bench)) if found[0] is not Verdict.OK]
 
 
 def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         gaps, name = bench.tierer.gaps, view.name
         assert verified(bench).verdict is Verdict.FAILURE
         (row,) = await gaps.list_gaps()
@@ -127,7 +127,7 @@ def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path
 
 
 def test_readers_skip_only_accepted_gaps(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         reader = RemoteReader(
             bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.gaps.covers
         )
@@ -156,7 +156,7 @@ def test_readers_skip_only_accepted_gaps(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("whole", [False, True], ids=["an object is gone", "all objects are there"])
 def test_accepted_gap_survives_a_restart_and_a_lost_catalog(tmp_path: Path, whole: bool) -> None:
-    async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
         await bench.tierer.publish_head(view.id)
         if whole:  # the right size, but corrupt
@@ -165,10 +165,10 @@ def test_accepted_gap_survives_a_restart_and_a_lost_catalog(tmp_path: Path, whol
         again = AcceptedGaps(bench.catalog.get("accepted_gaps"), lambda _: None)
         assert again.covers(view.id, lost.base, lost.next_base)
         assert not again.covers(view.id, lost.base - 1, lost.next_base)
-        fresh = Bench(tmp_path, bench.store, bench.clock, state="fresh")
+        fresh = TiererHarness(tmp_path, bench.store, bench.clock, state="fresh")
         fresh.local.views[view.id] = view
         try:
-            await fresh.open(who(), recover=True)
+            await fresh.open(run_identity(), recover=True)
             assert fresh.catalog.gaps.covers(view.id, lost.base, lost.next_base)
             assert [row.accepted for row in await fresh.tierer.gaps.list_gaps()] == [True]
             assert fresh.catalog.covering(view.id, lost.base) is None, "the remaining objects are not loaded again"
@@ -191,7 +191,7 @@ def crash_after(folder: Path, writes: int) -> bool:
     """Crash after *writes* durable writes. Return whether the gap is accepted after a restart."""
     accepted = []
 
-    async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         left = [writes]
         commit = bench.catalog._commit
 
@@ -210,10 +210,10 @@ def crash_after(folder: Path, writes: int) -> bool:
             await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
         shutil.copytree(folder / "state", folder / "after")
         bench.store.before, bench.catalog._commit = lambda operation, key: None, commit  # type: ignore[method-assign]
-        again = Bench(folder, bench.store, bench.clock, state="after")
+        again = TiererHarness(folder, bench.store, bench.clock, state="after")
         again.local.views[view.id] = view
         try:
-            await again.open(who())
+            await again.open(run_identity())
             await again.tierer.publisher.tick()
             (row,) = await again.tierer.gaps.list_gaps()
             accepted.append(row.accepted)
@@ -234,7 +234,7 @@ def crash_after(folder: Path, writes: int) -> bool:
 
 
 def test_accepting_is_idempotent_and_does_not_cover_later_losses(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         gaps, name = bench.tierer.gaps, view.name
         for _ in range(2):
             await gaps.accept(name.topic, name.partition, None, None, who="a", why="w", dry=False)
@@ -249,9 +249,9 @@ def test_accepting_is_idempotent_and_does_not_cover_later_losses(tmp_path: Path)
 
 
 def test_repairable_range_cannot_be_accepted(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         lost = bench.catalog.segments(view.id)[2].remote
         bench.store.delete([lost.log_key])
@@ -260,11 +260,11 @@ def test_repairable_range_cannot_be_accepted(tmp_path: Path) -> None:
         with pytest.raises(UsageError, match="uploaded again"):
             await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_gap_is_not_accepted_if_the_head_write_fails(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         def unavailable(operation: str, key: str) -> None:
             if operation == "put":
                 raise RemoteUnavailable("S3 503")
@@ -284,7 +284,7 @@ def test_gap_is_not_accepted_if_the_head_write_fails(tmp_path: Path) -> None:
 
 
 def test_unknown_partition_is_rejected(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         for topic, partition in (("nope", 0), (view.name.topic, 7)):
             with pytest.raises(UsageError, match="no such partition"):
                 await bench.tierer.gaps.accept(topic, partition, None, None, who="a", why="w", dry=False)

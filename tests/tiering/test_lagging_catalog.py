@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, copied, who
+from kit.tierer_bench import KEYS, TiererHarness, copied, run_identity
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
@@ -37,9 +37,9 @@ def test_interrupted_load_does_not_treat_the_bucket_as_empty(tmp_path: Path) -> 
         store.before = unavailable
         behind = replace(view, closed=(), log_end=70, active_base=70, active_bytes=0, recovery_point=70)
         for _ in range(2):  # the second start sees the catalog that the first one left
-            again = Bench(tmp_path, store, clock, "no catalog")
+            again = TiererHarness(tmp_path, store, clock, "no catalog")
             again.local.views[view.id] = behind
-            report = await again.open(who())
+            report = await again.open(run_identity())
             assert (report.claim.state, report.waiting) == (ClaimState.PENDING, (view.id,))
             await again.close()
 
@@ -50,14 +50,14 @@ def test_lost_catalog_of_an_empty_archive_is_rebuilt(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first = Bench(tmp_path, store, clock)
-        await first.open(who())
+        first = TiererHarness(tmp_path, store, clock)
+        await first.open(run_identity())
         await first.close()
         archive = read_archive(store, KEYS)
         assert archive is not None
-        request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=who(), recover=False, claimed=None)
+        request = OpenRequest(views=(), topics=(), local_epoch=-1, identity=run_identity(), recover=False, claimed=None)
         for known in (None, archive.archive_id):
-            again = Bench(tmp_path, store, clock, f"lost {known}")
+            again = TiererHarness(tmp_path, store, clock, f"lost {known}")
             opening = again.tierer.open(replace(request, archive_id=known))
             if known is None:
                 with pytest.raises(StartRefused, match="holds an archive"):
@@ -81,16 +81,16 @@ def test_manifest_written_after_a_takeover_is_ignored_by_its_writer_too(tmp_path
         await old.close()
         info, manifest = store.get_with_info(late.remote.manifest_key)
         store.delete([late.remote.manifest_key])
-        new = Bench(tmp_path, store, clock, "new")
+        new = TiererHarness(tmp_path, store, clock, "new")
         end = counted[-1].remote.next_base
         new.local.views[view.id] = replace(view, closed=(), log_end=end, active_base=end, active_bytes=0)
-        await new.open(who("x"), recover=True)
+        await new.open(run_identity("x"), recover=True)
         await new.close()
         store.put(late.remote.manifest_key, manifest, crc32c=crc32c(manifest), metadata=info.metadata)
 
-        back = Bench(tmp_path, store, clock)
+        back = TiererHarness(tmp_path, store, clock)
         back.local.views[view.id] = view
-        await back.open(who(), recover=True)
+        await back.open(run_identity(), recover=True)
         assert [row.remote.base for row in back.catalog.segments(view.id, CopyState.COPY_FINISHED)] == [
             row.remote.base for row in counted
         ]
@@ -109,7 +109,7 @@ def test_catalog_backup_from_the_latest_run_triggers_a_full_load(tmp_path: Path,
         store = MemoryStore(clock)
         first, view = await copied(tmp_path, store, clock)
         await first.tierer.publisher.tick()
-        backup = Bench(tmp_path, store, clock, "backup")
+        backup = TiererHarness(tmp_path, store, clock, "backup")
         first.catalog._db.backup(backup.catalog._db)
         backup.local.views[view.id] = view
         clock.advance(age_ms)
@@ -122,7 +122,7 @@ def test_catalog_backup_from_the_latest_run_triggers_a_full_load(tmp_path: Path,
         await first.tierer.publish_head(first.local.set(view.id, log_start=80).id)
         await first.close()
 
-        report = await backup.open(who(holder), recover=holder != "d")
+        report = await backup.open(run_identity(holder), recover=holder != "d")
         assert report.remotes[view.id].log_start == 80
         assert report.remotes[view.id].lost == ()
         assert again in [row.remote for row in backup.catalog.segments(view.id, CopyState.COPY_FINISHED)]
@@ -142,7 +142,7 @@ def test_empty_range_survives_the_loss_of_the_catalog(tmp_path: Path, all_copied
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first = Bench(tmp_path, store, clock)
+        first = TiererHarness(tmp_path, store, clock)
         view = first.adopt("codec-none-0")
         before, lost, *after = view.closed
         (view.directory / log_file(lost.base)).write_bytes(b"")
@@ -151,7 +151,7 @@ def test_empty_range_survives_the_loss_of_the_catalog(tmp_path: Path, all_copied
         first.local.views[view.id] = replace(
             view, closed=closed, log_end=end, last_stable=end, recovery_point=end, active_base=end, active_bytes=0
         )
-        await first.open(who())
+        await first.open(run_identity())
         assert (await first.copy()).outcome is Outcome.DONE
         if not all_copied:
             await first.tierer.retention.evict_now(view.id)
@@ -161,10 +161,10 @@ def test_empty_range_survives_the_loss_of_the_catalog(tmp_path: Path, all_copied
         archive = read_archive(store, KEYS)
         assert archive is not None
 
-        again = Bench(tmp_path, store, clock, "lost")
+        again = TiererHarness(tmp_path, store, clock, "lost")
         await again.tierer.open(
             OpenRequest(
-                views=(view,), topics=(), local_epoch=4, identity=who(), recover=False, claimed=None,
+                views=(view,), topics=(), local_epoch=4, identity=run_identity(), recover=False, claimed=None,
                 archive_id=archive.archive_id,
             )
         )  # fmt: skip

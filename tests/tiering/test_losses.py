@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import SETTINGS, Bench, drive, no_report, who
+from kit.tierer_bench import SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
@@ -18,15 +18,15 @@ from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.model.command_results import Outcome
 
 
-async def _copied(bench: Bench) -> tuple[PartitionView, RemoteSegment]:
+async def _copied(bench: TiererHarness) -> tuple[PartitionView, RemoteSegment]:
     """Upload all closed segments and return one of them."""
     view = bench.adopt("codec-none-0")
-    await bench.open(who())
+    await bench.open(run_identity())
     await bench.copy()
     return view, bench.catalog.segments(view.id)[2].remote
 
 
-def _truncate(bench: Bench, key: str) -> None:
+def _truncate(bench: TiererHarness, key: str) -> None:
     raw = bench.store.get(key)
     bench.store.delete([key])
     bench.store.put(key, raw[:-1], crc32c=crc32c(raw[:-1]))
@@ -37,7 +37,7 @@ def _truncate(bench: Bench, key: str) -> None:
 def test_lost_segment_is_reported_and_uploaded_again(
     tmp_path: Path, kind: str, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view, lost = await _copied(bench)
         key = lost.stem + kind
         _truncate(bench, key) if how == "truncated" else bench.store.delete([key])
@@ -65,11 +65,11 @@ def test_lost_segment_is_reported_and_uploaded_again(
         assert len(bench.objects()) == 3 * len(view.closed)
 
     with caplog.at_level(logging.ERROR):
-        drive(tmp_path, work)
+        run_with_tierer(tmp_path, work)
 
 
 def test_truncated_local_segment_does_not_replace_a_lost_copy(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view, lost = await _copied(bench)
         bench.store.delete([lost.stem + ".indexes"])
         path = Path(view.directory) / f"{lost.base:020d}.log"
@@ -90,11 +90,11 @@ def test_truncated_local_segment_does_not_replace_a_lost_copy(tmp_path: Path) ->
         assert len(bench.store.get(lost.stem + ".log")) == lost.size_bytes
         assert "no intact local segment" in result.left[0].waiting.detail
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_unrepairable_loss_is_reported_until_it_expires(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view, lost = await _copied(bench)
         await bench.tierer.commands.evict(no_report)
         bench.store.delete([lost.log_key])
@@ -113,11 +113,11 @@ def test_unrepairable_loss_is_reported_until_it_expires(tmp_path: Path) -> None:
         await bench.tierer.retention.tick()
         assert bench.local.remotes[view.id].lost == ()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_partition_is_checked_daily_and_after_a_failed_read(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view, lost = await _copied(bench)
         await bench.tierer.retention.tick()
         bench.store.delete([lost.log_key])
@@ -132,11 +132,11 @@ def test_partition_is_checked_daily_and_after_a_failed_read(tmp_path: Path) -> N
         await bench.tierer.retention.tick()
         assert bench.local.remotes[view.id].lost
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_interrupted_repair_is_resolved_without_another_upload(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view, lost = await _copied(bench)
         bench.store.delete([lost.log_key])
         finished = bench.catalog.mark_copy_finished
@@ -152,11 +152,11 @@ def test_interrupted_repair_is_resolved_without_another_upload(tmp_path: Path) -
             "no third copy is uploaded"
         )
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_local_retention_resumes_after_a_repair(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view, lost = await _copied(bench)
         bench.store.delete([lost.log_key])
         bench.local.set(view.id, settings=replace(SETTINGS, local_retention_ms=1000))
@@ -164,4 +164,4 @@ def test_local_retention_resumes_after_a_repair(tmp_path: Path) -> None:
         await bench.tierer.retention.tick()
         await bench.local.until(lambda: bench.local.views[view.id].local_start == view.active_base)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

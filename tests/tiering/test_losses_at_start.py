@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kit.clock import FakeClock
 from kit.remote_log import bare_segment
-from kit.tierer_bench import Bench, no_report, who
+from kit.tierer_bench import TiererHarness, no_report, run_identity
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
@@ -19,18 +19,22 @@ from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.model.command_results import Outcome
 
-Lose = Callable[[Bench, RemoteSegment], None]
+Lose = Callable[[TiererHarness, RemoteSegment], None]
 
 
 def _restart_after_loss(
-    tmp_path: Path, lose: Lose, check: Callable[[Bench, PartitionView, RemoteSegment], Awaitable[None]], *, evict: bool
+    tmp_path: Path,
+    lose: Lose,
+    check: Callable[[TiererHarness, PartitionView, RemoteSegment], Awaitable[None]],
+    *,
+    evict: bool,
 ) -> None:
     """Upload everything, *lose* an object of the first segment, and restart without the catalog."""
 
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first, holder = Bench(tmp_path, store, clock), who()
+        first, holder = TiererHarness(tmp_path, store, clock), run_identity()
         view = first.adopt("codec-none-0")
         await first.open(holder)
         await first.copy()
@@ -40,9 +44,9 @@ def _restart_after_loss(
         lost = first.catalog.segments(view.id)[0].remote
         await first.close()
         lose(first, lost)
-        again = Bench(tmp_path, store, clock, "no catalog")
+        again = TiererHarness(tmp_path, store, clock, "no catalog")
         again.local.views.update(first.local.views)
-        report = await again.open(who())
+        report = await again.open(run_identity())
         assert report.remotes[view.id].start == 0, "the log start offset does not skip the lost segment"
         assert report.remotes[view.id].lost == ((lost.base, lost.next_base),)
         await check(again, view, lost)
@@ -51,22 +55,22 @@ def _restart_after_loss(
     asyncio.run(run())
 
 
-def _delete(bench: Bench, lost: RemoteSegment) -> None:
+def _delete(bench: TiererHarness, lost: RemoteSegment) -> None:
     bench.store.delete([lost.log_key])
 
 
-def _truncate(bench: Bench, lost: RemoteSegment) -> None:
+def _truncate(bench: TiererHarness, lost: RemoteSegment) -> None:
     raw = bench.store.get(lost.log_key)[:-1]
     bench.store.delete([lost.log_key])
     bench.store.put(lost.log_key, raw, crc32c=crc32c(raw))
 
 
-def _delete_all(bench: Bench, lost: RemoteSegment) -> None:
+def _delete_all(bench: TiererHarness, lost: RemoteSegment) -> None:
     bench.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
 
 
 def test_lost_segment_is_uploaded_again_from_local_disk(tmp_path: Path) -> None:
-    async def check(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def check(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         assert (await bench.copy()).outcome is Outcome.DONE
         (again,) = [row for row in bench.catalog.segments(view.id, CopyState.COPY_FINISHED) if not row.remote.base]
         assert again.remote.segment_id != lost.segment_id
@@ -81,11 +85,11 @@ def test_lost_segment_is_uploaded_again_from_local_disk(tmp_path: Path) -> None:
 def test_loss_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
     saved: list[bytes] = []
 
-    def lose(bench: Bench, lost: RemoteSegment) -> None:
+    def lose(bench: TiererHarness, lost: RemoteSegment) -> None:
         saved.append(bench.store.get(lost.log_key))
         _delete(bench, lost)
 
-    async def check(bench: Bench, view: PartitionView, lost: RemoteSegment) -> None:
+    async def check(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         assert (await bench.copy()).outcome is Outcome.PINNED
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
         bench.store.put(lost.log_key, saved[0], crc32c=crc32c(saved[0]))
@@ -114,7 +118,7 @@ def test_repair_interrupted_before_removing_the_lost_copy_is_kept(tmp_path: Path
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first, holder = Bench(tmp_path, store, clock), who()
+        first, holder = TiererHarness(tmp_path, store, clock), run_identity()
         view = first.adopt("codec-none-0")
         await first.open(holder)
         await first.copy()
@@ -125,7 +129,7 @@ def test_repair_interrupted_before_removing_the_lost_copy_is_kept(tmp_path: Path
             view.id, "t-0", [lost], {lost.remote.segment_id: "p/lost.log is not there"}
         )
         await first.close()
-        again = Bench(tmp_path, store, clock)
+        again = TiererHarness(tmp_path, store, clock)
         again.local.views.update(first.local.views)
         report = await again.open(holder)
         assert report.remotes[view.id].lost == ()

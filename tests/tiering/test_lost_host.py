@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, copied, who
+from kit.tierer_bench import KEYS, TiererHarness, copied, run_identity
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import Uuid
 from tierd.remote.memory_store import MemoryStore
@@ -37,9 +37,9 @@ def after_host_loss(tmp_path: Path, work: Work) -> None:
 async def recovered(
     tmp_path: Path, store: MemoryStore, clock: FakeClock, *, recover: bool = True, if_silent: bool = False
 ) -> OpenReport:
-    bench = Bench(tmp_path, store, clock, "other")
+    bench = TiererHarness(tmp_path, store, clock, "other")
     try:
-        identity = who("other")
+        identity = run_identity("other")
         return await bench.open(identity, recover=recover, local_epoch=-1, lost_host=True, if_silent=if_silent)
     finally:
         await bench.close()
@@ -130,8 +130,8 @@ def test_recovery_fails_if_the_bucket_is_unreachable(tmp_path: Path) -> None:
     clock = FakeClock()
 
     async def run() -> None:
-        bench = Bench(tmp_path, UnreachableStore(clock), clock)
-        opening = asyncio.ensure_future(bench.open(who(), lost_host=True))
+        bench = TiererHarness(tmp_path, UnreachableStore(clock), clock)
+        opening = asyncio.ensure_future(bench.open(run_identity(), lost_host=True))
         while not opening.done():
             await asyncio.sleep(0)
             clock.advance(10)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kit.tierer_bench import SETTINGS, Bench, drive, who
+from kit.tierer_bench import SETTINGS, TiererHarness, run_identity, run_with_tierer
 from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.storage.retention import RetentionRule, plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView
@@ -34,10 +34,10 @@ LIMITS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", LIMITS)
 @pytest.mark.parametrize("copied", [True, False])
 def test_retention_matches_the_preview(tmp_path: Path, name: str, copied: bool) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         topic_settings = SETTINGS if copied else replace(SETTINGS, remote_log_copy_disable=True)
         before = bench.adopt("codec-none-0", topic_settings)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         bench.clock.advance(DAY_MS)
         before = bench.local.set(before.id, settings=replace(topic_settings, **LIMITS[name]))
@@ -67,13 +67,13 @@ def test_retention_matches_the_preview(tmp_path: Path, name: str, copied: bool) 
         await bench.tierer.retention.deleter.tick()
         assert len(bench.objects()) == len(objects) - 3 * len(predicted)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_released_segments_show_their_deletion_time(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         bench.local.set(view.id, settings=replace(SETTINGS, retention_bytes=10_000))
         await bench.tierer.retention.tick()
@@ -85,7 +85,7 @@ def test_released_segments_show_their_deletion_time(tmp_path: Path) -> None:
 
         assert await bench.tierer.retention.preview(0, "another") == ()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @given(partitions(), st.integers(0, 20_000))

@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from kit.bucket import Remotely
+from kit.bucket import BucketFixture
 from kit.clock import FakeClock
-from kit.lent_store import lent
-from kit.tierer_bench import KEYS, SETTINGS, Bench, who
+from kit.lent_store import instrument_store
+from kit.tierer_bench import KEYS, SETTINGS, TiererHarness, run_identity
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import DAY_MS
@@ -60,10 +60,10 @@ class Signal:
 async def race(root: Path, rng: Random, bucket: Bucket | None = None) -> None:
     """Run one race, by default on a memory store."""
     clock = FakeClock() if bucket is None else FakeClock(SystemClock().now_ms())
-    store, keys = (MemoryStore(clock), KEYS) if bucket is None else (lent(bucket.store, clock), bucket.keys)
+    store, keys = (MemoryStore(clock), KEYS) if bucket is None else (instrument_store(bucket.store, clock), bucket.keys)
     for name in ("old", "new"):
         (root / name / "data").mkdir(parents=True)
-    old, new = (Bench(root / name, store, clock, keys=keys) for name in ("old", "new"))
+    old, new = (TiererHarness(root / name, store, clock, keys=keys) for name in ("old", "new"))
     for bench in (old, new):
         bench.tierer.context.options = replace(
             bench.options, startup_timeout_ms=DAY_MS
@@ -72,11 +72,11 @@ async def race(root: Path, rng: Random, bucket: Bucket | None = None) -> None:
     shutil.copytree(view.directory, root / "new" / "data" / view.directory.name)
     new.local.views[view.id] = view
     store.before = signal = Signal(rng.randint(1, _LATEST), clock, asyncio.get_running_loop())
-    await old.open(who("old"))
+    await old.open(run_identity("old"))
 
     async def take_over() -> None:
         await signal.reached.wait()
-        await new.open(who("new"), recover=True)
+        await new.open(run_identity("new"), recover=True)
         if rng.random() < 0.5:
             await new.copy()
 
@@ -102,7 +102,7 @@ async def race(root: Path, rng: Random, bucket: Bucket | None = None) -> None:
     await new.close()
 
 
-async def assert_fenced(old: Bench, new: Bench) -> None:
+async def assert_fenced(old: TiererHarness, new: TiererHarness) -> None:
     """The old owner reports that it is fenced and no longer changes the bucket."""
     claim = read_newest_claim(new.store, new.keys)
     assert claim is not None
@@ -118,7 +118,7 @@ async def assert_fenced(old: Bench, new: Bench) -> None:
     assert {info.key: info.etag for info in new.store.list(new.keys.prefix)} == before
 
 
-def assert_one_history(owner: Bench, part: PartitionId, end: int) -> None:
+def assert_one_history(owner: TiererHarness, part: PartitionId, end: int) -> None:
     """Every offset is stored once and intact, according to the winner's catalog and to `verify`."""
     rows = owner.catalog.segments(part, CopyState.COPY_FINISHED)
     counting = [row.remote for row in rows if owner.catalog.covering(part, row.remote.base) == row.remote]
@@ -146,7 +146,7 @@ def test_every_race_leaves_one_history(tmp_path: Path, seed: int, races: int) ->
 
 @pytest.mark.full
 @pytest.mark.timeout(1800)
-def test_every_race_leaves_one_history_on_a_real_store(tmp_path: Path, remotely: Remotely) -> None:
+def test_every_race_leaves_one_history_on_a_real_store(tmp_path: Path, remotely: BucketFixture) -> None:
     rng = Random(2)
     for name in map(str, range(100)):
         asyncio.run(race(tmp_path / name, rng, remotely.below(name).bucket))

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from kit.clock import FakeClock
-from kit.model_disk import ModelDisk
-from kit.tierer_bench import Bench, drive, who
+from kit.model_disk import PowerCutDisk
+from kit.tierer_bench import TiererHarness, run_identity, run_with_tierer
 from tierd.config.state_files import PAUSED
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store import ObjectInfo
@@ -21,16 +21,16 @@ PAUSE = Pause(since_ms=1_700_000_000_000, why="the line is needed")
 
 
 def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         found = await bench.tierer.pause(PAUSE, dry=False)
-        await bench.open(who("d", bytes(16)))
+        await bench.open(run_identity("d", bytes(16)))
         assert (found.before, found.after) == (None, PAUSE)
         assert (await bench.tierer.pause(PAUSE, dry=True)).segments == len(view.closed)
-        again = Bench(tmp_path, bench.store, bench.clock)
+        again = TiererHarness(tmp_path, bench.store, bench.clock)
         again.local.views[view.id] = view
         await bench.close()
-        await again.open(who("d", bytes(16)))
+        await again.open(run_identity("d", bytes(16)))
         result = await again.copy()
         assert (result.outcome, result.segments) == (Outcome.PINNED, 0)
         (left,) = result.left
@@ -46,12 +46,12 @@ def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path) -> None:
         await again.close()
         assert not (tmp_path / "state" / PAUSED).exists()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_dry_run_changes_nothing_and_a_second_pause_keeps_the_first(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
-        await bench.open(who())
+    async def work(bench: TiererHarness) -> None:
+        await bench.open(run_identity())
         for dry, before, after in ((True, None, PAUSE), (False, None, PAUSE)):
             found = await bench.tierer.pause(PAUSE, dry=dry)
             assert (found.before, found.after) == (before, after)
@@ -61,25 +61,25 @@ def test_dry_run_changes_nothing_and_a_second_pause_keeps_the_first(tmp_path: Pa
         assert (await bench.tierer.pause(None, dry=True)).after is None
         assert read_pause(tmp_path / "state" / PAUSED) == PAUSE
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_concurrent_pauses_and_resumes_keep_file_and_memory_consistent(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
-        await bench.open(who())
+    async def work(bench: TiererHarness) -> None:
+        await bench.open(run_identity())
         for last in (PAUSE, None):
             requests = [None if number % 3 else replace(PAUSE, since_ms=number) for number in range(30)]
             await asyncio.gather(*(bench.tierer.pause(pause, dry=False) for pause in [*requests, last]))
             assert bench.tierer.context.paused == read_pause(tmp_path / "state" / PAUSED)
             assert (bench.tierer.context.paused is None) is (last is None)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 class _Interrupted(MemoryStore):
     """Pauses uploads while a `.log` is in flight."""
 
-    bench: Bench | None = None
+    bench: TiererHarness | None = None
 
     def put(self, key: str, *args: Any, **how: Any) -> ObjectInfo:
         if key.endswith(".log") and self.bench is not None:
@@ -88,13 +88,13 @@ class _Interrupted(MemoryStore):
 
 
 def test_pause_cancels_an_upload_and_resume_restarts_it(tmp_path: Path) -> None:
-    async def work(_: Bench) -> None:
+    async def work(_: TiererHarness) -> None:
         clock = FakeClock()
         store = _Interrupted(clock)
-        bench = Bench(tmp_path, store, clock, "other")
+        bench = TiererHarness(tmp_path, store, clock, "other")
         view = bench.adopt("codec-none-0")
         store.bench = bench
-        await bench.open(who())
+        await bench.open(run_identity())
         result = await bench.copy()
         assert (result.outcome, result.segments) == (Outcome.PINNED, 0)
         assert not any(key.endswith(".rsm-manifest") for key in bench.objects())
@@ -105,7 +105,7 @@ def test_pause_cancels_an_upload_and_resume_restarts_it(tmp_path: Path) -> None:
         assert len(manifests) == len(view.closed)
         await bench.close()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b'{"since_ms": "x", "why": ""}', b"\xff"])
@@ -120,7 +120,7 @@ def test_corrupt_pause_file_counts_as_paused(tmp_path: Path, raw: bytes) -> None
 
 
 def test_saved_pause_is_durable(tmp_path: Path) -> None:
-    disk = ModelDisk(tmp_path)
+    disk = PowerCutDisk(tmp_path)
     save_pause(tmp_path / PAUSED, PAUSE, disk)
     disk.cut()
     disk.lose_unsynced()

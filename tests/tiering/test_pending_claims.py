@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, SETTINGS, Bench, who
+from kit.tierer_bench import KEYS, SETTINGS, TiererHarness, run_identity
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RequestRefused
@@ -48,14 +48,14 @@ def bases(bench):
 async def archived(root, *, restart, settings=NO_DELAY):
     """A tierer with five copied segments; with *restart*, a new one that has not been opened."""
     clock = FakeClock()
-    bench = Bench(root, MemoryStore(clock), clock)
+    bench = TiererHarness(root, MemoryStore(clock), clock)
     try:
         view = bench.adopt("codec-none-0", settings)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         if restart:
             await bench.close()
-            bench = Bench(root, bench.store, clock)
+            bench = TiererHarness(root, bench.store, clock)
             bench.local.views[view.id] = view
         yield bench, view
     finally:
@@ -74,7 +74,7 @@ def test_pending_claim_shows_the_last_error(tmp_path, error):
     async def work():
         async with archived(tmp_path, restart=True) as (bench, view):
             fail_all(bench, error)
-            claim = (await bench.open(who())).claim
+            claim = (await bench.open(run_identity())).claim
             assert claim.state is ClaimState.PENDING
             assert str(error) in claim.detail
             assert str(error) in (await bench.copy()).detail
@@ -94,7 +94,7 @@ def test_error_while_pending_does_not_lose_the_claim(tmp_path, error):
             raw = bench.store.get(KEYS.archive)
             bench.store.delete([KEYS.archive])
             fail_all(bench, RemoteUnavailable("down"))
-            await bench.open(who())
+            await bench.open(run_identity())
             recover(bench.store) if error is None else fail_all(bench, error)
             await until_claim(bench, lambda claim: "down" not in claim.detail)
             assert bench.tierer.context.claim.state is ClaimState.PENDING
@@ -113,7 +113,7 @@ def test_retention_frees_a_full_bucket(tmp_path, restart):
         async with archived(tmp_path, restart=restart) as (bench, view):
             fill(bench.store)
             if restart:
-                claim = (await bench.open(who())).claim
+                claim = (await bench.open(run_identity())).claim
                 assert claim.state is ClaimState.PENDING
                 assert "QuotaExceeded; to free space" in claim.detail
             keep_bytes = sum(segment.size_bytes for segment in view.closed[2:]) + view.active_bytes
@@ -151,10 +151,10 @@ def test_full_bucket_is_not_freed_when_unsafe(tmp_path, obstacle):
         settings = SETTINGS if obstacle == "delete delay" else NO_DELAY
         async with archived(tmp_path, restart=True, settings=settings) as (bench, view):
             fill(bench.store)
-            epoch = (await bench.open(who())).claim.epoch
+            epoch = (await bench.open(run_identity())).claim.epoch
             if obstacle == "other owner":
                 other = replace(
-                    claims.read_newest_claim(bench.store, KEYS), epoch=epoch + 1, holder=who("other").holder
+                    claims.read_newest_claim(bench.store, KEYS), epoch=epoch + 1, holder=run_identity("other").holder
                 )
                 scratch = MemoryStore(bench.clock)
                 claims.put_claim(scratch, KEYS, other)

@@ -11,7 +11,7 @@ import boto3
 import pytest
 from moto.server import ThreadedMotoServer
 
-from kit.folder_tier import FolderTier
+from kit.folder_tier import FakeLocalTier
 from kit.golden import golden
 from kit.ports import free_ports
 from tierd.base.clock import SystemClock
@@ -54,7 +54,7 @@ class Daemon:
         timeouts: HeartbeatTimeouts | None = None,
     ) -> None:
         self.root = root
-        self.local = FolderTier()
+        self.local = FakeLocalTier()
         options = TiererOptions(
             remote=remote or RemoteSettings(url=f"file:{root}/bucket"),
             state_dir=root / state,
@@ -313,7 +313,7 @@ def test_notifications_right_after_the_open_reply_override_it(tmp_path: Path) ->
     """Otherwise a claim that the reply reports as pending would stay pending, and its partitions would never open."""
     sent_marker = tmp_path / "said"
 
-    class BlockingLocalTier(FolderTier):
+    class BlockingLocalTier(FakeLocalTier):
         def remote_changed(self, remote: RemotePartition) -> None:
             """Block the broker's event loop until all messages have been sent."""
             while not sent_marker.exists():

@@ -8,8 +8,8 @@ import pytest
 
 from kit.bucket import in_weed
 from kit.clock import FakeClock
-from kit.tierer_bench import SETTINGS, Bench, who
-from kit.weed import Weed
+from kit.tierer_bench import SETTINGS, TiererHarness, run_identity
+from kit.weed import SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.s3.store import S3Store
@@ -18,7 +18,9 @@ from tierd.tiering.model.command_results import Outcome
 
 
 @pytest.mark.s3
-def test_purges_versions_deleted_by_tierd_and_keeps_those_deleted_by_others(tmp_path: Path, weed_server: Weed) -> None:
+def test_purges_versions_deleted_by_tierd_and_keeps_those_deleted_by_others(
+    tmp_path: Path, weed_server: SeaweedServer
+) -> None:
     target = in_weed(weed_server, "purge")
     store, keys = target.bucket.store, target.bucket.keys
     assert isinstance(store, S3Store)
@@ -26,12 +28,12 @@ def test_purges_versions_deleted_by_tierd_and_keeps_those_deleted_by_others(tmp_
 
     async def work() -> None:
         clock = FakeClock(SystemClock().now_ms())
-        bench = Bench(tmp_path, MemoryStore(clock), clock)
+        bench = TiererHarness(tmp_path, MemoryStore(clock), clock)
         bench.tierer.context.bucket = target.bucket
         bench.tierer.context.options = replace(bench.options, age_guard_ms=0)
         view = bench.adopt("codec-none-0", replace(SETTINGS, tierd_delete_delay_ms=0))
         try:
-            await bench.open(who())
+            await bench.open(run_identity())
             await bench.copy()
             bench.local.set(view.id, settings=replace(view.settings, retention_bytes=10_000))
             await bench.tierer.retention.tick()

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from kit.clock import FakeClock
-from kit.tierer_bench import SETTINGS, Bench, who
+from kit.tierer_bench import SETTINGS, TiererHarness, run_identity
 from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import DAY_MS
@@ -38,11 +38,11 @@ class LockingStore(MemoryStore):
         )
 
 
-async def _released(root: Path, store: LockingStore, clock: FakeClock) -> tuple[Bench, PartitionId]:
+async def _released(root: Path, store: LockingStore, clock: FakeClock) -> tuple[TiererHarness, PartitionId]:
     """Upload everything, release it, and let the delete delay elapse."""
-    bench = Bench(root, store, clock)
+    bench = TiererHarness(root, store, clock)
     view = bench.adopt("codec-none-0")
-    await bench.open(who())
+    await bench.open(run_identity())
     await bench.copy()
     bench.local.set(view.id, settings=replace(SETTINGS, retention_bytes=0))
     await bench.tierer.retention.tick()

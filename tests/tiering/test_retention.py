@@ -5,7 +5,7 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 
-from kit.tierer_bench import KEYS, SETTINGS, Bench, drive, no_report, who
+from kit.tierer_bench import KEYS, SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.heads import read_head
@@ -14,9 +14,9 @@ from tierd.tiering.model.command_results import Outcome
 
 
 def test_evicts_only_segments_that_a_listing_confirms(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         lost = bench.catalog.segments(view.id)[2].remote
         bench.store.delete([lost.indexes_key])
@@ -26,25 +26,25 @@ def test_evicts_only_segments_that_a_listing_confirms(tmp_path: Path) -> None:
         assert bench.local.views[view.id].local_start == lost.base
         assert bench.local.views[view.id].log_start == 0
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_segment_past_local_retention_is_evicted_right_after_upload(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0", replace(SETTINGS, local_retention_ms=0))
         bench.clock.advance(1000)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         await bench.local.until(lambda: not bench.local.views[view.id].closed)
         assert bench.local.views[view.id].local_start == view.active_base
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_local_segment_that_lost_records_is_evicted(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         first, gone, *others = view.closed
         hole = (replace(first, next_base=gone.next_base), *others)
@@ -56,13 +56,13 @@ def test_local_segment_that_lost_records_is_evicted(tmp_path: Path) -> None:
         assert bench.local.views[view.id].local_start == gone.next_base
         assert bench.local.views[view.id].log_start == 0
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_total_retention_moves_log_start_first_and_deletes_after_the_delay(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         bench.local.set(view.id, settings=replace(SETTINGS, retention_bytes=10_000))
         await bench.tierer.retention.tick()
@@ -86,13 +86,13 @@ def test_total_retention_moves_log_start_first_and_deletes_after_the_delay(tmp_p
         assert bench.local.remotes[view.id].deleting_bytes == 0
         assert bench.local.remotes[view.id].copied_to == view.active_base
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_nothing_is_deleted_after_a_clock_jump(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0", replace(SETTINGS, local_retention_ms=10**9))
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         bench.clock.step_wall(30 * DAY_MS)
         await bench.tierer.retention.tick()
@@ -104,13 +104,13 @@ def test_nothing_is_deleted_after_a_clock_jump(tmp_path: Path) -> None:
         assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
         assert bench.local.views[view.id].closed == ()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_interrupted_delete_is_resumed(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         bench.local.set(view.id, settings=replace(SETTINGS, retention_bytes=0))
         await bench.tierer.retention.tick()
@@ -129,15 +129,15 @@ def test_interrupted_delete_is_resumed(tmp_path: Path) -> None:
         assert bench.objects() == set()
         assert bench.catalog.segments(view.id) == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_segment_that_expires_during_upload_is_released(tmp_path: Path) -> None:
     """Otherwise it would stay in the bucket until the log start offset moves again, which may be never."""
 
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         loop, first = asyncio.get_running_loop(), view.closed[0]
         moved = threading.Event()
 
@@ -155,4 +155,4 @@ def test_segment_that_expires_during_upload_is_released(tmp_path: Path) -> None:
         released = [row.remote.base for row in bench.catalog.segments(view.id) if row.released_ms is not None]
         assert released == [first.base]
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

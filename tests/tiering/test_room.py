@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import Bench, drive, who
+from kit.tierer_bench import TiererHarness, run_identity, run_with_tierer
 from tierd.storage.fs.disk_reserve import is_low_on_space
 from tierd.storage.view import SegmentView
 from tierd.tiering.admin.status import status_notes
@@ -77,14 +77,14 @@ def test_status_note_names_the_largest_backlog() -> None:
 
 
 def test_only_uploaded_segments_are_evicted_early(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         middle = view.closed[2].next_base
         bench.local.views[view.id] = replace(view, recovery_point=middle)
         free = {view.directory.parent: LIMIT}
         bench.tierer.disk_space = monitor = DiskSpaceMonitor(LIMIT, bench.clock, free.__getitem__)
         bench.tierer.retention._is_low_on_space = monitor.is_low
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.local.until(
             lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == middle
         )
@@ -100,4 +100,4 @@ def test_only_uploaded_segments_are_evicted_early(tmp_path: Path) -> None:
         bench.local.set(view.id, recovery_point=view.active_base)  # the rest is evicted right after upload
         await bench.local.until(lambda: bench.local.views[view.id].local_start == view.active_base)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from kit import aiven_decoder
 from kit.clock import FakeClock
 from kit.folder_tier import view_of
-from kit.tierer_bench import KEYS, REMOTE, SETTINGS, Bench, no_report, who
+from kit.tierer_bench import KEYS, REMOTE, SETTINGS, TiererHarness, no_report, run_identity
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
@@ -47,14 +47,14 @@ class Installation:
     def __post_init__(self) -> None:
         self.store = MemoryStore(self.clock)
 
-    def run(self, keys: KeyRing, work: Callable[[Bench, PartitionView], Awaitable[None]]) -> None:
+    def run(self, keys: KeyRing, work: Callable[[TiererHarness, PartitionView], Awaitable[None]]) -> None:
         async def scenario() -> None:
-            bench = Bench(self.root, self.store, self.clock, remote=REMOTE, ring=keys)
+            bench = TiererHarness(self.root, self.store, self.clock, remote=REMOTE, ring=keys)
             try:
                 directory = self.root / "data" / "txn-0"
                 view = view_of(directory, SETTINGS) if directory.exists() else bench.adopt("txn-0")
                 bench.local.views[view.id] = view
-                await bench.open(who())
+                await bench.open(run_identity())
                 await work(bench, view)
             finally:
                 await bench.close()
@@ -70,7 +70,7 @@ def installation(tmp_path: Path) -> Iterator[Installation]:
     """A bucket whose segments are encrypted with the key `old`."""
     installation = Installation(tmp_path)
 
-    async def copy(bench: Bench, view: PartitionView) -> None:
+    async def copy(bench: TiererHarness, view: PartitionView) -> None:
         await bench.copy()
         await bench.tierer.publisher.tick()
         assert bench.catalog.key_uses() == {
@@ -95,7 +95,7 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
     before = installation.objects("")
     progress: list[CommandProgress] = []
 
-    async def work(bench: Bench, view: PartitionView) -> None:
+    async def work(bench: TiererHarness, view: PartitionView) -> None:
         rotation = bench.tierer.rotation
         planned = await rotation.plan()
         assert (planned.outcome, planned.segments) == (Outcome.DONE, len(view.closed))
@@ -138,10 +138,10 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
 
 
 def test_old_key_can_be_removed_only_after_rotation(installation: Installation) -> None:
-    async def nothing(bench: Bench, view: PartitionView) -> None:
+    async def nothing(bench: TiererHarness, view: PartitionView) -> None:
         """Only the startup is tested."""
 
-    async def rotate(bench: Bench, view: PartitionView) -> None:
+    async def rotate(bench: TiererHarness, view: PartitionView) -> None:
         assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
 
     count = len(installation.objects(".log"))
@@ -166,7 +166,7 @@ def test_rotation_resumes_after_a_bucket_outage(installation: Installation, lose
             if left[0] < 0:
                 raise RemoteUnavailable("away")
 
-    async def work(bench: Bench, view: PartitionView) -> None:
+    async def work(bench: TiererHarness, view: PartitionView) -> None:
         done = 0
         for _ in range(count):
             left[0] = 3
@@ -203,7 +203,7 @@ def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, 
             if left[0] <= 0:
                 raise Killed
 
-    async def killed(bench: Bench, view: PartitionView) -> None:
+    async def killed(bench: TiererHarness, view: PartitionView) -> None:
         installation.store.before, installation.store.after = (
             (lambda *_: None, kill) if after else (kill, lambda *_: None)
         )
@@ -211,7 +211,7 @@ def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, 
             await bench.tierer.rotation.rotate(no_report)
         installation.store.before = installation.store.after = lambda *_: None
 
-    async def finished(bench: Bench, view: PartitionView) -> None:
+    async def finished(bench: TiererHarness, view: PartitionView) -> None:
         assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
         assert fetch_faults(installation.store, KEYS, bench.catalog.segments(view.id)) == {}
 
@@ -230,7 +230,7 @@ def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, 
 def test_already_rotated_manifests_only_update_the_catalog(installation: Installation) -> None:
     """The manifests are ahead of the catalog after a crash between the two writes."""
 
-    async def work(bench: Bench, view: PartitionView) -> None:
+    async def work(bench: TiererHarness, view: PartitionView) -> None:
         rows = bench.catalog.segments(view.id)
         await bench.tierer.rotation.rotate(no_report)
         for row in rows:
@@ -244,7 +244,7 @@ def test_already_rotated_manifests_only_update_the_catalog(installation: Install
 
 
 def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(installation: Installation) -> None:
-    async def work(bench: Bench, view: PartitionView) -> None:
+    async def work(bench: TiererHarness, view: PartitionView) -> None:
         rows = bench.catalog.segments(view.id)
         installation.store.delete([rows[0].remote.manifest_key])
         broken = rows[1].remote.manifest_key
@@ -264,7 +264,7 @@ def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(
 
 
 def test_missing_manifest_fails_rotation_until_it_is_restored(installation: Installation) -> None:
-    async def work(bench: Bench, view: PartitionView) -> None:
+    async def work(bench: TiererHarness, view: PartitionView) -> None:
         rotation = bench.tierer.rotation
         missing = bench.catalog.segments(view.id)[1].remote.manifest_key
         backup = installation.store.get(missing)
@@ -284,12 +284,12 @@ def test_missing_manifest_fails_rotation_until_it_is_restored(installation: Inst
 def test_without_an_active_key_or_the_claim_nothing_is_written(installation: Installation) -> None:
     before = installation.objects(".rsm-manifest")
 
-    async def idle(bench: Bench, view: PartitionView) -> None:
+    async def idle(bench: TiererHarness, view: PartitionView) -> None:
         for result in (await bench.tierer.rotation.plan(), await bench.tierer.rotation.rotate(no_report)):
             assert result.outcome is Outcome.FAILED
             assert "remote.encryption.key.active" in result.detail
 
-    async def lost(bench: Bench, view: PartitionView) -> None:
+    async def lost(bench: TiererHarness, view: PartitionView) -> None:
         bench.tierer.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
         rotation: KeyRotation = bench.tierer.rotation
         assert (await rotation.rotate(no_report)).outcome is Outcome.LOST
@@ -300,7 +300,7 @@ def test_without_an_active_key_or_the_claim_nothing_is_written(installation: Ins
 
 
 def test_different_key_under_an_id_in_use_is_refused(installation: Installation) -> None:
-    async def nothing(bench: Bench, view: PartitionView) -> None:
+    async def nothing(bench: TiererHarness, view: PartitionView) -> None:
         pytest.fail("it has started")
 
     before = installation.objects("")

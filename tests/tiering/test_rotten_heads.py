@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, drive, who
+from kit.tierer_bench import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.memory_store import MemoryStore
@@ -18,23 +18,23 @@ from tierd.storage.view import PartitionView
 _CORRUPT = b'{"version":1,"topic":"codec-no'
 
 
-def _head(bench: Bench, view: PartitionView) -> Head:
+def _head(bench: TiererHarness, view: PartitionView) -> Head:
     stored = read_head(bench.store, KEYS, view.name.topic, view.id.topic_id, view.name.partition)
     assert stored is not None
     return stored.head
 
 
-def _corrupt_head(bench: Bench, view: PartitionView, raw: bytes = _CORRUPT) -> None:
+def _corrupt_head(bench: TiererHarness, view: PartitionView, raw: bytes = _CORRUPT) -> None:
     bench.store.keep(KEYS.head(view.name.topic, view.id.topic_id, view.name.partition), raw, None)
 
 
-def _quarantined(bench: Bench) -> list[bytes]:
+def _quarantined(bench: TiererHarness) -> list[bytes]:
     return [path.read_bytes() for path in bench.options.state_dir.glob("set-aside/codec-none-0/*")]
 
 
 def _restart_with_corrupt_head(
     tmp_path: Path,
-    work: Callable[[Bench, PartitionView], Awaitable[None]],
+    work: Callable[[TiererHarness, PartitionView], Awaitable[None]],
     *,
     raw: bytes = _CORRUPT,
     remembered: bool = True,
@@ -43,9 +43,9 @@ def _restart_with_corrupt_head(
 
     async def run() -> None:
         clock = FakeClock()
-        first = Bench(tmp_path, MemoryStore(clock), clock)
+        first = TiererHarness(tmp_path, MemoryStore(clock), clock)
         view = first.adopt("codec-none-0")
-        await first.open(who())
+        await first.open(run_identity())
         await first.copy()
         log_start = view.closed[0].next_base
         first.local.set(view.id, log_start=log_start)
@@ -53,7 +53,7 @@ def _restart_with_corrupt_head(
         assert _head(first, view).log_start == log_start
         _corrupt_head(first, view, raw)
         await first.close()
-        again = Bench(tmp_path, first.store, clock, "no catalog")
+        again = TiererHarness(tmp_path, first.store, clock, "no catalog")
         again.local.views.update(first.local.views)
         if not remembered:
             again.local.set(view.id, log_start=0)
@@ -65,16 +65,16 @@ def _restart_with_corrupt_head(
     asyncio.run(run())
 
 
-async def _run_retention(bench: Bench) -> None:
+async def _run_retention(bench: TiererHarness) -> None:
     await bench.tierer.retention.tick()
     await bench.tierer.retention.deleter.tick()
 
 
 @pytest.mark.parametrize("remembered", [True, False])
 def test_full_load_proceeds_without_a_corrupt_head(tmp_path: Path, remembered: bool) -> None:
-    async def work(bench: Bench, view: PartitionView) -> None:
+    async def work(bench: TiererHarness, view: PartitionView) -> None:
         objects = bench.objects()
-        report = await bench.open(who())
+        report = await bench.open(run_identity())
         assert report.claim.state is ClaimState.HELD
         remote = report.remotes[view.id]
         assert remote.rotten_head is not None
@@ -98,17 +98,17 @@ def test_full_load_proceeds_without_a_corrupt_head(tmp_path: Path, remembered: b
 
 
 def test_head_in_a_newer_format_prevents_startup(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView) -> None:
+    async def work(bench: TiererHarness, view: PartitionView) -> None:
         with pytest.raises(StartRefused, match="format version 2"):
-            await bench.open(who())
+            await bench.open(run_identity())
 
     _restart_with_corrupt_head(tmp_path, work, raw=b'{"version":2}')
 
 
 def test_corrupt_head_is_quarantined_once_and_rewritten(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy_only()
         bench.catalog.gaps.add(view.id, [(3, 5)])
         _corrupt_head(bench, view)
@@ -129,4 +129,4 @@ def test_corrupt_head_is_quarantined_once_and_rewritten(tmp_path: Path) -> None:
         assert bench.local.remotes[view.id].rotten_head is None
         assert _quarantined(bench) == [_CORRUPT]
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

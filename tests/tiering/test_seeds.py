@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import Bench, drive, who
+from kit.tierer_bench import TiererHarness, run_identity, run_with_tierer
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
 from tierd.storage.format.checkpoint_files import parse_epochs
@@ -38,9 +38,9 @@ def _rewrite(change: Callable[[bytes], bytes]) -> Callable[[MemoryStore, str], N
 def test_producer_state_is_replayed_if_the_last_indexes_are_lost(
     tmp_path: Path, corrupt: Callable[[MemoryStore, str], None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("idempotent-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         intact = await bench.tierer.seed(view.id)
         assert parse_snapshot(intact.snapshot)
@@ -51,4 +51,4 @@ def test_producer_state_is_replayed_if_the_last_indexes_are_lost(
         assert "cannot restore producer state" in caplog.text
 
     with caplog.at_level(logging.ERROR):
-        drive(tmp_path, work)
+        run_with_tierer(tmp_path, work)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, drive, who
+from kit.tierer_bench import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.ids import PartitionId
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
@@ -20,9 +20,9 @@ from tierd.tiering.model.options import TopicState
 def test_shutdown_abandons_a_job_blocked_on_the_bucket_without_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         bench.tierer.context.options = replace(bench.options, owner_interval_ms=20)
-        await bench.open(who())
+        await bench.open(run_identity())
         loop, hangs, release = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
 
         def hang(operation: str, key: str) -> None:
@@ -35,7 +35,7 @@ def test_shutdown_abandons_a_job_blocked_on_the_bucket_without_a_warning(
         loop.call_later(0.1, release.set)  # the scheduler has cancelled the job long before
 
     with caplog.at_level(logging.INFO):
-        drive(tmp_path, work)
+        run_with_tierer(tmp_path, work)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING], caplog.text
 
 
@@ -44,10 +44,10 @@ def test_shutdown_writes_pending_heads_and_topic_files(tmp_path: Path) -> None:
     store = MemoryStore(clock)
 
     async def run() -> PartitionId:
-        bench = Bench(tmp_path, store, clock)
+        bench = TiererHarness(tmp_path, store, clock)
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
-        await bench.open(who(), topics=(topic,))
+        await bench.open(run_identity(), topics=(topic,))
         await bench.copy_only()
         assert not heads(store)
         await bench.close()

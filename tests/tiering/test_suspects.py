@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import Bench, drive, no_report, who
+from kit.tierer_bench import TiererHarness, no_report, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.view import PartitionView
@@ -15,7 +15,7 @@ from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.model.command_results import Outcome
 
 
-def _flip(bench: Bench, key: str) -> bytes:
+def _flip(bench: TiererHarness, key: str) -> bytes:
     """Flip one bit, keeping the size and the user metadata. Return the original content."""
     info, raw = bench.store.get_with_info(key)
     bench.store.keep(key, raw[:-1] + bytes([raw[-1] ^ 1]), info.metadata)
@@ -23,25 +23,28 @@ def _flip(bench: Bench, key: str) -> bytes:
 
 
 def with_copy(
-    tmp_path: Path, work: Callable[[Bench, PartitionView, CatalogSegment], Awaitable[None]], *, evict: bool = False
+    tmp_path: Path,
+    work: Callable[[TiererHarness, PartitionView, CatalogSegment], Awaitable[None]],
+    *,
+    evict: bool = False,
 ) -> None:
-    async def run(bench: Bench) -> None:
+    async def run(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         if evict:
             await bench.tierer.commands.evict(no_report)
         await bench.tierer.retention.tick()
         await work(bench, bench.local.views[view.id], bench.catalog.segments(view.id)[2])
 
-    drive(tmp_path, run)
+    run_with_tierer(tmp_path, run)
 
 
 @pytest.mark.parametrize("kind", [".log", ".indexes"])
 def test_corrupt_object_is_uploaded_again_from_local_disk(
     tmp_path: Path, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, row: CatalogSegment) -> None:
         key = row.remote.stem + kind
         _flip(bench, key)
         await bench.tierer.retention.tick()
@@ -62,7 +65,7 @@ def test_corrupt_object_is_uploaded_again_from_local_disk(
 
 
 def test_corruption_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, row: CatalogSegment) -> None:
         good = _flip(bench, row.remote.log_key)
         bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
         lost = ((row.remote.base, row.remote.next_base),)
@@ -81,7 +84,7 @@ def test_corruption_is_reported_until_the_object_is_restored(tmp_path: Path) -> 
 
 
 def test_intact_segment_is_read_once_despite_repeated_reports(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, row: CatalogSegment) -> None:
         gets: list[str] = []
         bench.store.before = lambda operation, key: gets.append(key) if operation == "get" else None
         for _ in range(3):
@@ -94,7 +97,7 @@ def test_intact_segment_is_read_once_despite_repeated_reports(tmp_path: Path) ->
 
 
 def test_suspicion_survives_a_bucket_outage(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, row: CatalogSegment) -> None:
         _flip(bench, row.remote.log_key)
         bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
 
@@ -113,7 +116,7 @@ def test_suspicion_survives_a_bucket_outage(tmp_path: Path) -> None:
 
 
 def test_reported_range_is_checked_immediately(tmp_path: Path) -> None:
-    async def work(bench: Bench, view: PartitionView, row: CatalogSegment) -> None:
+    async def work(bench: TiererHarness, view: PartitionView, row: CatalogSegment) -> None:
         _flip(bench, row.remote.log_key)
         last = bench.catalog.segments(view.id)[-1].remote.next_base
         assert bench.tierer.recheck_range(view.id, last, last + 5) == 0

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kit.bucket import Remotely, in_folder, in_weed
+from kit.bucket import BucketFixture, in_folder, in_weed
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, drive, who
-from kit.weed import Weed
+from kit.tierer_bench import KEYS, TiererHarness, run_identity, run_with_tierer
+from kit.weed import SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
@@ -27,9 +27,9 @@ from tierd.tiering.model.options import TopicState
 LOG, INDEXES, MANIFEST = (kind.value for kind in ObjectKind)
 
 
-async def _copied(bench: Bench) -> PartitionView:
+async def _copied(bench: TiererHarness) -> PartitionView:
     view = bench.adopt("codec-none-0")
-    await bench.open(who())
+    await bench.open(run_identity())
     await bench.copy()
     await bench.tierer.publish_head(view.id)
     return view
@@ -45,17 +45,17 @@ def _stem(view: PartitionView, base: int, last: str = "A") -> str:
     return f"{folder}{base:020d}-{'B' * 21}{last}"
 
 
-def _advance_a_day(bench: Bench) -> None:
+def _advance_a_day(bench: TiererHarness) -> None:
     """Advance both the local and the bucket's clock by a day."""
     bench.clock.advance(DAY_MS)
 
 
-async def _sweep(bench: Bench, *, dry: bool = False) -> SweepResult:
+async def _sweep(bench: TiererHarness, *, dry: bool = False) -> SweepResult:
     return await bench.tierer.sweeper.run(dry=dry)
 
 
 def test_deletes_only_orphans_and_abandoned_uploads(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = await _copied(bench)
         before = {info.key for info in bench.store.list("p/")}
         stem = _stem(view, view.closed[1].base)
@@ -76,11 +76,11 @@ def test_deletes_only_orphans_and_abandoned_uploads(tmp_path: Path) -> None:
         assert bench.store.uploads == {}
         assert (await _sweep(bench)).gone == 0
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_manifests_are_deleted_before_their_data(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         await _copied(bench)
         gone_id = Uuid(bytes(16))
         folder = KEYS.partition_folder("gone", gone_id, 0)
@@ -106,7 +106,7 @@ def test_manifests_are_deleted_before_their_data(tmp_path: Path) -> None:
         assert set(deleted) == {stem + LOG, stem + INDEXES, stem + MANIFEST, head}
         assert KEYS.topic_file("gone", gone_id) in {info.key for info in bench.store.list("p/")}, "tombstones stay"
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def _deleted(name: str, topic_id: Uuid) -> TopicState:
@@ -116,7 +116,7 @@ def _deleted(name: str, topic_id: Uuid) -> TopicState:
 def test_segment_with_a_lost_manifest_is_never_an_orphan(tmp_path: Path) -> None:
     """This holds even without a catalog row: the head lists it, or it is the only copy of its offsets."""
 
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = await _copied(bench)
         row = bench.catalog.segments(view.id)[1]
         bench.store.delete([row.remote.manifest_key])
@@ -133,14 +133,14 @@ def test_segment_with_a_lost_manifest_is_never_an_orphan(tmp_path: Path) -> None
         assert (found.kind, found.gone) == (LeftoverKind.UNEXPLAINED, False)
         assert "possibly the only copy of its offsets" in found.why
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_sweep_requires_ownership_and_a_trusted_clock(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         bench.adopt("codec-none-0")
         assert (await _sweep(bench)).outcome is Outcome.UNAVAILABLE, "nothing is claimed yet"
-        await bench.open(who())
+        await bench.open(run_identity())
         bench.clock.step_wall(DAY_MS)
         result = await _sweep(bench)
         assert (result.outcome, bool(result.detail)) == (Outcome.FAILED, True)
@@ -150,11 +150,11 @@ def test_sweep_requires_ownership_and_a_trusted_clock(tmp_path: Path) -> None:
         bench.store.put(KEYS.owner(bench.tierer.context.claim.epoch + 1), raw, crc32c=crc.crc32c(raw))
         assert (await _sweep(bench)).outcome is Outcome.LOST
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_reports_an_unreachable_bucket_and_refused_deletes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = await _copied(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
         _advance_a_day(bench)
@@ -176,11 +176,11 @@ def test_reports_an_unreachable_bucket_and_refused_deletes(tmp_path: Path, caplo
         bench.store.delete = plain  # type: ignore[method-assign]
         assert (await _sweep(bench)).gone == 1
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_scheduled_sweep_runs_once_a_day(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = await _copied(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
         await bench.tierer.sweeper.tick()
@@ -193,11 +193,11 @@ def test_scheduled_sweep_runs_once_a_day(tmp_path: Path, caplog: pytest.LogCaptu
         await bench.tierer.sweeper.tick()
         assert key not in {info.key for info in bench.store.list("p/")}
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_scheduled_sweep_can_be_disabled(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = await _copied(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
         _advance_a_day(bench)
@@ -207,11 +207,11 @@ def test_scheduled_sweep_can_be_disabled(tmp_path: Path) -> None:
         assert bench.store.head(key).size
         assert (await _sweep(bench)).gone == 1
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_sweep_is_a_scheduled_job(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = await _copied(bench)
         _advance_a_day(bench)
         key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
@@ -229,26 +229,26 @@ def test_sweep_is_a_scheduled_job(tmp_path: Path) -> None:
         async with asyncio.timeout(60):
             await gone.wait()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("where", ["file", pytest.param("s3", marks=pytest.mark.s3)])
 def test_sweeps_a_real_store(tmp_path: Path, where: str, request: pytest.FixtureRequest) -> None:
     """The same rules apply to a file store and to an S3 server."""
     if where == "file":
-        target: Remotely = in_folder(tmp_path / "bucket")
+        target: BucketFixture = in_folder(tmp_path / "bucket")
     else:
-        server: Weed = request.getfixturevalue("weed_server")
+        server: SeaweedServer = request.getfixturevalue("weed_server")
         target = in_weed(server, "sweep")
 
     async def work() -> None:
         clock = FakeClock(SystemClock().now_ms())
-        bench = Bench(tmp_path, MemoryStore(clock), clock)
+        bench = TiererHarness(tmp_path, MemoryStore(clock), clock)
         store, keys = target.bucket.store, target.bucket.keys
         bench.tierer.context.bucket = target.bucket
         view = bench.adopt("codec-none-0")
         try:
-            await bench.open(who())
+            await bench.open(run_identity())
             await bench.copy()
             before = {info.key for info in store.list(keys.prefix)}
             stem = keys.prefix + _stem(view, view.closed[1].base).removeprefix("p/")
@@ -269,7 +269,7 @@ def test_sweeps_a_real_store(tmp_path: Path, where: str, request: pytest.Fixture
 def test_page_is_deleted_once_its_head_omits_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 2)
 
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = await _copied(bench)
         where = (view.name.topic, view.id.topic_id, 0)
         named = list(bench.store.list(KEYS.pages_folder(*where)))
@@ -280,4 +280,4 @@ def test_page_is_deleted_once_its_head_omits_it(tmp_path: Path, monkeypatch: pyt
         assert (await _sweep(bench)).gone == 1
         assert list(bench.store.list(KEYS.pages_folder(*where))) == named
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

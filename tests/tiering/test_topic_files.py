@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.tierer_bench import KEYS, Bench, drive, who
+from kit.tierer_bench import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.crc import crc32c
@@ -20,10 +20,10 @@ from tierd.tiering.model.options import TopicState
 
 
 def test_deleted_topic_is_removed_after_its_tombstone_and_delay(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
-        await bench.open(who(), topics=(topic,))
+        await bench.open(run_identity(), topics=(topic,))
         await bench.copy()
         await bench.tierer.publisher.tick()
         stored = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
@@ -54,15 +54,15 @@ def test_deleted_topic_is_removed_after_its_tombstone_and_delay(tmp_path: Path) 
         bench.tierer.topic_changed(replace(topic, deleted_ms=1))  # resent by a broker that missed the confirmation
         assert bench.local.tombstones == [view.id.topic_id] * 2
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
         bench.local.views[view.id] = replace(view, closed=())
-        await bench.open(who(), topics=(topic,))
+        await bench.open(run_identity(), topics=(topic,))
         await bench.tierer.publisher.tick()
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is not None
         del bench.local.views[view.id]
@@ -74,15 +74,15 @@ def test_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None:
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
         assert bench.catalog.partitions() == []
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_head_write_in_flight_does_not_recreate_a_deleted_head(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
         bench.local.views[view.id] = replace(view, closed=())
-        await bench.open(who(), topics=(topic,))
+        await bench.open(run_identity(), topics=(topic,))
         del bench.local.views[view.id]
         bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
         await bench.tierer.publisher.tick()
@@ -90,13 +90,13 @@ def test_head_write_in_flight_does_not_recreate_a_deleted_head(tmp_path: Path) -
         await asyncio.gather(bench.tierer.publisher.tick(), bench.tierer.retention.deleter.tick())
         assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_head_update_needs_no_read_unless_another_writer_changed_it(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy_only()
         key = KEYS.head("codec-none", view.id.topic_id, 0)
         requests: list[str] = []
@@ -118,41 +118,41 @@ def test_head_update_needs_no_read_unless_another_writer_changed_it(tmp_path: Pa
         assert await moved(30) == ["put", "get_with_info", "put"]
         assert await moved(40) == ["put"]
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_startup_confirms_a_tombstone_from_an_earlier_run(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         gone = TopicState(
             topic="t", topic_id=Uuid(b"t" * 16), partitions=1, config={}, created_ms=1, deleted_ms=bench.clock.now_ms()
         )
         bench.adopt("codec-none-0")
-        identity = who()
+        identity = run_identity()
         report = await bench.open(identity, topics=(gone,))
         await bench.tierer.publisher.tick()
         assert bench.local.tombstones == [gone.topic_id]
         await bench.open(identity, topics=(gone,), claimed=report.claim)  # the broker missed the confirmation
         assert bench.local.tombstones == [gone.topic_id] * 2
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_topic_in_a_restored_registry_stays_deleted(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        first = Bench(tmp_path, store, clock)
+        first = TiererHarness(tmp_path, store, clock)
         view = first.adopt("codec-none-0")
         alive = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
-        await first.open(who(), topics=(alive,))
+        await first.open(run_identity(), topics=(alive,))
         await first.copy()
         first.tierer.topic_changed(replace(alive, deleted_ms=clock.now_ms()))
         await first.tierer.publisher.tick()
         await first.close()
 
-        again = Bench(tmp_path, store, clock, "restored")
+        again = TiererHarness(tmp_path, store, clock, "restored")
         again.local.views[view.id] = view
-        await again.open(who(), topics=(alive,))
+        await again.open(run_identity(), topics=(alive,))
         assert again.local.tombstones == [view.id.topic_id]
         assert again.tierer.context.views == {}
         assert (await again.copy()).segments == 0
@@ -162,10 +162,10 @@ def test_topic_in_a_restored_registry_stays_deleted(tmp_path: Path) -> None:
 
 
 def test_corrupt_topic_file_is_quarantined_and_rewritten(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
-        key, identity = KEYS.topic_file("codec-none", view.id.topic_id), who()
+        key, identity = KEYS.topic_file("codec-none", view.id.topic_id), run_identity()
 
         def quarantined() -> list[bytes]:
             return [path.read_bytes() for path in bench.options.state_dir.glob("set-aside/codec-none-0/topic.json*")]
@@ -193,17 +193,17 @@ def test_corrupt_topic_file_is_quarantined_and_rewritten(tmp_path: Path, caplog:
         assert bench.store.get(key) == newer, "a file in a newer format is not corrupt"
 
     with caplog.at_level(logging.ERROR):
-        drive(tmp_path, work)
+        run_with_tierer(tmp_path, work)
 
 
 def test_corrupt_topic_file_does_not_prevent_startup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         key = KEYS.topic_file("corrupt", Uuid(b"r" * 16))
         bench.store.put(key, b"garbage", crc32c=crc32c(b"garbage"))
-        assert (await bench.open(who())).claim.state is ClaimState.HELD
+        assert (await bench.open(run_identity())).claim.state is ClaimState.HELD
         assert key in caplog.text
         assert (await bench.copy()).segments == len(view.closed)
 
     with caplog.at_level(logging.ERROR):
-        drive(tmp_path, work)
+        run_with_tierer(tmp_path, work)

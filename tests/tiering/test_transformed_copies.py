@@ -13,7 +13,7 @@ from kit.clock import FakeClock
 from kit.folder_tier import view_of
 from kit.golden import golden
 from kit.remote_log import FAR, content
-from kit.tierer_bench import KEYS, REMOTE, SETTINGS, Bench, drive, who
+from kit.tierer_bench import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.errors import CorruptFile
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import KIB, MIB
@@ -40,14 +40,14 @@ OWNER = WriterIdentity(epoch=5, incarnation=None)
 OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, read_ahead=3)
 
 
-def decoded(bench: Bench, stem: str) -> aiven_decoder.Decoded:
+def decoded(bench: TiererHarness, stem: str) -> aiven_decoder.Decoded:
     store = bench.store
     return aiven_decoder.decode(
         store.get(stem + ".rsm-manifest"), store.get(stem + ".log"), store.get(stem + ".indexes"), {}
     )
 
 
-async def read_back(bench: Bench, view: PartitionView, directory: Path) -> bytes:
+async def read_back(bench: TiererHarness, view: PartitionView, directory: Path) -> bytes:
     """Read all committed data through the remote reader."""
     reader = RemoteReader(bench.store, bench.catalog, directory, FakeClock(), OPTIONS, bench.tierer.context.bucket.ring)
     data, offset = b"", view.closed[0].base
@@ -79,9 +79,9 @@ def test_reference_decoder_reads_aivens_recordings(variant: str) -> None:
 
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0", "timestamps-0"])
 def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: str) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt(name)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         rows = [row for row in bench.catalog.segments(view.id) if row.remote.size_bytes]
         assert len(rows) == len(view.closed)
@@ -104,14 +104,14 @@ def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: st
             loaded = [load_row(bench.store, KEYS, found, named) for found in listed]
             assert [item.remote.stored_bytes for item in loaded if item] == [row.remote.stored_bytes for row in rows]
 
-    drive(tmp_path, work, ZSTD)
+    run_with_tierer(tmp_path, work, ZSTD)
 
 
 @pytest.mark.parametrize("name", ["codec-zstd-0", "codec-lz4-0", "codec-gzip-0", "codec-snappy-0"])
 def test_producer_compressed_segments_are_stored_unchanged(tmp_path: Path, name: str) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt(name)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         for row in bench.catalog.segments(view.id):
             assert row.remote.stored_bytes is None
@@ -121,15 +121,15 @@ def test_producer_compressed_segments_are_stored_unchanged(tmp_path: Path, name:
             )
             assert decoded(bench, row.remote.stem).manifest["compression"] is False
 
-    drive(tmp_path, work, ZSTD)
+    run_with_tierer(tmp_path, work, ZSTD)
 
 
 @pytest.mark.parametrize("remote", [REMOTE, ZSTD], ids=["plain", "compressed"])
 @pytest.mark.parametrize("name", ["txn-0", "codec-zstd-0"])
 def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, remote: RemoteSettings) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt(name)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         seen = []
         for row in bench.catalog.segments(view.id):
@@ -152,17 +152,17 @@ def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, r
         seed = await bench.tierer.seed(view.id)
         assert seed.snapshot == (view.directory / file_names.snapshot_file(view.active_base)).read_bytes()
 
-    drive(tmp_path, work, remote, KeyRing({"k": KEY}, "k"))
+    run_with_tierer(tmp_path, work, remote, KeyRing({"k": KEY}, "k"))
 
 
 def test_compression_is_off_by_default(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         assert [row.remote.stored_bytes for row in bench.catalog.segments(view.id)] == [None] * len(view.closed)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def create_partition(
@@ -205,8 +205,8 @@ def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
     """A multipart object of initially unknown size gets the CRC-32C of its whole content."""
     view, segment = create_partition(tmp_path / "t-0", [(30 * KIB, Codec.NONE)] * 40)
 
-    async def work(bench: Bench) -> None:
-        await bench.open(who())
+    async def work(bench: TiererHarness) -> None:
+        await bench.open(run_identity())
         for part_bytes in (100_000, 64 * MIB):
             row = SegmentUploader(
                 replace(bench.tierer.scheduler.runner.resources(), buffers=PartBuffers(part_bytes)),
@@ -223,7 +223,7 @@ def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
             manifest = parse_manifest(bench.store.get(remote.manifest_key), "m")
             assert manifest.chunks.count == -(-segment.size_bytes // (64 * KIB))
 
-    drive(tmp_path, work, ZSTD)
+    run_with_tierer(tmp_path, work, ZSTD)
 
 
 def test_corrupt_segment_is_not_committed(tmp_path: Path) -> None:
@@ -233,10 +233,10 @@ def test_corrupt_segment_is_not_committed(tmp_path: Path) -> None:
     raw[-5] ^= 1
     path.write_bytes(raw)
 
-    async def work(bench: Bench) -> None:
-        await bench.open(who())
+    async def work(bench: TiererHarness) -> None:
+        await bench.open(run_identity())
         with pytest.raises(CorruptFile):
             SegmentUploader(bench.tierer.scheduler.runner.resources(), OWNER, view, segment).run()
         assert not [key for key in bench.objects() if key.endswith(".rsm-manifest")]
 
-    drive(tmp_path, work, ZSTD)
+    run_with_tierer(tmp_path, work, ZSTD)

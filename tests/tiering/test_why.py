@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import SETTINGS, Bench, drive, who
+from kit.tierer_bench import SETTINGS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import DAY_MS
@@ -67,7 +67,7 @@ def test_hung_upload_is_distinguished_from_a_slow_one() -> None:
 
 
 def test_explains_why_a_remote_segment_is_not_deleted(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         part = bench.adopt("codec-none-0").id
 
         def remote() -> tuple[str, str]:
@@ -75,7 +75,7 @@ def test_explains_why_a_remote_segment_is_not_deleted(tmp_path: Path) -> None:
             return ("", "") if found is None else (found.reason, found.detail)
 
         bench.local.set(part, settings=replace(SETTINGS, remote_log_copy_disable=True))
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         assert remote() == ("", "")
         bench.local.set(part, settings=SETTINGS)
@@ -94,13 +94,13 @@ def test_explains_why_a_remote_segment_is_not_deleted(tmp_path: Path) -> None:
         bench.clock.step_wall(DAY_MS)
         assert remote()[0] == "clock"
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_failing_upload_is_explained_with_the_bucket_error(tmp_path: Path) -> None:
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         part = bench.adopt("codec-none-0").id
-        await bench.open(who())
+        await bench.open(run_identity())
 
         def fail_request(operation: str, key: str) -> None:
             raise RemoteUnavailable("S3 503 SlowDown")
@@ -118,7 +118,7 @@ def test_failing_upload_is_explained_with_the_bucket_error(tmp_path: Path) -> No
             explain_partition(bench.tierer, PartitionId(Uuid(bytes(16)), 0))
         bench.store.before = lambda operation, key: None
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("claim", [ClaimState.PENDING, ClaimState.LOST])

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from kit.compaction import COMPACTED, plan, records
-from kit.keyed import History
-from kit.logs import Place
+from kit.keyed import KeyedWorkload
+from kit.logs import DataDirectory
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, DiskFull, WorkerGone
 from tierd.ipc.codec import decode, encode
@@ -29,18 +29,18 @@ from tierd.worker.client import WorkerClient
 
 
 @pytest.fixture
-def written(tmp_path: Path) -> Iterator[tuple[LogDirectory, Log, History]]:
-    place = Place(tmp_path, replace(COMPACTED, internal_segment_bytes=2000))
+def written(tmp_path: Path) -> Iterator[tuple[LogDirectory, Log, KeyedWorkload]]:
+    place = DataDirectory(tmp_path, replace(COMPACTED, internal_segment_bytes=2000))
     directory = place.open()
     log = place.new_log(directory)
-    history = History(Random(4))
+    history = KeyedWorkload(Random(4))
     history.write(log, 60)
     history.settle(log)
     yield directory, log, history
     directory.close(clean=True)
 
 
-def job_of(log: Log, history: History, *, reserve_bytes: int = 0) -> CleanJob:
+def job_of(log: Log, history: KeyedWorkload, *, reserve_bytes: int = 0) -> CleanJob:
     planned = plan(log, history.clock_ms)
     assert planned is not None
     return log.compaction.job(
@@ -59,7 +59,7 @@ def with_worker(work: Callable[[WorkerClient], Awaitable[None]]) -> None:
     asyncio.run(run())
 
 
-def test_cleaned_groups_arrive_in_order_before_the_report(written: tuple[LogDirectory, Log, History]) -> None:
+def test_cleaned_groups_arrive_in_order_before_the_report(written: tuple[LogDirectory, Log, KeyedWorkload]) -> None:
     _, log, history = written
     before = len(records(log.directory))
     taken: list[int] = []
@@ -79,7 +79,7 @@ def test_cleaned_groups_arrive_in_order_before_the_report(written: tuple[LogDire
     assert plan(log, history.clock_ms) is None
 
 
-def test_worker_starts_on_first_use_and_is_reused(written: tuple[LogDirectory, Log, History]) -> None:
+def test_worker_starts_on_first_use_and_is_reused(written: tuple[LogDirectory, Log, KeyedWorkload]) -> None:
     _, log, history = written
 
     async def work(client: WorkerClient) -> None:
@@ -92,7 +92,7 @@ def test_worker_starts_on_first_use_and_is_reused(written: tuple[LogDirectory, L
 
 
 def test_a_killed_worker_fails_its_job_and_the_next_job_starts_another(
-    written: tuple[LogDirectory, Log, History],
+    written: tuple[LogDirectory, Log, KeyedWorkload],
 ) -> None:
     _, log, history = written
 
@@ -117,7 +117,7 @@ def test_a_killed_worker_fails_its_job_and_the_next_job_starts_another(
     assert not list(log.directory.glob("*.cleaned"))
 
 
-def test_abandoned_or_cancelled_job_leaves_the_worker_usable(written: tuple[LogDirectory, Log, History]) -> None:
+def test_abandoned_or_cancelled_job_leaves_the_worker_usable(written: tuple[LogDirectory, Log, KeyedWorkload]) -> None:
     _, log, history = written
     taken: list[CleanedGroup] = []
 
@@ -138,7 +138,7 @@ def test_abandoned_or_cancelled_job_leaves_the_worker_usable(written: tuple[LogD
     with_worker(work)
 
 
-def test_job_errors_are_raised_in_the_broker(written: tuple[LogDirectory, Log, History]) -> None:
+def test_job_errors_are_raised_in_the_broker(written: tuple[LogDirectory, Log, KeyedWorkload]) -> None:
     _, log, history = written
 
     async def work(client: WorkerClient) -> None:
@@ -157,7 +157,7 @@ def test_job_errors_are_raised_in_the_broker(written: tuple[LogDirectory, Log, H
     with_worker(work)
 
 
-def test_clean_request_survives_a_round_trip(written: tuple[LogDirectory, Log, History]) -> None:
+def test_clean_request_survives_a_round_trip(written: tuple[LogDirectory, Log, KeyedWorkload]) -> None:
     _, log, history = written
     message = m.Clean(job_of(log, history))
     assert message.job.aborted

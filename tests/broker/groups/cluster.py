@@ -21,7 +21,7 @@ SESSION, REBALANCE = 10_000, 60_000
 _ids = itertools.count(1)
 
 
-class Cluster:
+class GroupHarness:
     """One group and a clock. Responses are stored by ticket."""
 
     def __init__(self, limits: GroupLimits | None = None) -> None:

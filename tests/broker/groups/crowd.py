@@ -20,7 +20,7 @@ _RETRIABLE: Final = {ErrorCode.REBALANCE_IN_PROGRESS, ErrorCode.NOT_COORDINATOR,
 _RETRIABLE |= {ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
 
 
-class Crowd:
+class LargeGroup:
     """A group and its members. `rig` is replaced by a restart."""
 
     def __init__(self, rig: Rig) -> None:
@@ -75,7 +75,7 @@ class Crowd:
 class Member:
     """One client."""
 
-    def __init__(self, crowd: Crowd, instance_id: str | None) -> None:
+    def __init__(self, crowd: LargeGroup, instance_id: str | None) -> None:
         self._crowd = crowd
         self.instance_id = instance_id
         self.id = ""

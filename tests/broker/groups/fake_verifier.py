@@ -5,7 +5,7 @@ from tierd.broker.transactions.ports import VerificationQuery
 from tierd.wire.errors import ErrorCode
 
 
-class OneTransaction:
+class FakeVerifier:
     """Accepts every producer, or rejects all with *answer*. Records the queries."""
 
     def __init__(self, answer: ErrorCode = ErrorCode.NONE) -> None:

@@ -24,7 +24,7 @@ from tierd.wire.generic_codec import make_response
 from tierd.wire.header import RequestHeader
 
 from .fake_log import FakeLog, FakeNodes, FakeTopics
-from .fake_verifier import OneTransaction
+from .fake_verifier import FakeVerifier
 
 
 class Rig:
@@ -44,7 +44,7 @@ class Rig:
             self.coordinator,
             self.topics,
             self.nodes,
-            verifier=verifier or OneTransaction(),
+            verifier=verifier or FakeVerifier(),
             classic_members=ClassicMemberAdapter(self.coordinator, self.consumers, self.topics),
             new_id=lambda: f"id{next(ids)}",
         )
@@ -169,7 +169,7 @@ async def error_of_commit(rig: Rig, message: Any, version: int = 9) -> int:
     return int(answer.topics[0].partitions[0].error_code)
 
 
-async def lonely_member(rig: Rig, version: int = 9) -> str:
+async def single_member(rig: Rig, version: int = 9) -> str:
     """Create a stable group with one member and return its id."""
     answer = await rig.ask(ApiKey.JOIN_GROUP, version, join(version))
     if answer.error_code == ErrorCode.MEMBER_ID_REQUIRED:

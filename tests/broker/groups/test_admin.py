@@ -14,7 +14,7 @@ from tierd.wire.generic_codec import decode_control
 from tierd.wire.header import parse_request_header
 from wire.frames import recorded
 
-from .rig import Rig, commit, error_of_commit, fetched, join, lonely_member, request, run, sync
+from .rig import Rig, commit, error_of_commit, fetched, join, request, run, single_member, sync
 
 
 def subscription(*topics: str) -> bytes:
@@ -63,7 +63,7 @@ def test_groups_are_listed_with_and_without_members(version: int) -> None:
     async def scenario() -> None:
         rig = Rig()
         assert await listed(rig, version) == {}
-        await lonely_member(rig)
+        await single_member(rig)
         await error_of_commit(rig, commit(9, 5, group_id="alone"))
         for _ in range(2):
             groups = await listed(rig, version)
@@ -92,7 +92,7 @@ def test_groups_are_listed_with_and_without_members(version: int) -> None:
 def test_list_groups_filters_by_state_and_type(filters: dict[str, Any], found: set[str]) -> None:
     async def scenario() -> None:
         rig = Rig()
-        await lonely_member(rig)
+        await single_member(rig)
         await error_of_commit(rig, commit(9, 5, group_id="alone"))
         assert set(await listed(rig, **filters)) == found
         rig.coordinator.close()
@@ -103,7 +103,7 @@ def test_list_groups_filters_by_state_and_type(filters: dict[str, Any], found: s
 def test_unreadable_offsets_topic_fails_admin_requests() -> None:
     async def scenario() -> None:
         rig = Rig()
-        await lonely_member(rig)
+        await single_member(rig)
         rig = rig.restart()
         rig.log.broken = True
         answer = await rig.ask(ApiKey.LIST_GROUPS, 5, request(ApiKey.LIST_GROUPS, 5))
@@ -163,7 +163,7 @@ def test_deleting_an_empty_group_durably_removes_its_offsets() -> None:
     async def scenario() -> None:
         rig = Rig()
         assert await deleted(rig, "g") == ErrorCode.GROUP_ID_NOT_FOUND
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         await error_of_commit(rig, commit(9, 5, member_id=member, generation_id_or_member_epoch=1))
         assert await deleted(rig, "g") == ErrorCode.NON_EMPTY_GROUP
         leave = request(ApiKey.LEAVE_GROUP, 5, group_id="g", members=[{"member_id": member}])

@@ -5,7 +5,7 @@ import pytest
 from tierd.broker.groups.classic.model import GroupLimits
 from tierd.wire.errors import ErrorCode
 
-from .rig import Rig, commit, error_of_commit, fetched, lonely_member, ms, run
+from .rig import Rig, commit, error_of_commit, fetched, ms, run, single_member
 
 
 @pytest.mark.parametrize("version", range(2, 10))
@@ -38,7 +38,7 @@ def test_invalid_commits_are_rejected() -> None:
         long = "x" * (GroupLimits().offset_metadata + 1)
         assert await error_of_commit(rig, commit(9, 5, metadata=long)) == ErrorCode.OFFSET_METADATA_TOO_LARGE
         assert await error_of_commit(rig, commit(9, 5, metadata=long[1:])) == ErrorCode.NONE
-        await lonely_member(rig)
+        await single_member(rig)
         assert await error_of_commit(rig, commit(9, 5)) == ErrorCode.UNKNOWN_MEMBER_ID
         rig.coordinator.close()
 

@@ -8,7 +8,7 @@ from tierd.broker.groups.classic.model import GroupLimits
 from tierd.wire.errors import ErrorCode
 
 from .consumer.member import Consumer
-from .crowd import Crowd
+from .crowd import LargeGroup
 from .rig import Rig, commit, error_of_commit, fetched, run
 
 pytestmark = pytest.mark.slow
@@ -18,7 +18,7 @@ DELAY_MS = 3_000
 LIMITS = GroupLimits(initial_delay_ms=DELAY_MS)
 
 
-async def gathered(crowd: Crowd, *, static: bool = False) -> None:
+async def gathered(crowd: LargeGroup, *, static: bool = False) -> None:
     """Bring a thousand members into their first generation."""
     crowd.come(MEMBERS, static=static)
     await crowd.round()
@@ -29,7 +29,7 @@ async def gathered(crowd: Crowd, *, static: bool = False) -> None:
 
 def test_rebalance_storms_assign_every_partition_once() -> None:
     async def scenario() -> None:
-        crowd = Crowd(Rig(limits=LIMITS))
+        crowd = LargeGroup(Rig(limits=LIMITS))
         await gathered(crowd)
         for size in (300, 1, 500):
             await crowd.go(crowd.members[::2][:size])
@@ -43,7 +43,7 @@ def test_rebalance_storms_assign_every_partition_once() -> None:
 
 def test_restarting_all_static_members_causes_no_rebalance() -> None:
     async def scenario() -> None:
-        crowd = Crowd(Rig(limits=LIMITS))
+        crowd = LargeGroup(Rig(limits=LIMITS))
         await gathered(crowd, static=True)
         before = {member.instance_id: (member.generation, member.work) for member in crowd.members}
         for member in crowd.members:
@@ -57,7 +57,7 @@ def test_restarting_all_static_members_causes_no_rebalance() -> None:
 
 def test_broker_restart_during_rebalance_keeps_members_and_offsets() -> None:
     async def scenario() -> None:
-        crowd = Crowd(Rig(limits=LIMITS))
+        crowd = LargeGroup(Rig(limits=LIMITS))
         await gathered(crowd)
         one = crowd.members[0]
         who = {"member_id": one.id, "generation_id_or_member_epoch": one.generation}

@@ -10,7 +10,7 @@ from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
-from .rig import Rig, commit, error_of_commit, fetched, join, lonely_member, ms, request, run, sync
+from .rig import Rig, commit, error_of_commit, fetched, join, ms, request, run, single_member, sync
 from .test_admin import listed, member_reading
 
 DAY_MS = 86_400_000
@@ -55,7 +55,7 @@ def test_offsets_without_a_group_expire_by_commit_time() -> None:
 def test_retention_starts_when_the_last_member_leaves() -> None:
     async def scenario() -> None:
         rig = Rig()
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         await error_of_commit(rig, commit(9, 5, member_id=member, generation_id_or_member_epoch=1))
         assert await offsets_after(rig, 30 * DAY_MS) == {("t1", 0)}
         await leave(rig, member)
@@ -71,7 +71,7 @@ def test_retention_starts_when_the_last_member_leaves() -> None:
 def test_offset_reset_on_an_empty_group_gets_full_retention() -> None:
     async def scenario() -> None:
         rig = Rig()
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         await leave(rig, member)
         rig.clock.advance(KEEP_MS - 1)
         await error_of_commit(rig, commit(9, 5))
@@ -84,7 +84,7 @@ def test_offset_reset_on_an_empty_group_gets_full_retention() -> None:
 def test_empty_since_time_survives_restart() -> None:
     async def scenario() -> None:
         rig = Rig()
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         await error_of_commit(rig, commit(9, 5, member_id=member, generation_id_or_member_epoch=1))
         rig.clock.advance(KEEP_MS)
         await leave(rig, member)
@@ -100,7 +100,7 @@ def test_empty_since_time_survives_restart() -> None:
 def test_unpersisted_leave_does_not_expire_offsets_early() -> None:
     async def scenario() -> None:
         rig = Rig()
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         await error_of_commit(rig, commit(9, 5, member_id=member, generation_id_or_member_epoch=1))
         rig.clock.advance(KEEP_MS)
         rig.log.full = True

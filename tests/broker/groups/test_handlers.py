@@ -14,7 +14,7 @@ from tierd.wire.errors import ErrorCode
 from tierd.wire.generic_codec import decode_control
 from tierd.wire.header import parse_request_header
 
-from .rig import Rig, join, lonely_member, ms, request, run, sync
+from .rig import Rig, join, ms, request, run, single_member, sync
 
 
 @pytest.mark.parametrize("version", range(10))
@@ -38,7 +38,7 @@ def test_join_in_every_version(version: int) -> None:
 def test_sync_heartbeat_and_leave_in_every_version(version: int) -> None:
     async def scenario() -> None:
         rig = Rig()
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         who = {"group_id": "g", "generation_id": 1, "member_id": member}
         answer = await rig.ask(ApiKey.SYNC_GROUP, version, sync(version, member, 1, {}))
         assert (answer.error_code, answer.assignment) == (ErrorCode.NONE, b"work")
@@ -133,7 +133,7 @@ def test_recorded_requests_get_responses_like_kafkas(case: tuple[str, int, int, 
 def test_member_without_heartbeats_is_removed() -> None:
     async def scenario() -> None:
         rig = Rig()
-        first = await lonely_member(rig, 3)
+        first = await single_member(rig, 3)
         second = rig.start(ApiKey.JOIN_GROUP, 3, join(3))
         await asyncio.sleep(0)
         again = await rig.ask(ApiKey.JOIN_GROUP, 9, join(9, first))
@@ -185,7 +185,7 @@ def test_invalid_requests_get_specific_errors() -> None:
 def test_disconnected_joiner_does_not_block_rebalance() -> None:
     async def scenario() -> None:
         rig = Rig()
-        first = await lonely_member(rig)
+        first = await single_member(rig)
         second = rig.start(ApiKey.JOIN_GROUP, 3, join(3))
         await asyncio.sleep(0)
         second.cancel()

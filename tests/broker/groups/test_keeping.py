@@ -6,7 +6,7 @@ from tierd.broker.groups.classic.model import GroupLimits
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
-from .rig import Rig, commit, error_of_commit, fetched, join, lonely_member, ms, request, run, sync
+from .rig import Rig, commit, error_of_commit, fetched, join, ms, request, run, single_member, sync
 
 
 def test_event_loop_timer_expires_sessions() -> None:
@@ -32,7 +32,7 @@ def test_event_loop_timer_expires_sessions() -> None:
 def test_acknowledged_state_survives_restart() -> None:
     async def scenario() -> None:
         rig = Rig()
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         who = {"member_id": member, "generation_id_or_member_epoch": 1}
         assert await error_of_commit(rig, commit(9, 5, **who)) == ErrorCode.NONE
         assert await error_of_commit(rig, commit(9, 6, **who)) == ErrorCode.NONE

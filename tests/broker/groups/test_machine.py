@@ -3,11 +3,11 @@
 from tierd.broker.groups.classic.model import Protocols, State
 from tierd.wire.errors import ErrorCode
 
-from .cluster import SESSION, Cluster
+from .cluster import SESSION, GroupHarness
 
 
 def test_a_single_member_joins_and_syncs() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     answer = cluster.joined(cluster.join())
     assert (answer.error, answer.generation, answer.protocol) == (ErrorCode.NONE, 1, "range")
     assert answer.leader == answer.member_id
@@ -18,7 +18,7 @@ def test_a_single_member_joins_and_syncs() -> None:
 
 
 def test_new_member_must_rejoin_with_its_assigned_id() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     answer = cluster.joined(cluster.join(id_required=True))
     assert answer.error is ErrorCode.MEMBER_ID_REQUIRED
     assert cluster.group.state is State.EMPTY
@@ -30,14 +30,14 @@ def test_new_member_must_rejoin_with_its_assigned_id() -> None:
 
 
 def test_pending_member_id_does_not_delay_the_first_join() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     cluster.joined(cluster.join(id_required=True))
     first = cluster.joined(cluster.join())
     assert (first.error, first.generation, cluster.group.state) == (ErrorCode.NONE, 1, State.COMPLETING)
 
 
 def test_new_member_triggers_rebalance() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     members = cluster.settle(3)
     generation = cluster.group.generation
     newcomer = cluster.join()
@@ -53,7 +53,7 @@ def test_new_member_triggers_rebalance() -> None:
 
 
 def test_leave_triggers_rebalance_and_persists_empty_group() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, other = cluster.settle(2)
     error, actions = cluster.group.leave(leader, None, cluster.now)
     cluster.did(actions)
@@ -68,7 +68,7 @@ def test_leave_triggers_rebalance_and_persists_empty_group() -> None:
 
 
 def test_leave_fails_the_members_waiting_join() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, _ = cluster.settle(2)
     ticket = cluster.join(leader)
     cluster.did(cluster.group.leave(leader, None, cluster.now)[1])
@@ -76,7 +76,7 @@ def test_leave_fails_the_members_waiting_join() -> None:
 
 
 def test_incompatible_protocols_are_rejected() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     assert cluster.joined(cluster.join(protocols=())).error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
     cluster.settle(1)
     assert cluster.joined(cluster.join(kind="connect")).error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
@@ -85,7 +85,7 @@ def test_incompatible_protocols_are_rejected() -> None:
 
 
 def test_most_preferred_common_protocol_is_selected() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     first = cluster.joined(cluster.join(protocols=(("a", b""), ("b", b""), ("c", b"")))).member_id
     cluster.join(protocols=(("c", b"x"), ("b", b"")))
     cluster.join(protocols=(("c", b"x"), ("b", b"")))
@@ -95,7 +95,7 @@ def test_most_preferred_common_protocol_is_selected() -> None:
 
 
 def test_protocol_votes_follow_leaves_and_updates() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     a, b, c = ("a", b""), ("b", b""), ("c", b"")
     first = cluster.joined(cluster.join(protocols=(a, b))).member_id
     second = cluster.join(protocols=(b, c))
@@ -111,7 +111,7 @@ def test_protocol_votes_follow_leaves_and_updates() -> None:
 
 
 def test_changed_metadata_triggers_rebalance() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, other = cluster.settle(2)
     ticket = cluster.join(other, protocols=(("range", b"more topics"), ("sticky", b"s")))
     assert ticket not in cluster.answers
@@ -120,14 +120,14 @@ def test_changed_metadata_triggers_rebalance() -> None:
 
 
 def test_repeated_join_gets_the_same_response() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     first = cluster.joined(cluster.join())
     again = cluster.joined(cluster.join(first.member_id))
     assert again == first
 
 
 def test_second_join_of_a_member_fails_the_first() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, _ = cluster.settle(2)
     old = cluster.join(leader)
     cluster.join(leader)
@@ -135,7 +135,7 @@ def test_second_join_of_a_member_fails_the_first() -> None:
 
 
 def test_sync_validates_member_generation_and_protocol() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     (member,) = cluster.settle(1)
     assert cluster.synced(cluster.sync("nobody")).error is ErrorCode.UNKNOWN_MEMBER_ID
     assert cluster.synced(cluster.sync(member, generation=9)).error is ErrorCode.ILLEGAL_GENERATION
@@ -144,7 +144,7 @@ def test_sync_validates_member_generation_and_protocol() -> None:
 
 
 def test_commit_requires_current_member_and_generation() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     commit = cluster.group.validate_commit
     assert commit("", None, -1, 0) is ErrorCode.NONE
     leader = cluster.joined(cluster.join()).member_id
@@ -161,10 +161,10 @@ def test_commit_requires_current_member_and_generation() -> None:
 
 
 def test_group_is_restored_from_its_record() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     members = cluster.settle(2)
     stored = cluster.group.to_record()
-    again = Cluster()
+    again = GroupHarness()
     again.group.load(stored, 0)
     assert again.group.state is State.STABLE
     assert again.group.to_record() == stored
@@ -175,14 +175,14 @@ def test_group_is_restored_from_its_record() -> None:
 
 
 def test_forced_rebalance_makes_members_rejoin() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     members = cluster.settle(2)
     cluster.did(cluster.group.force_rebalance(cluster.now))
     assert cluster.beat(members[0]) is ErrorCode.REBALANCE_IN_PROGRESS
 
 
 def test_dead_group_fails_waiting_and_new_requests() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, _ = cluster.settle(2)
     ticket = cluster.join(leader)
     cluster.did(cluster.group.mark_dead())

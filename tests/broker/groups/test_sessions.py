@@ -7,11 +7,11 @@ import pytest
 from tierd.broker.groups.classic.model import GroupLimits, State
 from tierd.wire.errors import ErrorCode
 
-from .cluster import REBALANCE, SESSION, Cluster
+from .cluster import REBALANCE, SESSION, GroupHarness
 
 
 def test_pending_member_id_delays_rebalance_until_it_expires() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     (member,) = cluster.settle(1)
     waiting = cluster.joined(cluster.join(id_required=True)).member_id
     other = cluster.join()
@@ -23,7 +23,7 @@ def test_pending_member_id_delays_rebalance_until_it_expires() -> None:
 
 
 def test_member_that_misses_the_rebalance_timeout_is_removed() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, lazy = cluster.settle(2)
     newcomer = cluster.join()
     ticket = cluster.join(leader)
@@ -38,7 +38,7 @@ def test_member_that_misses_the_rebalance_timeout_is_removed() -> None:
 
 
 def test_a_leader_that_does_not_join_again_is_replaced() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     _, other = cluster.settle(2)
     ticket = cluster.join(other)
     assert ticket in cluster.answers  # a follower with unchanged metadata gets the same response
@@ -50,7 +50,7 @@ def test_a_leader_that_does_not_join_again_is_replaced() -> None:
 
 
 def test_session_expires_without_heartbeats() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     members = cluster.settle(2)
     cluster.pass_time(SESSION - 1)
     assert cluster.beat(members[0]) is ErrorCode.NONE
@@ -64,7 +64,7 @@ def test_session_expires_without_heartbeats() -> None:
 
 
 def test_member_waiting_for_sync_does_not_time_out() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, follower = cluster.settle(2)
     newcomer = cluster.join()
     cluster.join(follower)
@@ -80,7 +80,7 @@ def test_member_waiting_for_sync_does_not_time_out() -> None:
 
 
 def test_member_that_never_syncs_is_removed() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader = cluster.joined(cluster.join()).member_id
     other = cluster.join()
     cluster.join(leader)
@@ -95,7 +95,7 @@ def test_member_that_never_syncs_is_removed() -> None:
 
 
 def test_initial_delay_is_extended_by_new_members() -> None:
-    cluster = Cluster(GroupLimits(initial_delay_ms=3_000))
+    cluster = GroupHarness(GroupLimits(initial_delay_ms=3_000))
     first = cluster.join()
     cluster.pass_time(2_000)
     second = cluster.join()
@@ -107,7 +107,7 @@ def test_initial_delay_is_extended_by_new_members() -> None:
 
 
 def test_new_member_is_removed_after_join_timeout() -> None:
-    cluster = Cluster(GroupLimits(new_member_join_timeout_ms=20_000))
+    cluster = GroupHarness(GroupLimits(new_member_join_timeout_ms=20_000))
     cluster.settle(2)
     newcomer = cluster.join()
     while cluster.now < 20_000:
@@ -118,7 +118,7 @@ def test_new_member_is_removed_after_join_timeout() -> None:
 
 
 def test_member_that_disconnects_while_joining_expires() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, _ = cluster.settle(2)
     ticket = cluster.join(leader)
     cluster.group.abandon(ticket, cluster.now)
@@ -128,7 +128,7 @@ def test_member_that_disconnects_while_joining_expires() -> None:
 
 
 def test_disconnected_joiner_neither_blocks_nor_leads() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     leader, second, third = cluster.settle(3)
     before = cluster.group.generation
     cluster.group.abandon(cluster.join(leader), cluster.now)
@@ -151,7 +151,7 @@ def test_disconnected_joiner_neither_blocks_nor_leads() -> None:
 def test_random_requests_are_all_answered_and_group_empties(seed: int) -> None:
     """Clients join, sync, heartbeat, leave and disconnect at random. Then they all stop, and the group empties."""
     dice = random.Random(seed)
-    cluster = Cluster(GroupLimits(initial_delay_ms=dice.choice([0, 500])))
+    cluster = GroupHarness(GroupLimits(initial_delay_ms=dice.choice([0, 500])))
     waiting: set[str] = set()
     hung_up: set[str] = set()
     for _ in range(300):

@@ -5,12 +5,12 @@ import pytest
 from tierd.broker.groups.classic.model import State
 from tierd.wire.errors import ErrorCode
 
-from .cluster import SESSION, Cluster
+from .cluster import SESSION, GroupHarness
 
 
 @pytest.mark.parametrize("knows_skip", [True, False])
 def test_static_leader_restart_causes_no_rebalance(knows_skip: bool) -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     old = cluster.joined(cluster.join(instance="i")).member_id
     cluster.sync(old, {old: b"work"}, instance="i")
     persisted = cluster.persisted
@@ -31,7 +31,7 @@ def test_static_leader_restart_causes_no_rebalance(knows_skip: bool) -> None:
 
 
 def test_static_member_can_be_removed_by_instance_id() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     static = cluster.joined(cluster.join(instance="i")).member_id
     newcomer = cluster.join()
     cluster.join(static, instance="i")
@@ -44,7 +44,7 @@ def test_static_member_can_be_removed_by_instance_id() -> None:
 
 
 def test_group_with_only_absent_static_members_waits_for_their_sessions() -> None:
-    cluster = Cluster()
+    cluster = GroupHarness()
     static = cluster.joined(cluster.join(instance="i")).member_id
     cluster.sync(static, {}, instance="i")
     newcomer = cluster.join()

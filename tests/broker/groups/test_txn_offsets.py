@@ -13,8 +13,8 @@ from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 from .fake_log import FakeLog
-from .fake_verifier import OneTransaction
-from .rig import Rig, commit, error_of_commit, fetched, lonely_member, request, run
+from .fake_verifier import FakeVerifier
+from .rig import Rig, commit, error_of_commit, fetched, request, run, single_member
 
 PRODUCER = 7
 
@@ -61,7 +61,7 @@ async def end(rig: Rig, *, commit: bool, producer: int = PRODUCER) -> None:
 @pytest.mark.parametrize("version", range(6))
 def test_offset_becomes_visible_when_its_transaction_commits(version: int) -> None:
     async def scenario() -> None:
-        verifier = OneTransaction()
+        verifier = FakeVerifier()
         rig = Rig(verifier=verifier)
         await error_of_commit(rig, commit(9, 3))
         assert await commit_error(rig, txn_commit(version, 8), version) is ErrorCode.NONE
@@ -87,7 +87,7 @@ def test_offset_becomes_visible_when_its_transaction_commits(version: int) -> No
 
 def test_aborted_offset_is_discarded() -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=OneTransaction())
+        rig = Rig(verifier=FakeVerifier())
         await commit_error(rig, txn_commit(5, 8))
         await commit_error(rig, txn_commit(5, 9, producer=11))
         await end(rig, commit=False)
@@ -103,7 +103,7 @@ def test_aborted_offset_is_discarded() -> None:
 def test_offsets_are_written_as_a_transactional_batch() -> None:
     async def scenario() -> None:
         log = FakeLog()
-        rig = Rig(log, verifier=OneTransaction())
+        rig = Rig(log, verifier=FakeVerifier())
         await commit_error(rig, txn_commit(5, 8))
         raw = bytes(log.batches[(await rig.coordinator.shard("g")).index])
         [(_, header)] = iter_batches(raw)
@@ -129,7 +129,7 @@ def test_offsets_are_written_as_a_transactional_batch() -> None:
 )
 def test_verification_errors_are_translated_by_version(found: ErrorCode, version: int, expected: ErrorCode) -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=OneTransaction(found))
+        rig = Rig(verifier=FakeVerifier(found))
         assert await commit_error(rig, txn_commit(version, 8), version) is expected
         assert await fetch_offset(rig) == (-1, ErrorCode.NONE)
         assert not rig.log.batches
@@ -139,11 +139,11 @@ def test_verification_errors_are_translated_by_version(found: ErrorCode, version
 
 def test_group_membership_is_validated() -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=OneTransaction())
+        rig = Rig(verifier=FakeVerifier())
         assert await commit_error(rig, txn_commit(5, 8, group_id="")) is ErrorCode.INVALID_GROUP_ID
         assert await commit_error(rig, txn_commit(5, 8, topic="nope")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         assert await commit_error(rig, txn_commit(5, 8, generation_id=3, member_id="m")) is ErrorCode.ILLEGAL_GENERATION
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         assert await commit_error(rig, txn_commit(2, 8), 2) is ErrorCode.NONE  # version 2 has no member id
         assert await commit_error(rig, txn_commit(5, 8, generation_id=1, member_id="m")) is ErrorCode.UNKNOWN_MEMBER_ID
         assert (
@@ -157,7 +157,7 @@ def test_group_membership_is_validated() -> None:
 
 def test_full_disk_and_memory_limit_reject_the_commit() -> None:
     async def scenario() -> None:
-        rig = Rig(limits=GroupLimits(memory_bytes=700), verifier=OneTransaction())
+        rig = Rig(limits=GroupLimits(memory_bytes=700), verifier=FakeVerifier())
         rig.log.full = True
         assert await commit_error(rig, txn_commit(5, 8)) is ErrorCode.COORDINATOR_NOT_AVAILABLE
         assert rig.coordinator.memory.held_bytes == 0
@@ -171,7 +171,7 @@ def test_full_disk_and_memory_limit_reject_the_commit() -> None:
 
 def test_pending_offsets_are_deleted_with_their_topic() -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=OneTransaction())
+        rig = Rig(verifier=FakeVerifier())
         await commit_error(rig, txn_commit(5, 8))
         assert await rig.coordinator.delete_topic_offsets("t1", rig.topics.ids["t1"]) == 1
         await end(rig, commit=True)

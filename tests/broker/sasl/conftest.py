@@ -5,12 +5,12 @@ from collections.abc import Iterator
 import pytest
 
 from broker.client import Client
-from broker.sasl.rig import Pair, asking
+from broker.sasl.rig import Pair, sasl_broker
 
 
 @pytest.fixture(scope="module")
 def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    with asking(tmp_path_factory.mktemp("sasl")) as pair:
+    with sasl_broker(tmp_path_factory.mktemp("sasl")) as pair:
         yield pair
 
 

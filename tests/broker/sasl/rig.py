@@ -62,7 +62,7 @@ def bearer(token: str, authzid: str = "") -> bytes:
 
 
 @contextmanager
-def asking(
+def sasl_broker(
     root: Path, clock: FakeClock | None = None, *, access: AccessSettings | None = None, **sasl: Any
 ) -> Iterator[tuple[Running, Issuer]]:
     """Run a broker that has users and a SASL_PLAINTEXT listener."""

@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client
 from broker.running import Running
-from broker.sasl.rig import PASSWORD, Pair, Scram, asking, authenticate, bearer, handshake, log_in
+from broker.sasl.rig import PASSWORD, Pair, Scram, authenticate, bearer, handshake, log_in, sasl_broker
 from kit.clock import FakeClock
 from tierd.broker.network.sasl.scram import Mechanism
 from tierd.broker.network.server import AUTHENTICATION_TIMEOUT_MS
@@ -294,7 +294,7 @@ def test_deleting_a_users_last_credential_closes_its_connections(rig: Pair) -> N
 
 
 def test_failure_response_is_delayed(tmp_path: Path) -> None:
-    with asking(tmp_path, failure_delay_ms=60_000) as (broker, _), Client(broker.address) as client:
+    with sasl_broker(tmp_path, failure_delay_ms=60_000) as (broker, _), Client(broker.address) as client:
         handshake(client, "PLAIN")
         client.send(36, 2, auth_bytes=b"\0alice\0wrong")
         with Client(broker.address) as other:
@@ -305,7 +305,7 @@ def test_failure_response_is_delayed(tmp_path: Path) -> None:
 
 def test_session_expires_without_reauthentication(tmp_path: Path) -> None:
     clock = FakeClock()
-    with asking(tmp_path, clock, max_reauth_ms=60_000) as (broker, issuer):
+    with sasl_broker(tmp_path, clock, max_reauth_ms=60_000) as (broker, issuer):
         with Client(broker.address) as client, Client(broker.address) as lazy, Client(broker.address) as token:
             for one in (client, lazy):
                 assert log_in(one, "SCRAM-SHA-256").session_lifetime.total_seconds() == 60
@@ -328,7 +328,7 @@ def test_session_expires_without_reauthentication(tmp_path: Path) -> None:
 
 def test_idle_unauthenticated_connection_is_closed(tmp_path: Path) -> None:
     clock = FakeClock()
-    with asking(tmp_path, clock) as (broker, _), Client(broker.address) as silent, Client(broker.address) as known:
+    with sasl_broker(tmp_path, clock) as (broker, _), Client(broker.address) as silent, Client(broker.address) as known:
         log_in(known, "PLAIN")
         silent.call(VERSIONS, 0)
         broker.call(broker.broker.server._sweep)

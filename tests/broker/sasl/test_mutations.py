@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from broker.client import Client, request_frame
-from broker.sasl.rig import PASSWORD, Scram, asking, bearer, log_in
+from broker.sasl.rig import PASSWORD, Scram, bearer, log_in, sasl_broker
 from tierd.broker.network.sasl.exchange import AuthenticationFailed
 from tierd.broker.network.sasl.oauthbearer import OAuthBearerExchange
 
@@ -34,7 +34,7 @@ def _changed(random: Random, raw: bytes) -> bytes:
 @pytest.mark.parametrize("seed", range(3))
 def test_mutated_requests_do_not_break_the_listener(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
-    with asking(tmp_path) as (broker, issuer):
+    with sasl_broker(tmp_path) as (broker, issuer):
         tokens = {
             "PLAIN": f"\0alice\0{PASSWORD}".encode(),
             "SCRAM-SHA-256": _FIRST,
@@ -60,7 +60,7 @@ def test_mutated_requests_do_not_break_the_listener(tmp_path: Path, seed: int) -
 
 def test_mutated_tokens_never_authenticate(tmp_path: Path) -> None:
     random = Random(5)
-    with asking(tmp_path) as (broker, issuer):
+    with sasl_broker(tmp_path) as (broker, issuer):
         (entrance,) = broker.broker.listeners._entrances
         assert entrance.sasl is not None
         assert entrance.sasl.tokens is not None

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from broker.sasl.rig import PASSWORD, Pair, Scram, asking, authenticate, bearer, handshake, log_in
+from broker.sasl.rig import PASSWORD, Pair, Scram, authenticate, bearer, handshake, log_in, sasl_broker
 from kit.clock import FakeClock
 from kit.tiers import until
 from tierd.broker.common import audit_log
@@ -90,7 +90,7 @@ def test_failure_log_lines_are_rate_limited(
 ) -> None:
     monkeypatch.setattr(audit_log, "_MAX_LINES", 3)
     clock = FakeClock()
-    with asking(tmp_path, clock) as (broker, _):
+    with sasl_broker(tmp_path, clock) as (broker, _):
         for number in range(10):
             if number == 9:
                 clock.advance(60_000)

@@ -28,7 +28,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 @pytest.fixture(scope="module")
 def responses(broker: Running) -> dict[str, dict[str, Any]]:
-    return access.said_by(broker.address)
+    return access.collect_responses(broker.address)
 
 
 RECORDED: dict[str, dict[str, Any]] = json.loads(access.RECORDING.read_text())

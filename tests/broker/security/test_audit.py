@@ -12,8 +12,8 @@ import pytest
 from broker.client import Client, batch
 from broker.running import Running, running, settings
 from broker.serving import answer_of, echo, framed, run, until
-from broker.tls.secure import secured, serving, side
-from kit.certificates import Authority
+from broker.tls.secure import serving, tls_client, tls_config
+from kit.certificates import CertificateAuthority
 from kit.clock import FakeClock
 from tierd.base.errors import StartRefused
 from tierd.base.session import Session
@@ -215,14 +215,14 @@ def test_auditing_continues_after_a_full_disk(tmp_path: Path, caplog: pytest.Log
 
 def test_rejected_certificate_is_recorded_but_port_scan_is_not(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
-    authority = Authority(tmp_path / "ca")
-    tls = side(authority.sign("server"), ca=authority.file, client_auth="required")
+    authority = CertificateAuthority(tmp_path / "ca")
+    tls = tls_config(authority.sign("server"), ca=authority.file, client_auth="required")
 
     async def scenario() -> None:
         async with serving(echo, tls) as (served, _, port):
             served.audit = Auditor([AuditFileSink(path)], FakeClock())
             with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):  # noqa: PT012
-                async with secured(port, authority.client(None)) as (reader, writer):
+                async with tls_client(port, authority.client(None)) as (reader, writer):
                     writer.write(framed(b"x"))
                     await answer_of(reader)
             _, writer = await asyncio.open_connection("127.0.0.1", port)

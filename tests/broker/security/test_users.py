@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from broker.client import Client, batch
-from broker.sasl.rig import PASSWORD, asking, authenticate, handshake, log_in
+from broker.sasl.rig import PASSWORD, authenticate, handshake, log_in, sasl_broker
 from tierd.base.session import Principal
 from tierd.config.authorization import AccessSettings
 from tierd.wire.api_versions import ApiKey
@@ -28,7 +28,7 @@ def test_acls_quotas_and_audit_lines_apply_per_user(tmp_path: Path) -> None:
         authorizer=True, super_users=(Principal("User", SUPER_USER),), audit_file=path, quota_windows=2
     )
     with (
-        asking(tmp_path, access=held) as (broker, _),
+        sasl_broker(tmp_path, access=held) as (broker, _),
         Client(broker.address) as admin,
         Client(broker.address) as alice,
         Client(broker.address) as thief,

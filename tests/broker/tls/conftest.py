@@ -2,14 +2,14 @@
 
 import pytest
 
-from kit.certificates import Authority, Signed
+from kit.certificates import CertificateAuthority, IssuedCertificate
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("ca"))
+def authority(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path_factory.mktemp("ca"))
 
 
 @pytest.fixture(scope="module")
-def own(authority: Authority) -> Signed:
+def own(authority: CertificateAuthority) -> IssuedCertificate:
     return authority.sign("server")

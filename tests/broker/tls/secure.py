@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker.serving import READERS, Handler, limited
-from kit.certificates import Signed
+from kit.certificates import IssuedCertificate
 from kit.clock import FakeClock
 from tierd.broker.network.acceptor import ListenerSecurity
 from tierd.broker.network.server import Server
@@ -20,7 +20,7 @@ from tierd.config.listeners import Tls
 logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # silence its messages about aborted clients
 
 
-def side(own: Signed, **more: object) -> TlsListenerConfig:
+def tls_config(own: IssuedCertificate, **more: object) -> TlsListenerConfig:
     return TlsListenerConfig(Tls(certificate=own.certificate, key=own.key, **more))  # type: ignore[arg-type]
 
 
@@ -37,7 +37,7 @@ async def serving(
 
 
 @asynccontextmanager
-async def secured(
+async def tls_client(
     port: int, context: ssl.SSLContext
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     reader, writer = await asyncio.open_connection("localhost", port, ssl=context, family=socket.AF_INET)
@@ -47,5 +47,5 @@ async def secured(
         writer.transport.abort()
 
 
-def refused(caplog: pytest.LogCaptureFixture) -> str:
+def logged_reasons(caplog: pytest.LogCaptureFixture) -> str:
     return "\n".join(str(getattr(record, "why", "")) for record in caplog.records)

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from broker.serving import READERS, answer_of, client, echo, framed, limited, run, until
-from broker.tls.secure import refused, secured, serving, side
-from kit.certificates import Authority, Signed
+from broker.tls.secure import logged_reasons, serving, tls_client, tls_config
+from kit.certificates import CertificateAuthority, IssuedCertificate
 from kit.clock import FakeClock
 from tierd.broker.network import server
 from tierd.broker.network.connection import Connection, HandlerResult
@@ -24,9 +24,12 @@ from tierd.storage.view import FileSpan, LogSlice
 MIB = 1024 * 1024
 
 
-def test_requests_and_responses_of_all_sizes(authority: Authority, own: Signed) -> None:
+def test_requests_and_responses_of_all_sizes(authority: CertificateAuthority, own: IssuedCertificate) -> None:
     async def scenario() -> None:
-        async with serving(echo, side(own)) as (served, _, port), secured(port, authority.client()) as (reader, writer):
+        async with (
+            serving(echo, tls_config(own)) as (served, _, port),
+            tls_client(port, authority.client()) as (reader, writer),
+        ):
             for size in (0, 1, 100, 16_383, 16_384, 16_385, 70_000, 3 * MIB, 5):
                 body = os.urandom(size)
                 writer.write(framed(body))
@@ -39,7 +42,9 @@ def test_requests_and_responses_of_all_sizes(authority: Authority, own: Signed) 
     run(scenario())
 
 
-def test_large_response_is_sent_from_a_file(authority: Authority, own: Signed, tmp_path: Path) -> None:
+def test_large_response_is_sent_from_a_file(
+    authority: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+) -> None:
     data = os.urandom(9 * MIB)
     (tmp_path / "log").write_bytes(data)
     released: list[bool] = []
@@ -54,8 +59,8 @@ def test_large_response_is_sent_from_a_file(authority: Authority, own: Signed, t
                 return reply
 
             async with (
-                serving(handler, side(own)) as (_, _, port),
-                secured(port, authority.client()) as (reader, writer),
+                serving(handler, tls_config(own)) as (_, _, port),
+                tls_client(port, authority.client()) as (reader, writer),
             ):
                 for _ in range(2):
                     writer.write(framed(b"?") * 2)
@@ -66,7 +71,9 @@ def test_large_response_is_sent_from_a_file(authority: Authority, own: Signed, t
     assert len(released) == 4
 
 
-def test_slow_reader_receives_the_whole_response(authority: Authority, own: Signed, tmp_path: Path) -> None:
+def test_slow_reader_receives_the_whole_response(
+    authority: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+) -> None:
     data = os.urandom(4 * MIB)
     (tmp_path / "log").write_bytes(data)
 
@@ -77,7 +84,7 @@ def test_slow_reader_receives_the_whole_response(authority: Authority, own: Sign
                 slice_ = LogSlice((FileSpan(file.fileno(), 0, len(data)),), len(data), ())
                 return [len(data).to_bytes(4, "big"), slice_]
 
-            async with serving(handler, side(own)) as (_, _, port):
+            async with serving(handler, tls_config(own)) as (_, _, port):
                 sock = socket.socket()
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
                 sock.setblocking(False)
@@ -107,10 +114,10 @@ def test_slow_reader_receives_the_whole_response(authority: Authority, own: Sign
     ],
 )
 def test_non_tls_data_fails_the_handshake(
-    own: Signed, sent: bytes, reason: str, caplog: pytest.LogCaptureFixture
+    own: IssuedCertificate, sent: bytes, reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
-        async with serving(echo, side(own)) as (served, host, port), client(host, port) as (reader, writer):
+        async with serving(echo, tls_config(own)) as (served, host, port), client(host, port) as (reader, writer):
             writer.write(sent)
             writer.write_eof()
             with suppress(ConnectionResetError):
@@ -119,23 +126,27 @@ def test_non_tls_data_fails_the_handshake(
             assert served.connections == 0
 
     run(scenario())
-    assert reason in refused(caplog)
+    assert reason in logged_reasons(caplog)
 
 
-def test_tls_on_a_plaintext_port_is_diagnosed(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
+def test_tls_on_a_plaintext_port_is_diagnosed(
+    authority: CertificateAuthority, caplog: pytest.LogCaptureFixture
+) -> None:
     async def scenario() -> None:
         served = Server(echo, limited(), FakeClock(), READERS)
         _, port = served.listen("127.0.0.1", 0)
         with pytest.raises((ssl.SSLError, ConnectionError)):
-            async with secured(port, authority.client()):
+            async with tls_client(port, authority.client()):
                 pass
         await served.stop(0)
 
     run(scenario())
-    assert "is the client using HTTP or TLS on a plaintext Kafka port?" in refused(caplog)
+    assert "is the client using HTTP or TLS on a plaintext Kafka port?" in logged_reasons(caplog)
 
 
-def test_old_tls_versions_are_rejected(authority: Authority, own: Signed, caplog: pytest.LogCaptureFixture) -> None:
+def test_old_tls_versions_are_rejected(
+    authority: CertificateAuthority, own: IssuedCertificate, caplog: pytest.LogCaptureFixture
+) -> None:
     async def scenario() -> None:
         context = authority.client()
         with pytest.warns(DeprecationWarning, match="TLSv1"):
@@ -143,20 +154,20 @@ def test_old_tls_versions_are_rejected(authority: Authority, own: Signed, caplog
         with pytest.warns(DeprecationWarning, match="TLSv1_1"):
             context.maximum_version = ssl.TLSVersion.TLSv1_1
         context.set_ciphers("DEFAULT:@SECLEVEL=0")
-        async with serving(echo, side(own)) as (served, _, port):
+        async with serving(echo, tls_config(own)) as (served, _, port):
             with pytest.raises((ssl.SSLError, ConnectionError)):
-                async with secured(port, context):
+                async with tls_client(port, context):
                     pass
             await until(lambda: served.counters.handshakes_failed == 1)
 
     run(scenario())
-    assert "does not support TLS 1.2" in refused(caplog)
+    assert "does not support TLS 1.2" in logged_reasons(caplog)
 
 
-def test_unfinished_handshake_times_out(own: Signed, caplog: pytest.LogCaptureFixture) -> None:
+def test_unfinished_handshake_times_out(own: IssuedCertificate, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         clock = FakeClock()
-        async with serving(echo, side(own), clock, max_connections=3) as (served, host, port):
+        async with serving(echo, tls_config(own), clock, max_connections=3) as (served, host, port):
             async with client(host, port) as (silent, _), client(host, port) as (half, writer):
                 writer.write(bytes.fromhex("160301020001"))
                 await until(lambda: served.accepted == 2)
@@ -170,10 +181,10 @@ def test_unfinished_handshake_times_out(own: Signed, caplog: pytest.LogCaptureFi
             assert served.counters.handshakes_failed == 3
 
     run(scenario())
-    assert refused(caplog).count("timed out after 10 s") == 2  # repeats are logged at each doubling: 1, 2, 4
+    assert logged_reasons(caplog).count("timed out after 10 s") == 2  # repeats are logged at each doubling: 1, 2, 4
 
 
-def test_request_memory_limit_applies_to_tls(authority: Authority, own: Signed) -> None:
+def test_request_memory_limit_applies_to_tls(authority: CertificateAuthority, own: IssuedCertificate) -> None:
     async def scenario() -> None:
         most = 0
 
@@ -183,10 +194,10 @@ def test_request_memory_limit_applies_to_tls(authority: Authority, own: Signed) 
             return framed(bytes(frame[:1]))
 
         limits = {"max_in_flight_bytes": 2 * MIB, "max_frame_bytes": MIB}
-        async with serving(measured, side(own), **limits) as (served, _, port):
+        async with serving(measured, tls_config(own), **limits) as (served, _, port):
 
             async def one(number: int) -> None:
-                async with secured(port, authority.client()) as (reader, writer):
+                async with tls_client(port, authority.client()) as (reader, writer):
                     for size in (30_000, 900_000, 10, 60_000, 700_000):
                         body = bytes([number]) * size
                         writer.write(framed(body))
@@ -200,11 +211,11 @@ def test_request_memory_limit_applies_to_tls(authority: Authority, own: Signed) 
     run(scenario())
 
 
-def test_stalled_request_is_closed_and_releases_memory(authority: Authority, own: Signed) -> None:
+def test_stalled_request_is_closed_and_releases_memory(authority: CertificateAuthority, own: IssuedCertificate) -> None:
     async def scenario() -> None:
         clock = FakeClock()
-        async with serving(echo, side(own), clock) as (served, _, port):
-            async with secured(port, authority.client()) as (reader, writer):
+        async with serving(echo, tls_config(own), clock) as (served, _, port):
+            async with tls_client(port, authority.client()) as (reader, writer):
                 writer.write((90 * MIB).to_bytes(4, "big") + bytes(40_000))
                 await until(lambda: served.buffered_bytes > 0)
                 served._sweep()
@@ -217,7 +228,7 @@ def test_stalled_request_is_closed_and_releases_memory(authority: Authority, own
     run(scenario())
 
 
-def test_disconnect_cancels_the_running_handler(authority: Authority, own: Signed) -> None:
+def test_disconnect_cancels_the_running_handler(authority: CertificateAuthority, own: IssuedCertificate) -> None:
     async def scenario() -> None:
         begun = asyncio.Event()
         gone = asyncio.Event()
@@ -230,8 +241,8 @@ def test_disconnect_cancels_the_running_handler(authority: Authority, own: Signe
                 gone.set()
             return b""
 
-        async with serving(lambda *_: forever(), side(own)) as (served, _, port):
-            async with secured(port, authority.client()) as (_, writer):
+        async with serving(lambda *_: forever(), tls_config(own)) as (served, _, port):
+            async with tls_client(port, authority.client()) as (_, writer):
                 writer.write(framed(b""))
                 await begun.wait()
             await until(lambda: served._sweep() or gone.is_set())
@@ -239,7 +250,7 @@ def test_disconnect_cancels_the_running_handler(authority: Authority, own: Signe
     run(scenario())
 
 
-def test_requests_buffered_in_openssl_are_served(authority: Authority, own: Signed) -> None:
+def test_requests_buffered_in_openssl_are_served(authority: CertificateAuthority, own: IssuedCertificate) -> None:
     """One TLS record holds many requests with asynchronous handlers, so the rest waits in OpenSSL's buffer."""
 
     async def scenario() -> None:
@@ -248,8 +259,8 @@ def test_requests_buffered_in_openssl_are_served(authority: Authority, own: Sign
             return framed(body)
 
         context = authority.client()
-        serve = serving(lambda frame, _: later(bytes(frame)), side(own))
-        async with serve as (_, _, port), secured(port, context) as (reader, writer):
+        serve = serving(lambda frame, _: later(bytes(frame)), tls_config(own))
+        async with serve as (_, _, port), tls_client(port, context) as (reader, writer):
             for _ in range(5):
                 writer.write(b"".join(framed(b"%05d" % n) for n in range(1500)))
                 for n in range(1500):
@@ -258,9 +269,12 @@ def test_requests_buffered_in_openssl_are_served(authority: Authority, own: Sign
     run(scenario())
 
 
-def test_shutdown_closes_tls_connections_cleanly(authority: Authority, own: Signed) -> None:
+def test_shutdown_closes_tls_connections_cleanly(authority: CertificateAuthority, own: IssuedCertificate) -> None:
     async def scenario() -> None:
-        async with serving(echo, side(own)) as (served, _, port), secured(port, authority.client()) as (reader, writer):
+        async with (
+            serving(echo, tls_config(own)) as (served, _, port),
+            tls_client(port, authority.client()) as (reader, writer),
+        ):
             writer.write(framed(b"a"))
             assert await answer_of(reader) == b"a"
             await served.stop(0)
@@ -269,7 +283,9 @@ def test_shutdown_closes_tls_connections_cleanly(authority: Authority, own: Sign
     run(scenario())
 
 
-def test_mutated_client_hellos_do_not_break_the_listener(authority: Authority, own: Signed) -> None:
+def test_mutated_client_hellos_do_not_break_the_listener(
+    authority: CertificateAuthority, own: IssuedCertificate
+) -> None:
     hello = ssl.MemoryBIO()
     side_of_client = authority.client().wrap_bio(ssl.MemoryBIO(), hello, server_hostname="localhost")
     with suppress(ssl.SSLWantReadError):
@@ -285,7 +301,7 @@ def test_mutated_client_hellos_do_not_break_the_listener(authority: Authority, o
 
     async def scenario() -> None:
         clock = FakeClock()
-        async with serving(echo, side(own), clock) as (served, host, port):
+        async with serving(echo, tls_config(own), clock) as (served, host, port):
             for _ in range(20):
                 async with AsyncExitStack() as stack:
                     for _ in range(20):
@@ -294,7 +310,7 @@ def test_mutated_client_hellos_do_not_break_the_listener(authority: Authority, o
             await until(lambda: served.accepted == 400)
             clock.advance(HANDSHAKE_TIMEOUT_MS + 1)
             served._sweep()
-            async with secured(port, authority.client()) as (reader, writer):
+            async with tls_client(port, authority.client()) as (reader, writer):
                 writer.write(framed(b"well"))
                 assert await answer_of(reader) == b"well"
             assert served.counters.handshakes_failed == 400
@@ -302,14 +318,14 @@ def test_mutated_client_hellos_do_not_break_the_listener(authority: Authority, o
     run(scenario())
 
 
-def test_one_byte_records_do_not_starve_other_clients(authority: Authority, own: Signed) -> None:
+def test_one_byte_records_do_not_starve_other_clients(authority: CertificateAuthority, own: IssuedCertificate) -> None:
     async def scenario() -> None:
         context = authority.client()
-        async with serving(echo, side(own)) as (_, _, port), secured(port, context) as (slow, crumbs):
+        async with serving(echo, tls_config(own)) as (_, _, port), tls_client(port, context) as (slow, crumbs):
             body = os.urandom(20_000)
             for byte in framed(body):
                 crumbs.write(bytes([byte]))
-            async with secured(port, context) as (reader, writer):
+            async with tls_client(port, context) as (reader, writer):
                 for _ in range(20):
                     writer.write(framed(b"x"))
                     assert await answer_of(reader) == b"x"

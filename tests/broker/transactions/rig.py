@@ -25,7 +25,7 @@ TIMEOUT_MS = 60_000
 S = State
 
 
-class Cut(Exception):
+class Crash(Exception):
     """A simulated crash."""
 
 
@@ -42,12 +42,12 @@ class Steps:
         self.count += 1
         if self.dead or (self.count == self.dies_at and not self.after):
             self.dead = True
-            raise Cut
+            raise Crash
 
     def done(self) -> None:
         if self.count == self.dies_at:
             self.dead = True
-            raise Cut
+            raise Crash
 
 
 class MemoryLog:
@@ -214,7 +214,7 @@ async def begin(rig: Rig, name: str = "x", *, version: int = TV2) -> Producer:
     return producer
 
 
-async def refusal(work: Awaitable[object]) -> ErrorCode:
+async def error_code_of(work: Awaitable[object]) -> ErrorCode:
     with pytest.raises(TransactionError) as refused:
         await work
     return refused.value.code

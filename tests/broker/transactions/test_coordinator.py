@@ -11,7 +11,7 @@ from tierd.broker.transactions.ports import VerificationQuery
 from tierd.broker.transactions.state_machine import TV2, Producer
 from tierd.wire.errors import ErrorCode
 
-from .rig import PARTITIONS, TIMEOUT_MS, A, B, Cut, Rig, S, Steps, begin, refusal, run
+from .rig import PARTITIONS, TIMEOUT_MS, A, B, Crash, Rig, S, Steps, begin, error_code_of, run
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -24,7 +24,7 @@ def test_end_writes_markers_and_is_idempotent(commit: bool) -> None:
         assert rig.log.states() == [S.EMPTY, S.ONGOING, prepared, done]  # the response waited for completion
         assert rig.markers.written == {A: [(producer.id, 1, commit)], B: [(producer.id, 1, commit)]}
         assert await rig.transactions.end("x", producer, commit=commit, version=TV2) == identity  # a retry
-        assert await refusal(rig.transactions.end("x", producer, commit=not commit, version=TV2)) is (
+        assert await error_code_of(rig.transactions.end("x", producer, commit=not commit, version=TV2)) is (
             ErrorCode.INVALID_TXN_STATE
         )
         assert len(rig.log.states()) == 4
@@ -56,15 +56,15 @@ def test_new_producer_aborts_the_open_transaction() -> None:
     async def work(rig: Rig) -> None:
         first = await begin(rig)
         busy = ErrorCode.CONCURRENT_TRANSACTIONS
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is busy
+        assert await error_code_of(rig.transactions.init("x", TIMEOUT_MS, None)) is busy
         await rig.until("x", S.COMPLETE_ABORT)
         second = Producer(*await rig.transactions.init("x", TIMEOUT_MS, None))
         assert second == Producer(first.id, 2)
         assert rig.markers.written[A] == [(first.id, 1, False)]
         fenced = ErrorCode.PRODUCER_FENCED
-        assert await refusal(rig.transactions.end("x", first, commit=True, version=TV2)) is fenced
-        assert await refusal(rig.transactions.add("x", first, [A], version=TV2)) is fenced
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, first)) is fenced
+        assert await error_code_of(rig.transactions.end("x", first, commit=True, version=TV2)) is fenced
+        assert await error_code_of(rig.transactions.add("x", first, [A], version=TV2)) is fenced
+        assert await error_code_of(rig.transactions.init("x", TIMEOUT_MS, first)) is fenced
 
     run(work)
 
@@ -77,9 +77,9 @@ def test_markers_are_retried_until_all_are_written() -> None:
         assert rig.log.states()[-1] is S.PREPARE_COMMIT
         after = Producer(producer.id, 1)
         busy = ErrorCode.CONCURRENT_TRANSACTIONS
-        assert await refusal(rig.transactions.add("x", after, [A], version=TV2)) is busy
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is busy
-        assert await refusal(rig.transactions.end("x", producer, commit=True, version=TV2)) is busy
+        assert await error_code_of(rig.transactions.add("x", after, [A], version=TV2)) is busy
+        assert await error_code_of(rig.transactions.init("x", TIMEOUT_MS, None)) is busy
+        assert await error_code_of(rig.transactions.end("x", producer, commit=True, version=TV2)) is busy
         del rig.markers.errors[B]
         await rig.until("x", S.COMPLETE_COMMIT)
         await rig.transactions.add("x", after, [A], version=TV2)
@@ -112,10 +112,10 @@ def test_crash_at_every_step_keeps_the_transaction_atomic(commit: bool, after: b
             producer = await begin(rig)
             decided = await rig.transactions.end("x", producer, commit=commit, version=TV2) is not None
             await rig.until("x", S.COMPLETE_COMMIT, S.COMPLETE_ABORT)
-        except Cut:
+        except Crash:
             pass
         if steps.dead:
-            assert any(isinstance(error, Cut) for error in rig.broken)
+            assert any(isinstance(error, Crash) for error in rig.broken)
         stored = rig.log.states()
         again = await rig.restart()
         try:
@@ -205,7 +205,7 @@ def test_timed_out_transaction_is_aborted() -> None:
         await rig.until("x", S.COMPLETE_ABORT)
         assert rig.markers.written[A] == [(producer.id, 1, False)]
         late = rig.transactions.end("x", producer, commit=True, version=TV2)
-        assert await refusal(late) is ErrorCode.INVALID_TXN_STATE
+        assert await error_code_of(late) is ErrorCode.INVALID_TXN_STATE
         assert await rig.transactions.init("x", TIMEOUT_MS, producer) == (producer.id, 1)
         assert await rig.transactions.init("x", TIMEOUT_MS, None) == (producer.id, 2)
 

@@ -14,7 +14,7 @@ import pytest
 from broker.client import Client, batch
 from broker.running import Running, settings
 from kit.machine import hang_up
-from kit.model_disk import ModelDisk, PowerCut
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.base.clock import SystemClock
 from tierd.config.coordinators import TransactionSettings
 from tierd.storage.format.batch import ControlType, parse_control
@@ -39,7 +39,7 @@ class Acknowledged:
 
 
 @contextmanager
-def booted(root: Path, disk: ModelDisk, dies_after: int | None = None) -> Iterator[tuple[Running, Client]]:
+def booted(root: Path, disk: PowerCutDisk, dies_after: int | None = None) -> Iterator[tuple[Running, Client]]:
     """Run a broker and a client. Raise PowerCut after *dies_after* disk operations."""
     durable = {"tierd.acks.durability": "disk"}
     config = settings(root, set_overrides=durable, transactions=TransactionSettings(topic_partitions=1))
@@ -130,12 +130,12 @@ def check(broker: Running, client: Client, acked: Acknowledged) -> None:
     assert seen[0] <= {number for number, commit in enumerate(OUTCOMES) if commit}
 
 
-def model(root: Path) -> ModelDisk:
+def model(root: Path) -> PowerCutDisk:
     """Model all files except the registry, whose commits survive."""
-    return ModelDisk(root, foreign=lambda path: root / "state" in path.parents)
+    return PowerCutDisk(root, foreign=lambda path: root / "state" in path.parents)
 
 
-def run_until_power_cut(root: Path, acked: Acknowledged, dies_after: int | None) -> ModelDisk:
+def run_until_power_cut(root: Path, acked: Acknowledged, dies_after: int | None) -> PowerCutDisk:
     """Create the topic, then run transactions until the power is cut after *dies_after* operations."""
     root.mkdir()
     disk = model(root)

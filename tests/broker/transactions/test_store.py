@@ -12,7 +12,7 @@ from tierd.broker.transactions.state_machine import LAST_EPOCH, TV2, Producer
 from tierd.storage.errors import StorageFailed
 from tierd.wire.errors import ErrorCode
 
-from .rig import TIMEOUT_MS, A, B, Rig, S, begin, refusal, run
+from .rig import TIMEOUT_MS, A, B, Rig, S, begin, error_code_of, run
 
 
 async def slow(rig: Rig) -> list[asyncio.Future[None]]:
@@ -86,12 +86,12 @@ def test_failed_write_leaves_state_unchanged() -> None:
         adding = asyncio.create_task(rig.transactions.add("x", producer, [A], version=TV2))
         await appended(disk, 1)
         disk[0].set_exception(StorageFailed("the disk is gone"))
-        assert await refusal(adding) is unavailable
+        assert await error_code_of(adding) is unavailable
         assert not rig.transactions.covers(VerificationQuery("x", producer.id, 0, [A]))
         rig.log.slow = None
         rig.log.fails = DiskFull("below the reserve")
-        assert await refusal(rig.transactions.add("x", producer, [A], version=TV2)) is unavailable
-        assert await refusal(rig.transactions.init("new", TIMEOUT_MS, None)) is unavailable
+        assert await error_code_of(rig.transactions.add("x", producer, [A], version=TV2)) is unavailable
+        assert await error_code_of(rig.transactions.init("new", TIMEOUT_MS, None)) is unavailable
         assert await rig.transactions.describe("new") is None
         assert set(await rig.transactions.list_all()) == {"x"}
         rig.log.fails = None
@@ -120,13 +120,15 @@ def test_unavailable_state_topic_returns_coordinator_not_available() -> None:
     async def work(rig: Rig) -> None:
         rig.log.unreadable = True
         unavailable = ErrorCode.COORDINATOR_NOT_AVAILABLE
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable
+        assert await error_code_of(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable
         assert await rig.transactions.verify(VerificationQuery("x", 1, 0, [A]), add=True) == {A: unavailable}
         rig.log.made = True
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable
-        assert await refusal(rig.transactions.list_all()) is unavailable
+        assert await error_code_of(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable
+        assert await error_code_of(rig.transactions.list_all()) is unavailable
         rig.log.unreadable = False
-        assert await refusal(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable  # not read again at once
+        assert (
+            await error_code_of(rig.transactions.init("x", TIMEOUT_MS, None)) is unavailable
+        )  # not read again at once
         rig.clock.advance(100)
         await begin(rig)
         assert set(await rig.transactions.list_all()) == {"x"}
@@ -157,11 +159,11 @@ def test_memory_is_bounded() -> None:
     async def work(rig: Rig) -> None:
         identities = [await rig.transactions.init(f"x{number}", TIMEOUT_MS, None) for number in range(9)]
         full = ErrorCode.POLICY_VIOLATION
-        assert await refusal(rig.transactions.init("x9", TIMEOUT_MS, None)) is full
+        assert await error_code_of(rig.transactions.init("x9", TIMEOUT_MS, None)) is full
         await rig.transactions.init("x8", TIMEOUT_MS, None)
         many = [TopicPartition("t", number) for number in range(9)]
         owner = Producer(*identities[0])
-        assert await refusal(rig.transactions.add("x0", owner, many, version=TV2)) is full
+        assert await error_code_of(rig.transactions.add("x0", owner, many, version=TV2)) is full
         await rig.transactions.add("x0", owner, [A], version=TV2)
         await rig.transactions.end("x0", owner, commit=True, version=TV2)  # an open transaction can always be ended
         rig.clock.advance(max(1_000_000, EXPIRY_MS))
@@ -169,7 +171,7 @@ def test_memory_is_bounded() -> None:
         assert await rig.transactions.list_all() == {}
         for number in range(9):
             await rig.transactions.init(f"y{number}", TIMEOUT_MS, None)
-        assert await refusal(rig.transactions.init("y9", TIMEOUT_MS, None)) is full
+        assert await error_code_of(rig.transactions.init("y9", TIMEOUT_MS, None)) is full
 
     run(work, memory_bytes=10_000)
 

@@ -7,7 +7,7 @@ import pytest
 
 from kit.compaction import clean, markers, records
 from kit.golden import golden
-from kit.logs import T0, Place, golden_settings
+from kit.logs import T0, DataDirectory, golden_settings
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
@@ -54,7 +54,7 @@ def _transactions() -> Iterator[bytes]:
         )
 
 
-def _written(place: Place, topic: str, source: Iterator[bytes], rolls: list[int]) -> Log:
+def _written(place: DataDirectory, topic: str, source: Iterator[bytes], rolls: list[int]) -> Log:
     """Write the input to a log whose segments start at the offsets in *rolls*."""
     directory = place.open()
     log = directory.create(TopicPartition(topic, 0), ID, golden_settings(topic))
@@ -79,7 +79,7 @@ def test_compaction_retains_the_same_records_as_kafka(
 ) -> None:
     recorded = golden("kafka") / "clean" / f"{topic}-0"
     bases = [int(path.stem) for path in sorted(recorded.glob("*.log"))]
-    log = _written(Place(tmp_path), topic, source(), bases)
+    log = _written(DataDirectory(tmp_path), topic, source(), bases)
     assert clean(log, LATER) is not None
     assert records(log.directory) == records(recorded)
     assert markers(log.directory) == markers(recorded)

@@ -4,13 +4,13 @@ import pytest
 
 from kit import compaction
 from kit.legacy import GZIP, LZ4, NONE, SNAPPY, message, message_set, numbered, write_partition
-from kit.logs import T0, TOPIC_ID, TP, Place, batch
+from kit.logs import T0, TOPIC_ID, TP, DataDirectory, batch
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import DAY_MS
 
 
 def opened(tmp_path, raw):
-    place = Place(tmp_path, compaction.COMPACTED)
+    place = DataDirectory(tmp_path, compaction.COMPACTED)
     write_partition(place.data / str(TP), {0: raw}, TOPIC_ID)
     log = place.open().logs[TP]
     log.begin(1, 0)

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from kit.compaction import COMPACTED, clean, flush
-from kit.keyed import History
-from kit.logs import TP, Place, by_time
-from kit.model_disk import ModelDisk, PowerCut
+from kit.keyed import KeyedWorkload
+from kit.logs import TP, DataDirectory, by_time
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.offset_index import parse_index
 from tierd.storage.format.records import iter_records
@@ -24,9 +24,9 @@ pytestmark = pytest.mark.slow
 SETTINGS = replace(COMPACTED, internal_segment_bytes=2000, delete_retention_ms=100)
 
 
-def prepare(place: Place, seed: int) -> History:
+def prepare(place: DataDirectory, seed: int) -> KeyedWorkload:
     """Durably write a log that was compacted once, so that it has delete horizons, and then appended to."""
-    history = History(Random(seed), keys=12)
+    history = KeyedWorkload(Random(seed), keys=12)
     directory = place.open()
     log = place.new_log(directory)
     history.write(log, 24)
@@ -39,7 +39,7 @@ def prepare(place: Place, seed: int) -> History:
     return history
 
 
-def run_compactions(place: Place, history: History) -> None:
+def run_compactions(place: DataDirectory, history: KeyedWorkload) -> None:
     directory = place.open()
     log = directory.logs[TP]
     log.begin(5, 0)
@@ -87,7 +87,7 @@ def check_indexes(directory: Path, stop: int) -> None:
             assert {entry.marker_offset for entry in entries} <= markers, path.name
 
 
-def check(place: Place, history: History) -> None:
+def check(place: DataDirectory, history: KeyedWorkload) -> None:
     directory = place.open()
     log = directory.logs[TP]
     check_indexes(log.directory, max(history.written))
@@ -120,60 +120,60 @@ def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
     """Each part uses a different history."""
     before = tmp_path / "before"
     before.mkdir()
-    history = prepare(Place(before, SETTINGS), part)
+    history = prepare(DataDirectory(before, SETTINGS), part)
     whole = tmp_path / "whole"
     shutil.copytree(before, whole)
-    counting = ModelDisk(whole)
-    run_compactions(Place(whole, SETTINGS, disk=counting), history)
-    check(Place(whole, SETTINGS), history)
+    counting = PowerCutDisk(whole)
+    run_compactions(DataDirectory(whole, SETTINGS, disk=counting), history)
+    check(DataDirectory(whole, SETTINGS), history)
     assert counting.steps > 60
     for dies_at in range(part, counting.steps + 1, 12):
         for how in ("killed", "nothing", "some"):
             root = tmp_path / "life"
             shutil.copytree(before, root)
-            disk = ModelDisk(root, dies_at)
+            disk = PowerCutDisk(root, dies_at)
             with pytest.raises(PowerCut):
-                run_compactions(Place(root, SETTINGS, disk=disk), history)
+                run_compactions(DataDirectory(root, SETTINGS, disk=disk), history)
             if how != "killed":
                 disk.lose_unsynced(Random(dies_at) if how == "some" else None)
             try:
-                check(Place(root, SETTINGS), history)
+                check(DataDirectory(root, SETTINGS), history)
             except BaseException as error:
                 error.add_note(f"step {dies_at} ({disk.trace[-1]}), {how}; before: {disk.trace[-6:-1]}")
                 raise
             shutil.rmtree(root)
 
 
-def opened(root: Path, disk: ModelDisk) -> None:
-    Place(root, SETTINGS, disk=disk).open().close(clean=False)
+def opened(root: Path, disk: PowerCutDisk) -> None:
+    DataDirectory(root, SETTINGS, disk=disk).open().close(clean=False)
 
 
 @pytest.mark.parametrize("part", parts(1))
 def test_second_power_cut_while_startup_finishes_a_swap(part: int, tmp_path: Path) -> None:
     before, whole, root, again = (tmp_path / name for name in ("before", "whole", "life", "again"))
     before.mkdir()
-    history = prepare(Place(before, SETTINGS), part)
+    history = prepare(DataDirectory(before, SETTINGS), part)
     shutil.copytree(before, whole)
-    counting = ModelDisk(whole)
-    run_compactions(Place(whole, SETTINGS, disk=counting), history)
+    counting = PowerCutDisk(whole)
+    run_compactions(DataDirectory(whole, SETTINGS, disk=counting), history)
     renames = [step for step, what in enumerate(counting.trace, 1) if what.startswith("replace") and ".log" in what]
     assert len(renames) > 6
     for number, dies_at in enumerate(renames):
         shutil.copytree(before, root)
         with pytest.raises(PowerCut):
-            run_compactions(Place(root, SETTINGS, disk=ModelDisk(root, dies_at)), history)
+            run_compactions(DataDirectory(root, SETTINGS, disk=PowerCutDisk(root, dies_at)), history)
         shutil.copytree(root, again)
-        counting = ModelDisk(again)
+        counting = PowerCutDisk(again)
         opened(again, counting)
         shutil.rmtree(again)
         for second in range(1 + (part + number) % 12, counting.steps + 1, 12):
             shutil.copytree(root, again)
-            disk = ModelDisk(again, second)
+            disk = PowerCutDisk(again, second)
             with pytest.raises(PowerCut):
                 opened(again, disk)
             disk.lose_unsynced(Random(second) if second % 2 else None)
             try:
-                check(Place(again, SETTINGS), history)
+                check(DataDirectory(again, SETTINGS), history)
             except BaseException as error:
                 error.add_note(f"step {dies_at}, then {second} ({disk.trace[-1]}); before: {disk.trace[-6:-1]}")
                 raise

@@ -10,8 +10,8 @@ import pytest
 from typing_extensions import Buffer
 
 from kit.compaction import COMPACTED, batches, clean, markers, plan, records
-from kit.keyed import History
-from kit.logs import T0, TP, Place
+from kit.keyed import KeyedWorkload
+from kit.logs import T0, TP, DataDirectory
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.storage.compaction.cleaner import Cleaner, CleaningStopped
 from tierd.storage.compaction.offset_map import ENTRY_BYTES
@@ -33,7 +33,7 @@ class Writer:
     """A compacted log with a clock and shortcuts for writing to it."""
 
     def __init__(self, root: Path, **settings: object) -> None:
-        self.place = Place(root, replace(COMPACTED, **settings))  # type: ignore[arg-type]
+        self.place = DataDirectory(root, replace(COMPACTED, **settings))  # type: ignore[arg-type]
         self.directory: LogDirectory = self.place.open()
         self.log: Log = self.place.new_log(self.directory)
         self.now_ms = T0
@@ -336,10 +336,10 @@ def test_groups_finished_before_a_full_disk_are_reported(suffix: str, writer: Wr
 
 
 def test_adjacent_segments_are_merged_by_their_original_sizes(tmp_path: Path) -> None:
-    place = Place(tmp_path, replace(COMPACTED, internal_segment_bytes=3000))
+    place = DataDirectory(tmp_path, replace(COMPACTED, internal_segment_bytes=3000))
     directory = place.open()
     log = place.new_log(directory)
-    history = History(Random(3), keys=4, codecs=(Codec.NONE,))
+    history = KeyedWorkload(Random(3), keys=4, codecs=(Codec.NONE,))
     history.write(log, 60, roll=0.3)
     history.settle(log)
     sizes = {view.base: view.size_bytes for view in log.closed()}

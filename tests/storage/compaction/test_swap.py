@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from kit.compaction import COMPACTED, clean, plan, run_job
-from kit.keyed import History
-from kit.logs import TP, Place, by_time, log_bytes, slice_bytes
+from kit.keyed import KeyedWorkload
+from kit.logs import TP, DataDirectory, by_time, log_bytes, slice_bytes
 from tierd.storage.compaction.job import CleanedGroup, CleanReport
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch import iter_batches
@@ -19,10 +19,10 @@ from tierd.storage.logdir.log_directory import LogDirectory
 SETTINGS = replace(COMPACTED, internal_segment_bytes=2000)
 
 
-def written(place: Place, batches: int = 40) -> tuple[LogDirectory, Log, History]:
+def written(place: DataDirectory, batches: int = 40) -> tuple[LogDirectory, Log, KeyedWorkload]:
     directory = place.open()
     log = place.new_log(directory)
-    history = History(Random(5), keys=15)
+    history = KeyedWorkload(Random(5), keys=15)
     history.write(log, batches)
     history.settle(log)
     return directory, log, history
@@ -37,7 +37,7 @@ def cleaned_files(log: Log, now_ms: int) -> tuple[CleanReport, list[CleanedGroup
 
 
 def test_outstanding_slices_keep_the_old_bytes(tmp_path: Path) -> None:
-    directory, log, history = written(Place(tmp_path, SETTINGS))
+    directory, log, history = written(DataDirectory(tmp_path, SETTINGS))
     before = log_bytes(log)
     out = log.read(0, 1 << 20, committed=False)
     _, groups = cleaned_files(log, history.clock_ms)
@@ -51,7 +51,7 @@ def test_outstanding_slices_keep_the_old_bytes(tmp_path: Path) -> None:
 
 
 def test_every_offset_is_readable_between_swaps(tmp_path: Path) -> None:
-    directory, log, history = written(Place(tmp_path, SETTINGS))
+    directory, log, history = written(DataDirectory(tmp_path, SETTINGS))
     _, groups = cleaned_files(log, history.clock_ms)
     assert len(groups) > 2
     for group in groups:
@@ -68,7 +68,7 @@ def test_every_offset_is_readable_between_swaps(tmp_path: Path) -> None:
 
 
 def test_group_is_discarded_if_its_segments_were_deleted(tmp_path: Path) -> None:
-    directory, log, history = written(Place(tmp_path, SETTINGS))
+    directory, log, history = written(DataDirectory(tmp_path, SETTINGS))
     _, groups = cleaned_files(log, history.clock_ms)
     gone = next(group for group in groups if len(group.bases) > 1)
     log.move_log_start(gone.bases[1])
@@ -81,7 +81,7 @@ def test_group_is_discarded_if_its_segments_were_deleted(tmp_path: Path) -> None
 
 
 def test_a_swap_that_cannot_begin_changes_nothing(tmp_path: Path) -> None:
-    directory, log, history = written(Place(tmp_path, SETTINGS))
+    directory, log, history = written(DataDirectory(tmp_path, SETTINGS))
     before = log_bytes(log)
     _, groups = cleaned_files(log, history.clock_ms)
     (log.directory / f"{groups[0].base:020d}.log.cleaned").unlink()
@@ -95,7 +95,7 @@ def test_a_swap_that_cannot_begin_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_interrupted_swap_rejects_appends_until_startup_finishes_it(tmp_path: Path) -> None:
-    directory, log, history = written(Place(tmp_path, SETTINGS))
+    directory, log, history = written(DataDirectory(tmp_path, SETTINGS))
     _, groups = cleaned_files(log, history.clock_ms)
     blocked = log.directory / f"{groups[0].base:020d}.log.deleted"
     blocked.mkdir()
@@ -107,7 +107,7 @@ def test_interrupted_swap_rejects_appends_until_startup_finishes_it(tmp_path: Pa
     directory.close(clean=False)
     (blocked / "x").unlink()
     blocked.rmdir()
-    directory = Place(tmp_path, SETTINGS).open()
+    directory = DataDirectory(tmp_path, SETTINGS).open()
     again = directory.logs[TP]
     assert again.closed()[0].size_bytes == groups[0].size_bytes
     assert not again.cuts
@@ -116,7 +116,7 @@ def test_interrupted_swap_rejects_appends_until_startup_finishes_it(tmp_path: Pa
 
 
 def test_cleaner_checkpoint_survives_a_restart(tmp_path: Path) -> None:
-    place = Place(tmp_path, SETTINGS)
+    place = DataDirectory(tmp_path, SETTINGS)
     directory, log, history = written(place)
     assert not (place.data / "cleaner-offset-checkpoint").exists()
     assert clean(log, history.clock_ms) is not None
@@ -131,7 +131,7 @@ def test_cleaner_checkpoint_survives_a_restart(tmp_path: Path) -> None:
 
 
 def test_cleaner_checkpoint_is_capped_at_the_log_end(tmp_path: Path) -> None:
-    place = Place(tmp_path, SETTINGS)
+    place = DataDirectory(tmp_path, SETTINGS)
     directory, log, _ = written(place)
     end = log.log_end
     directory.close(clean=True)

@@ -5,19 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import Opened, Place
+from kit.logs import DataDirectory, OpenLog
 from tierd.storage.log.log import Log
 
 
 @pytest.fixture
-def opened(tmp_path: Path) -> Iterator[Opened]:
-    place = Place(tmp_path)
+def opened(tmp_path: Path) -> Iterator[OpenLog]:
+    place = DataDirectory(tmp_path)
     directory = place.open()
-    opened = Opened(place, directory, place.new_log(directory))
+    opened = OpenLog(place, directory, place.new_log(directory))
     yield opened
     opened.directory.close(clean=False)
 
 
 @pytest.fixture
-def log(opened: Opened) -> Log:
+def log(opened: OpenLog) -> Log:
     return opened.log

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from kit.golden import golden
-from kit.logs import Place, by_time, largest_timestamp, log_bytes, slice_bytes
+from kit.logs import DataDirectory, by_time, largest_timestamp, log_bytes, slice_bytes
 from tierd.base.ids import TopicPartition
 from tierd.storage.errors import OffsetOutOfRange
 from tierd.storage.format.batch import iter_batches
@@ -32,7 +32,7 @@ def rows() -> list[Row]:
 
 @pytest.fixture(scope="module")
 def final(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LogDirectory]:
-    directory = Place(tmp_path_factory.mktemp("final")).adopt("final")
+    directory = DataDirectory(tmp_path_factory.mktemp("final")).adopt("final")
     yield directory
     directory.close(clean=False)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.failing_disk import FailingDisk
-from kit.logs import SMALL, T0, Place, batch, fill
+from kit.logs import SMALL, T0, DataDirectory, batch, fill
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import StorageFailed
 from tierd.storage.log.log import Log
@@ -43,7 +43,7 @@ def abort(log: Log, epoch: int) -> bool:
     return log.end_transaction(7, epoch, 0, commit=False, now_ms=T0, raised=True)
 
 
-def begun(place: Place, *, full: bool) -> Log:
+def begun(place: DataDirectory, *, full: bool) -> Log:
     """Return a restarted log with an aborted and an open transaction. With *full*, its segment is about to roll."""
     directory = place.open()
     log = place.new_log(directory)
@@ -62,7 +62,7 @@ def begun(place: Place, *, full: bool) -> Log:
 
 def test_an_abort_reads_nothing_after_its_marker_is_written(tmp_path: Path) -> None:
     """The `.txnindex` is loaded at startup, because a later failed read would lose the new entry."""
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     log = begun(place, full=False)
     (index,) = log.directory.glob("*.txnindex")
     away = index.rename(index.with_name("away"))
@@ -79,7 +79,7 @@ def test_abort_is_recorded_once_whichever_step_fails(tmp_path: Path, code: int, 
     failed = 0
     for step in itertools.count():
         disk = OnceFailing(code)
-        place = Place(tmp_path / str(step), disk=disk)
+        place = DataDirectory(tmp_path / str(step), disk=disk)
         log = begun(place, full=full)
         end = log.log_end
         disk.left = step
@@ -105,7 +105,7 @@ def test_abort_is_recorded_once_whichever_step_fails(tmp_path: Path, code: int, 
     assert failed > (5 if full else 0)
 
 
-def _again(place: Place, *, clean: bool) -> Log:
+def _again(place: DataDirectory, *, clean: bool) -> Log:
     directory = place.open()
     if clean:
         directory.close(clean=True)

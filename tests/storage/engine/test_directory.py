@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from kit.compaction import flush
-from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, copy_recording, log_bytes
+from kit.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch, copy_recording, log_bytes
 from tierd.base.errors import StartRefused
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.segment.load_progress import LoadProgress
 
 
 def test_lock_excludes_other_processes(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     code = (
         "import sys; from pathlib import Path; from tierd.base.errors import StartRefused\n"
@@ -37,7 +37,7 @@ def test_a_missing_directory_cannot_be_locked(tmp_path: Path) -> None:
 
 
 def test_identity_is_generated_once(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     ids = directory.directory_id, directory.cluster_id
     directory.close(clean=False)
@@ -58,7 +58,7 @@ def test_identity_is_generated_once(tmp_path: Path) -> None:
 def test_directory_of_another_node_or_cluster_is_refused(
     node_id: int, cluster_id: str | None, text: str, tmp_path: Path
 ) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     copy_recording("clean", place.data, "tiny")
     with pytest.raises(StartRefused, match=text):
         place.open(node_id=node_id, cluster_id=cluster_id)
@@ -66,7 +66,7 @@ def test_directory_of_another_node_or_cluster_is_refused(
 
 
 def test_corrupt_meta_properties_is_refused(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     place.data.mkdir()
     (place.data / "meta.properties").write_text("version=7\n")
     with pytest.raises(StartRefused, match="version"):
@@ -74,7 +74,7 @@ def test_corrupt_meta_properties_is_refused(tmp_path: Path) -> None:
 
 
 def test_checkpoints_have_the_format_of_kafka(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     place.settings = replace(SMALL, remote_storage_enable=True)
     directory = place.open()
     log = place.new_log(directory)
@@ -97,7 +97,7 @@ def test_checkpoints_have_the_format_of_kafka(tmp_path: Path) -> None:
 
 
 def test_an_older_checkpoint_never_overwrites_a_newer_one(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     for i in range(40):
@@ -110,7 +110,7 @@ def test_an_older_checkpoint_never_overwrites_a_newer_one(tmp_path: Path) -> Non
 
 
 def test_corrupt_checkpoint_is_ignored(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     place.new_log(directory).append(batch(), now_ms=T0)
     directory.close(clean=False)
@@ -119,7 +119,7 @@ def test_corrupt_checkpoint_is_ignored(tmp_path: Path) -> None:
 
 
 def test_partition_can_be_deleted_and_recreated(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     log.append(batch(), now_ms=T0)
@@ -141,7 +141,7 @@ def test_partition_can_be_deleted_and_recreated(tmp_path: Path) -> None:
 
 def test_recreated_partition_ignores_old_checkpoint_entries(tmp_path: Path) -> None:
     """This holds even after a crash before the next checkpoint."""
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     for i in range(40):
@@ -159,7 +159,7 @@ def test_recreated_partition_ignores_old_checkpoint_entries(tmp_path: Path) -> N
 
 
 def test_partially_created_partition_is_created_again(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     (place.data / f"{TP}").mkdir(parents=True)
     directory = place.open()
     assert list(directory.unidentified) == [TP]
@@ -171,7 +171,7 @@ def test_partially_created_partition_is_created_again(tmp_path: Path) -> None:
 
 
 def test_missing_partition_metadata_is_restored_from_the_registry(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     log.append(batch(), now_ms=T0)
@@ -187,7 +187,7 @@ def test_missing_partition_metadata_is_restored_from_the_registry(tmp_path: Path
 
 
 def test_unrecognized_directories_are_left_untouched(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     for name in ("no partition", "__cluster_metadata-0", "x-0.00000000000000000000000000000000-stray"):
         (place.data / name).mkdir(parents=True)
     krafts = place.data / "__cluster_metadata-1"
@@ -201,7 +201,7 @@ def test_unrecognized_directories_are_left_untouched(tmp_path: Path) -> None:
 
 
 def test_load_progress_is_reported(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     copy_recording("final", place.data)
     reports: list[LoadProgress] = []
     directory = place.open(on_progress=reports.append)
@@ -212,7 +212,7 @@ def test_load_progress_is_reported(tmp_path: Path) -> None:
 
 
 def test_clean_shutdown_needs_no_recovery(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     for i in range(40):

@@ -8,13 +8,13 @@ import pytest
 
 from kit.compaction import flush
 from kit.failing_disk import FailingDisk
-from kit.logs import SMALL, T0, TP, Opened, Place, batch, fill, log_bytes
-from kit.model_disk import ModelDisk
+from kit.logs import SMALL, T0, TP, DataDirectory, OpenLog, batch, fill, log_bytes
+from kit.model_disk import PowerCutDisk
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import FlushDeferred, StorageFailed
 
 
-def test_flushing_moves_the_recovery_point(opened: Opened) -> None:
+def test_flushing_moves_the_recovery_point(opened: OpenLog) -> None:
     log = opened.log
     assert log.unflushed() is None
     fill(log, 60)
@@ -36,14 +36,14 @@ def test_flushing_moves_the_recovery_point(opened: Opened) -> None:
     assert job.upto == log.log_end
 
 
-def test_flush_is_due_after_flush_ms(opened: Opened) -> None:
+def test_flush_is_due_after_flush_ms(opened: OpenLog) -> None:
     opened.log.settings = replace(SMALL, flush_ms=1000)
     fill(opened.log, 1)
     assert not opened.log.flush_due(999)
     assert opened.log.flush_due(1000)
 
 
-def test_failed_flush_rejects_further_appends(opened: Opened) -> None:
+def test_failed_flush_rejects_further_appends(opened: OpenLog) -> None:
     fill(opened.log, 60)
     job = opened.log.unflushed()
     assert job is not None
@@ -63,7 +63,7 @@ def test_failed_flush_rejects_further_appends(opened: Opened) -> None:
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE])
 def test_flush_is_deferred_at_the_open_file_limit(tmp_path: Path, code: int) -> None:
     disk = FailingDisk()
-    place = Place(tmp_path, disk=disk)
+    place = DataDirectory(tmp_path, disk=disk)
     log = place.new_log(place.open())
     fill(log, 60)
     job = log.unflushed(active=True)
@@ -83,7 +83,7 @@ def test_flush_is_deferred_at_the_open_file_limit(tmp_path: Path, code: int) -> 
     assert log.recovery_point == log.log_end
 
 
-def test_flush_of_a_deleted_partition_succeeds(opened: Opened) -> None:
+def test_flush_of_a_deleted_partition_succeeds(opened: OpenLog) -> None:
     fill(opened.log, 60)
     job = opened.log.unflushed()
     assert job is not None
@@ -93,8 +93,8 @@ def test_flush_of_a_deleted_partition_succeeds(opened: Opened) -> None:
 
 
 def test_full_disk_leaves_no_partial_batch_and_appends_resume(tmp_path: Path) -> None:
-    disk = ModelDisk(tmp_path)
-    place = Place(tmp_path, disk=disk)
+    disk = PowerCutDisk(tmp_path)
+    place = DataDirectory(tmp_path, disk=disk)
     log = place.new_log(place.open())
     fill(log, 5)
     before = log_bytes(log)
@@ -110,8 +110,8 @@ def test_full_disk_leaves_no_partial_batch_and_appends_resume(tmp_path: Path) ->
     assert log_bytes(log)[: len(before)] == before
 
 
-def test_append_does_not_use_the_disk_reserve(opened: Opened, tmp_path: Path) -> None:
-    place = Place(tmp_path / "other", reserve_bytes=1 << 60)
+def test_append_does_not_use_the_disk_reserve(opened: OpenLog, tmp_path: Path) -> None:
+    place = DataDirectory(tmp_path / "other", reserve_bytes=1 << 60)
     log = place.new_log(place.open())
     with pytest.raises(DiskFull, match="reserve"):
         fill(log, 1)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kit.followed import Beside
-from kit.logs import T0, Opened, Place, batch, by_time, fill, largest_timestamp, slice_bytes
+from kit.followed import FollowedLogPair
+from kit.logs import T0, DataDirectory, OpenLog, batch, by_time, fill, largest_timestamp, slice_bytes
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import PendingGap
@@ -24,9 +24,9 @@ from tierd.storage.view import EMPTY_SLICE
 
 
 @pytest.fixture
-def pair(opened: Opened, tmp_path: Path) -> Iterator[Beside]:
-    reader = Place(tmp_path / "reader").open()
-    yield Beside(opened.log, reader)
+def pair(opened: OpenLog, tmp_path: Path) -> Iterator[FollowedLogPair]:
+    reader = DataDirectory(tmp_path / "reader").open()
+    yield FollowedLogPair(opened.log, reader)
     reader.close(clean=False)
 
 
@@ -34,7 +34,7 @@ def tree(directory: Path) -> dict[str, tuple[int, int]]:
     return {path.name: (path.stat().st_mtime_ns, path.stat().st_size) for path in sorted(directory.iterdir())}
 
 
-def must_agree(pair: Beside, start: int | None = None) -> None:
+def must_agree(pair: FollowedLogPair, start: int | None = None) -> None:
     """Check that reads from every offset and with several size limits match the writer's."""
     first = pair.log.local_start if start is None else start
     for committed in (False, True):
@@ -46,7 +46,7 @@ def must_agree(pair: Beside, start: int | None = None) -> None:
                 assert ours
 
 
-def test_reads_match_the_writer_and_change_no_file(pair: Beside) -> None:
+def test_reads_match_the_writer_and_change_no_file(pair: FollowedLogPair) -> None:
     for _ in range(4):
         fill(pair.writer, 13)
         pair.catch_up()
@@ -55,7 +55,7 @@ def test_reads_match_the_writer_and_change_no_file(pair: Beside) -> None:
         assert tree(pair.writer.directory) == before
 
 
-def test_files_are_listed_only_on_the_first_read(pair: Beside) -> None:
+def test_files_are_listed_only_on_the_first_read(pair: FollowedLogPair) -> None:
     fill(pair.writer, 40)
     pair.catch_up()
     assert (pair.log.log_start, pair.log.log_end) == (0, 80)
@@ -67,7 +67,7 @@ def test_files_are_listed_only_on_the_first_read(pair: Beside) -> None:
     assert slice_bytes(pair.log, 0) == slice_bytes(pair.writer, 0)
 
 
-def test_records_beyond_the_high_watermark_are_invisible(pair: Beside) -> None:
+def test_records_beyond_the_high_watermark_are_invisible(pair: FollowedLogPair) -> None:
     fill(pair.writer, 30)
     for end in (7, 8, 20, 46, 60):
         pair.catch_up(end=end)
@@ -85,7 +85,7 @@ def _all(log: Log) -> Iterator[bytes]:
         offset = last.next_offset
 
 
-def test_partial_batch_at_the_end_of_the_file_is_ignored(pair: Beside) -> None:
+def test_partial_batch_at_the_end_of_the_file_is_ignored(pair: FollowedLogPair) -> None:
     fill(pair.writer, 3)
     pair.catch_up()
     path, _ = pair.writer.active_log()
@@ -94,7 +94,7 @@ def test_partial_batch_at_the_end_of_the_file_is_ignored(pair: Beside) -> None:
     must_agree(pair)
 
 
-def test_reads_at_the_tail_are_reported(pair: Beside) -> None:
+def test_reads_at_the_tail_are_reported(pair: FollowedLogPair) -> None:
     fill(pair.writer, 2)
     pair.catch_up(stable=2)
     assert pair.log.read(4, 100, committed=False) is EMPTY_SLICE
@@ -102,11 +102,11 @@ def test_reads_at_the_tail_are_reported(pair: Beside) -> None:
     assert pair.tails == [pair.log, pair.log]
 
 
-def test_kafkas_index_is_used_to_skip_to_the_tail(opened: Opened, tmp_path: Path) -> None:
+def test_kafkas_index_is_used_to_skip_to_the_tail(opened: OpenLog, tmp_path: Path) -> None:
     writer = opened.log
     writer.settings = type(writer.settings)(remote_storage_enable=False)  # one large segment, entries every 4 KiB
-    reader = Place(tmp_path / "reader").open()
-    pair = Beside(writer, reader)
+    reader = DataDirectory(tmp_path / "reader").open()
+    pair = FollowedLogPair(writer, reader)
     try:
         for at in range(1000):
             writer.append(batch(2, size=1500, at_ms=T0 + (at * 7919) % 1000), now_ms=T0)
@@ -126,7 +126,7 @@ def test_kafkas_index_is_used_to_skip_to_the_tail(opened: Opened, tmp_path: Path
         reader.close(clean=False)
 
 
-def test_deleted_segments_are_left_to_the_bucket(pair: Beside) -> None:
+def test_deleted_segments_are_left_to_the_bucket(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.catch_up()
     pair.bucket_has(60)
@@ -143,7 +143,7 @@ def test_deleted_segments_are_left_to_the_bucket(pair: Beside) -> None:
     assert pair.log.local_start == gone
 
 
-def test_outstanding_slice_survives_deletion_of_its_segment(pair: Beside) -> None:
+def test_outstanding_slice_survives_deletion_of_its_segment(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.catch_up()
     slice_ = pair.log.read(0, 500, committed=False)
@@ -154,7 +154,7 @@ def test_outstanding_slice_survives_deletion_of_its_segment(pair: Beside) -> Non
     slice_.release()
 
 
-def test_pinned_segments_replace_those_that_kafka_deleted(pair: Beside, tmp_path: Path) -> None:
+def test_pinned_segments_replace_those_that_kafka_deleted(pair: FollowedLogPair, tmp_path: Path) -> None:
     fill(pair.writer, 60)
     pins = tmp_path / "pins"
     pins.mkdir()
@@ -174,7 +174,7 @@ def test_pinned_segments_replace_those_that_kafka_deleted(pair: Beside, tmp_path
     assert pair.log.local_start == 0
 
 
-def test_a_replica_behind_the_bucket_does_not_shorten_the_log(pair: Beside) -> None:
+def test_a_replica_behind_the_bucket_does_not_shorten_the_log(pair: FollowedLogPair) -> None:
     fill(pair.writer, 20)
     pair.bucket_has(50)
     pair.catch_up()
@@ -186,7 +186,7 @@ def test_a_replica_behind_the_bucket_does_not_shorten_the_log(pair: Beside) -> N
     must_agree(pair)
 
 
-def test_log_end_is_kept_when_the_replica_disappears(pair: Beside) -> None:
+def test_log_end_is_kept_when_the_replica_disappears(pair: FollowedLogPair) -> None:
     fill(pair.writer, 20)
     pair.bucket_has(30)
     pair.catch_up()
@@ -196,7 +196,7 @@ def test_log_end_is_kept_when_the_replica_disappears(pair: Beside) -> None:
     assert log.read(40, 100, committed=False) is EMPTY_SLICE
 
 
-def test_remote_reads_stop_at_offsets_not_yet_uploaded(pair: Beside) -> None:
+def test_remote_reads_stop_at_offsets_not_yet_uploaded(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.writer.move_log_start(pair.writer._segments[2].base)
     pair.bucket_has(10)
@@ -204,14 +204,14 @@ def test_remote_reads_stop_at_offsets_not_yet_uploaded(pair: Beside) -> None:
     assert pair.log.remote_end(0, committed=False) == 10 < pair.log.local_start
 
 
-def test_remote_reads_stop_before_a_gap_that_may_be_filled(pair: Beside) -> None:
+def test_remote_reads_stop_before_a_gap_that_may_be_filled(pair: FollowedLogPair) -> None:
     log = pair.log
     log.archived(RemoteLogState(0, 90, 90, awaited=(PendingGap(30, 50, stable_to=25),)))
     assert [log.remote_end(offset, committed=False) for offset in (0, 40, 50)] == [30, 30, 90]
     assert [log.remote_end(offset, committed=True) for offset in (0, 27, 50)] == [25, 25, 90]
 
 
-def test_replica_missing_an_abort_serves_no_committed_reads(pair: Beside) -> None:
+def test_replica_missing_an_abort_serves_no_committed_reads(pair: FollowedLogPair) -> None:
     """Its broker has died, and the leader has aborted the transaction since."""
     pair.writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
     pair.catch_up(end=3, stable=3)
@@ -227,7 +227,7 @@ def _transaction(log: Log, producer: int, sequence: int, *, commit: bool) -> Non
     log.end_transaction(producer, 0, 0, commit=commit, now_ms=T0)
 
 
-def test_committed_reads_list_aborted_transactions(pair: Beside) -> None:
+def test_committed_reads_list_aborted_transactions(pair: FollowedLogPair) -> None:
     for at in range(24):
         _transaction(pair.writer, 7, at * 2, commit=at % 3 > 0)
         pair.writer.settle_files()
@@ -242,7 +242,7 @@ def test_committed_reads_list_aborted_transactions(pair: Beside) -> None:
     assert len(pair.log.aborted(0, pair.log.log_end)) == 8
 
 
-def test_leader_epochs_come_from_the_replica(pair: Beside) -> None:
+def test_leader_epochs_come_from_the_replica(pair: FollowedLogPair) -> None:
     fill(pair.writer, 3)
     pair.catch_up()
     assert pair.log.epochs == pair.writer.epochs
@@ -250,7 +250,7 @@ def test_leader_epochs_come_from_the_replica(pair: Beside) -> None:
     assert pair.log.epoch_at(3) == 0
 
 
-def test_losing_the_replica_does_not_look_like_truncation(pair: Beside) -> None:
+def test_losing_the_replica_does_not_look_like_truncation(pair: FollowedLogPair) -> None:
     fill(pair.writer, 3)
     pair.bucket_has(2)
     pair.log.follow(replace(pair.partition(), leader_epoch=19))
@@ -259,7 +259,7 @@ def test_losing_the_replica_does_not_look_like_truncation(pair: Beside) -> None:
     assert pair.log.epoch_end(19) == (19, 2**63 - 1)
 
 
-def test_corrupt_index_is_rebuilt_only_in_memory(pair: Beside) -> None:
+def test_corrupt_index_is_rebuilt_only_in_memory(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.writer.settle_files()
     first = pair.writer._segments[0]
@@ -273,7 +273,7 @@ def test_corrupt_index_is_rebuilt_only_in_memory(pair: Beside) -> None:
     assert tree(first.directory) == before
 
 
-def test_corruption_raises_corrupt_file_and_io_error_raises_read_failed(pair: Beside) -> None:
+def test_corruption_raises_corrupt_file_and_io_error_raises_read_failed(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.catch_up()
     path = pair.writer._segments[0].handle.path
@@ -287,12 +287,12 @@ def test_corruption_raises_corrupt_file_and_io_error_raises_read_failed(pair: Be
         slice_bytes(pair.log, 1, 100)
 
 
-def test_append_is_rejected(pair: Beside) -> None:
+def test_append_is_rejected(pair: FollowedLogPair) -> None:
     with pytest.raises(ReadOnly):
         pair.log.append(batch(), now_ms=T0)
 
 
-def test_deleted_directory_yields_no_records(pair: Beside) -> None:
+def test_deleted_directory_yields_no_records(pair: FollowedLogPair) -> None:
     fill(pair.writer, 10)
     pair.catch_up()
     shutil.rmtree(pair.writer.directory)
@@ -300,7 +300,7 @@ def test_deleted_directory_yields_no_records(pair: Beside) -> None:
     assert by_time(pair.log, T0) is None
 
 
-def test_recreated_topic_with_the_same_name_is_not_read(pair: Beside) -> None:
+def test_recreated_topic_with_the_same_name_is_not_read(pair: FollowedLogPair) -> None:
     fill(pair.writer, 10)
     pair.catch_up()
     other = Uuid(bytes(range(1, 17)))
@@ -309,10 +309,10 @@ def test_recreated_topic_with_the_same_name_is_not_read(pair: Beside) -> None:
     assert slice_bytes(pair.log, 0) == b""
 
 
-def test_least_recently_read_log_closes_its_files(pair: Beside) -> None:
+def test_least_recently_read_log_closes_its_files(pair: FollowedLogPair) -> None:
     fill(pair.writer, 10)
     pair.logs.most_open = 1
-    other = Beside(pair.writer, pair.reader)
+    other = FollowedLogPair(pair.writer, pair.reader)
     other.logs = pair.logs
     other.log._logs = pair.logs
     pair.catch_up()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kit.golden import golden
-from kit.logs import Place, golden_batches, golden_settings
+from kit.logs import DataDirectory, golden_batches, golden_settings
 from tierd.base.ids import TopicPartition
 from tierd.storage.format.batch import parse_header
 from tierd.storage.format.metadata_files import parse_partition_metadata
@@ -37,7 +37,7 @@ def by_id(raw: bytes) -> list[ProducerEntry]:
 @pytest.mark.parametrize("topic", WRITTEN)
 def test_appending_the_same_batches_gives_the_same_files(topic: str, tmp_path: Path) -> None:
     source = golden("kafka") / "clean" / f"{topic}-0"
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     tp = TopicPartition(topic, 0)
     topic_id = parse_partition_metadata((source / "partition.metadata").read_bytes())
@@ -55,7 +55,7 @@ def test_appending_the_same_batches_gives_the_same_files(topic: str, tmp_path: P
 
 @pytest.mark.parametrize("recording", ["clean", "final"])
 def test_opening_and_closing_changes_nothing(recording: str, tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.adopt(recording)
     assert directory.unidentified == {}
     assert directory.strange == []

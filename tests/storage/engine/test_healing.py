@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TP, Place, batch, log_bytes
+from kit.logs import SMALL, T0, TP, DataDirectory, batch, log_bytes
 from tierd.storage.format.checkpoint_files import encode_epochs
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT, Suffix, segment_file
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
@@ -21,9 +21,9 @@ def fill(log: Log, batches: int, producer: int = 5, first: int = 0) -> None:
         log.append(batch(3, size=100, producer=(producer, 0, first + i * 3)), now_ms=T0 + i)
 
 
-def torn_in_the_middle(root: Path) -> tuple[Place, LogDirectory, tuple[int, int]]:
+def torn_in_the_middle(root: Path) -> tuple[DataDirectory, LogDirectory, tuple[int, int]]:
     """Reopen a log whose second segment is corrupt from its third batch on. Also return the lost offsets."""
-    place = Place(root, TIERED)
+    place = DataDirectory(root, TIERED)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 40)
@@ -82,10 +82,10 @@ def test_unresolved_gap_survives_a_crash(tmp_path: Path) -> None:
     assert place.open().logs[TP].judge_gaps(0, gap[1]) == (gap,)
 
 
-def evicted(root: Path) -> tuple[Place, LogSeed, int]:
+def evicted(root: Path) -> tuple[DataDirectory, LogSeed, int]:
     """Return a log without snapshots and epoch checkpoint. Producer 5 wrote only the evicted segments, in epochs 0 and
     3, and producer 6 wrote the rest."""
-    place = Place(root, TIERED)
+    place = DataDirectory(root, TIERED)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 20)
@@ -159,7 +159,7 @@ def test_seed_inside_the_local_log_replays_only_later_batches(tmp_path: Path) ->
 
 
 def test_eviction_keeps_the_producer_state(tmp_path: Path) -> None:
-    place = Place(tmp_path, TIERED)
+    place = DataDirectory(tmp_path, TIERED)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 40)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.failing_disk import FailingDisk
-from kit.logs import T0, TP, Place, batch
+from kit.logs import T0, TP, DataDirectory, batch
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import StorageFailed
 from tierd.storage.fs.disk_failure import DirectoryHealth
@@ -49,7 +49,7 @@ def use(log: Log) -> None:
 @pytest.mark.parametrize("step", ["pwrite", "fsync_file", "replace", "write_new", "open", "truncate", "set_mtime"])
 def test_each_failing_step_takes_the_directory_offline(tmp_path: Path, step: str) -> None:
     disk = FailingDisk()
-    place = Place(tmp_path, disk=disk)
+    place = DataDirectory(tmp_path, disk=disk)
     directory = place.open()
     log = place.new_log(directory)
     log.append(batch(3), now_ms=T0)
@@ -68,7 +68,7 @@ def test_each_failing_step_takes_the_directory_offline(tmp_path: Path, step: str
 
 def test_full_disk_on_write_keeps_the_directory_online(tmp_path: Path) -> None:
     disk = FailingDisk()
-    place = Place(tmp_path, disk=disk)
+    place = DataDirectory(tmp_path, disk=disk)
     directory = place.open()
     log = place.new_log(directory)
     disk.fail(errno.ENOSPC, "pwrite", below=directory.path)
@@ -83,7 +83,7 @@ def test_full_disk_on_write_keeps_the_directory_online(tmp_path: Path) -> None:
 def test_full_disk_on_fsync_takes_the_directory_offline(tmp_path: Path) -> None:
     """A failed fsync loses the dirty pages, whatever the error code."""
     disk = FailingDisk()
-    place = Place(tmp_path, disk=disk)
+    place = DataDirectory(tmp_path, disk=disk)
     directory = place.open()
     log = place.new_log(directory)
     log.append(batch(3), now_ms=T0)
@@ -98,7 +98,7 @@ def test_full_disk_on_fsync_takes_the_directory_offline(tmp_path: Path) -> None:
 
 def test_state_directory_error_keeps_the_data_directory_online(tmp_path: Path) -> None:
     disk = FailingDisk()
-    place = Place(tmp_path, disk=disk)
+    place = DataDirectory(tmp_path, disk=disk)
     directory = place.open()
     disk.fail(errno.EIO, "open", below=place.set_aside)
     path = directory.path / "x"

@@ -3,12 +3,12 @@
 from dataclasses import replace
 
 from kit.compaction import flush
-from kit.logs import SMALL, T0, TP, Opened, batch, fill
+from kit.logs import SMALL, T0, TP, OpenLog, batch, fill
 
 TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 
 
-def test_eviction_moves_local_start_only(opened: Opened) -> None:
+def test_eviction_moves_local_start_only(opened: OpenLog) -> None:
     opened.place.settings = opened.log.settings = TIERED
     fill(opened.log, 60)
     third = opened.log.closed()[2]
@@ -27,7 +27,7 @@ def test_eviction_moves_local_start_only(opened: Opened) -> None:
     assert (log.log_start, log.local_start) == (0, third.next_base)
 
 
-def test_an_open_transaction_is_never_evicted(opened: Opened) -> None:
+def test_an_open_transaction_is_never_evicted(opened: OpenLog) -> None:
     opened.log.settings = TIERED
     opened.log.append(batch(2, producer=(7, 0, 0), attributes=0x10), now_ms=T0, internal=True)
     fill(opened.log, 60)
@@ -35,7 +35,7 @@ def test_an_open_transaction_is_never_evicted(opened: Opened) -> None:
     assert opened.log.evict(opened.log.log_end) == 0
 
 
-def test_log_start_deletes_segments_and_survives_a_restart(opened: Opened) -> None:
+def test_log_start_deletes_segments_and_survives_a_restart(opened: OpenLog) -> None:
     fill(opened.log, 60)
     second = opened.log.closed()[1]
     assert opened.log.move_log_start(second.base + 3) == second.base + 3

@@ -8,7 +8,7 @@ import pytest
 
 from kit.golden import golden
 from kit.legacy import GZIP, NONE, message_set, numbered, write_partition
-from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, by_time, log_bytes, slice_bytes
+from kit.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch, by_time, log_bytes, slice_bytes
 from tierd.storage.dump import dump_file
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT
@@ -18,7 +18,7 @@ from tierd.storage.format.records import iter_records
 @pytest.mark.parametrize("removed", [(), (CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT), ("*/*index", "*/*.snapshot")])
 def test_kafka_2_8_directory_matches_recorded_responses(tmp_path, removed):
     answers = json.loads((golden("legacy") / "answers.json").read_text())
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     shutil.copytree(golden("legacy") / "data", place.data)
     for path in [path for pattern in removed for path in place.data.glob(pattern)]:
         path.unlink()
@@ -51,7 +51,7 @@ def test_kafka_2_8_directory_matches_recorded_responses(tmp_path, removed):
 def test_torn_tail_is_truncated(tmp_path, magic, codec, padding_bytes):
     good = message_set(magic, codec, numbered(range(5), magic))
     torn = message_set(magic, codec, numbered([5], magic))[:-12]
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     write_partition(place.data / str(TP), {0: good + torn + bytes(padding_bytes)}, TOPIC_ID)
     log = place.open().logs[TP]
     log.begin(0, 0)
@@ -60,7 +60,7 @@ def test_torn_tail_is_truncated(tmp_path, magic, codec, padding_bytes):
 
 
 def test_v0_segment_is_as_old_as_its_file(tmp_path):
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     segments = {base: message_set(0, NONE, numbered(range(base, base + 5), 0)) for base in (0, 5)}
     write_partition(place.data / str(TP), segments, TOPIC_ID)
     os.utime(place.data / str(TP) / f"{0:020d}.log", (1_400_000_000, 1_400_000_000))

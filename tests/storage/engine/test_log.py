@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kit.logs import SMALL, T0, Opened, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
+from kit.logs import SMALL, T0, OpenLog, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
 from tierd.storage.errors import InvalidTimestamp, OffsetOutOfRange
 from tierd.storage.format.batch import parse_header
 from tierd.storage.log.log import Log
@@ -51,7 +51,7 @@ def test_reads_outside_the_log_raise_offset_out_of_range(log: Log) -> None:
     assert parse_header(slice_bytes(log, 9, 1)).base_offset == 8
 
 
-def test_outstanding_slice_survives_deletion_of_its_segment(opened: Opened) -> None:
+def test_outstanding_slice_survives_deletion_of_its_segment(opened: OpenLog) -> None:
     fill(opened.log, 60)
     want = slice_bytes(opened.log, 0, 1)
     found = opened.log.read(0, 1, committed=False)
@@ -111,7 +111,7 @@ def test_a_roll_leaves_trimmed_files_and_a_snapshot(log: Log) -> None:
     assert names[f"{active:020d}.timeindex"] == 2040
 
 
-def test_last_append_time_is_stored_as_mtime(opened: Opened) -> None:
+def test_last_append_time_is_stored_as_mtime(opened: OpenLog) -> None:
     for i in range(30):
         opened.log.append(batch(2, size=100), now_ms=T0 + 1000 * i)
     before = opened.log.closed()
@@ -157,7 +157,7 @@ def test_out_of_range_timestamps_are_rejected(log: Log) -> None:
         log.append(batch(3, at_ms=T0 + 3_600_000), now_ms=T0)
 
 
-def test_preallocated_segment_survives_a_restart(opened: Opened) -> None:
+def test_preallocated_segment_survives_a_restart(opened: OpenLog) -> None:
     opened.place.settings = opened.log.settings = replace(SMALL, preallocate=True)
     fill(opened.log, 30)
     active = opened.log.directory / f"{opened.log.view().active_base:020d}.log"
@@ -171,7 +171,7 @@ def test_preallocated_segment_survives_a_restart(opened: Opened) -> None:
 
 
 @pytest.mark.parametrize("stops", [True, False])
-def test_preallocated_segment_is_trimmed_after_the_setting_changes(stops: bool, opened: Opened) -> None:
+def test_preallocated_segment_is_trimmed_after_the_setting_changes(stops: bool, opened: OpenLog) -> None:
     log = opened.log
     log.settings = replace(SMALL, preallocate=True)
     log.roll()

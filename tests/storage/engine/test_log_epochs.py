@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TOPIC_ID, TP, Opened, Place, batch, fill, log_bytes, slice_bytes
+from kit.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, OpenLog, batch, fill, log_bytes, slice_bytes
 from tierd.storage.errors import EpochRefused, StorageFailed
 from tierd.storage.format.batch import parse_header
 from tierd.storage.format.snapshot_file import encode_snapshot
@@ -26,13 +26,13 @@ def test_leader_epochs_only_increase(log: Log) -> None:
     assert parse_header(slice_bytes(log, 2)).leader_epoch == 3
 
 
-def test_append_requires_a_leader_epoch(opened: Opened) -> None:
+def test_append_requires_a_leader_epoch(opened: OpenLog) -> None:
     log = opened.again()
     with pytest.raises(StorageFailed):
         log.append(batch(), now_ms=T0)
 
 
-def test_log_behind_the_bucket_is_reset_to_the_remote_end(opened: Opened) -> None:
+def test_log_behind_the_bucket_is_reset_to_the_remote_end(opened: OpenLog) -> None:
     fill(opened.log, 30)
     producers = encode_snapshot([])
     opened.log.begin(6, 100, LogSeed(producers, b"0\n2\n0 0\n5 70\n"))
@@ -51,7 +51,7 @@ def test_log_behind_the_bucket_is_reset_to_the_remote_end(opened: Opened) -> Non
 @pytest.mark.parametrize("again", [False, True])
 def test_empty_segment_is_not_quarantined_on_reset(tmp_path: Path, preallocate: bool, again: bool) -> None:
     """`serve --recover` creates empty logs and then resets them, possibly after a crash in between."""
-    place = Place(tmp_path, replace(SMALL, preallocate=preallocate))
+    place = DataDirectory(tmp_path, replace(SMALL, preallocate=preallocate))
     directory = place.open()
     log = directory.create(TP, TOPIC_ID, place.settings)
     if again:

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from kit.logs import T0, TP, Place, batch, fill
+from kit.logs import T0, TP, DataDirectory, batch, fill
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.view import LogSeed
@@ -14,7 +14,7 @@ SEED = LogSeed(encode_snapshot([]), b"0\n1\n0 0\n")
 
 def stopped_log(tmp_path, *, clean):
     """Offsets 0 to 9 in five batches. Return the place, the segment and the position of each batch."""
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 5)

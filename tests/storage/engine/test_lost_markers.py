@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TP, Place, batch, slice_bytes
+from kit.logs import SMALL, T0, TP, DataDirectory, batch, slice_bytes
 from tierd.storage.format.batch import ControlType, iter_batches, parse_control
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.format.records import iter_records
@@ -49,7 +49,7 @@ def seen(log: Log, offset: int) -> set[int]:
     return shown
 
 
-def broken(place: Place, first_commits: bool) -> tuple[Log, dict[str, int]]:
+def broken(place: DataDirectory, first_commits: bool) -> tuple[Log, dict[str, int]]:
     """Write two transactions of one producer, and corrupt the first marker together with a plain record. Return the log
     reopened after a kill, and the offsets of its records."""
     directory = place.open()
@@ -76,13 +76,13 @@ def broken(place: Place, first_commits: bool) -> tuple[Log, dict[str, int]]:
 
 @pytest.mark.parametrize("first_commits", [True, False])
 def test_transaction_open_before_a_gap_ends_at_the_gap(first_commits: bool, tmp_path: Path) -> None:
-    log, at = broken(Place(tmp_path, SMALL), first_commits)
+    log, at = broken(DataDirectory(tmp_path, SMALL), first_commits)
     assert seen(log, 0) == {at["before"], at["after"], at["first" if first_commits else "second"]}
     assert seen(log, at["lost"]) == {at["after"]} | (set() if first_commits else {at["second"]})
 
 
 def test_read_does_not_span_a_gap(tmp_path: Path) -> None:
-    log, at = broken(Place(tmp_path, SMALL), False)
+    log, at = broken(DataDirectory(tmp_path, SMALL), False)
     assert [header.base_offset for _, header in iter_batches(slice_bytes(log, 0))] == [at["before"], at["first"]]
     found = log.read(at["lost"], 1 << 20, committed=True)
     found.release()
@@ -91,7 +91,7 @@ def test_read_does_not_span_a_gap(tmp_path: Path) -> None:
 
 def test_gap_at_the_log_end_discards_the_markers_in_it(tmp_path: Path) -> None:
     """The segment after the gap is empty. The log continues there with the transaction still open."""
-    place = Place(tmp_path, SMALL)
+    place = DataDirectory(tmp_path, SMALL)
     directory = place.open()
     log = place.new_log(directory)
     first = write(log, 0)
@@ -114,7 +114,7 @@ def test_gap_at_the_log_end_discards_the_markers_in_it(tmp_path: Path) -> None:
 
 def test_aborts_of_a_missing_segment_stay_hidden(tmp_path: Path) -> None:
     """Only the `.log` with the marker is missing, so its `.txnindex` still lists the abort."""
-    place = Place(tmp_path, SMALL)
+    place = DataDirectory(tmp_path, SMALL)
     directory = place.open()
     log = place.new_log(directory)
     before, aborted = plain(log), write(log, 0)
@@ -138,7 +138,7 @@ def test_aborts_of_a_missing_segment_stay_hidden(tmp_path: Path) -> None:
 def test_log_ending_below_the_recovery_point_logs_an_error(
     clean: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = Place(tmp_path, SMALL)
+    place = DataDirectory(tmp_path, SMALL)
     directory = place.open()
     log = place.new_log(directory)
     for _ in range(3):

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from kit.legacy import with_max_timestamp, write_partition
-from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, by_time, largest_timestamp, log_bytes
-from kit.made_bucket import MadePartition, bucket_of
+from kit.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch, by_time, largest_timestamp, log_bytes
+from kit.made_bucket import PartitionBuilder, bucket_of
 from kit.remote_log import FAR, PART, RemoteLog, indexed, reader_of, run
-from kit.restoring import Restoring
+from kit.restoring import RestoreHarness
 from tierd.config.topic_settings import DAY_MS
 from tierd.storage.errors import InvalidTimestamp
 from tierd.storage.format.batch import check_crc, encode_batch, iter_batches, parse_header
@@ -67,7 +67,7 @@ def stored(request, monkeypatch):
 @pytest.mark.parametrize("codec", [0, 1])
 @pytest.mark.parametrize("max_ms", [-1, 0, T0 - 1, T0 + 400 * DAY_MS])
 def test_produce_corrects_the_header(tmp_path, codec, max_ms):
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     log = place.new_log(place.open())
     raw = sarama([Record(0, T0), Record(1, T0 + 9), Record(2, T0 + 5)], max_ms, codec=codec)
     log.append(memoryview(bytearray(raw)), now_ms=T0)
@@ -76,7 +76,7 @@ def test_produce_corrects_the_header(tmp_path, codec, max_ms):
 
 
 def test_produce_checks_the_record_timestamps(tmp_path):
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     log = place.new_log(place.open())
     raw = sarama([Record(0, T0), Record(1, T0 + 115 * DAY_MS)])
     with pytest.raises(InvalidTimestamp) as refused:
@@ -85,7 +85,7 @@ def test_produce_checks_the_record_timestamps(tmp_path):
 
 
 def test_produce_does_not_decode_a_batch_with_a_plausible_header(tmp_path):
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     log = place.new_log(place.open())
     log.append(batch(3), now_ms=T0, looking=lambda *_: pytest.fail("the records were decoded"))
     assert log.log_end == 3
@@ -93,7 +93,7 @@ def test_produce_does_not_decode_a_batch_with_a_plausible_header(tmp_path):
 
 def test_local_time_lookups(tmp_path, stored):
     times, batches = stored
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     write_partition(place.data / str(TP), segments_of(batches), TOPIC_ID)
     for timestamp_ms in (*ASCENDING[::5], ASCENDING[-1], ASCENDING[-1] + 1):
         directory = place.open()  # nothing is cached from an earlier search
@@ -167,9 +167,9 @@ def test_search_after_the_last_append_needs_no_request(tmp_path):
 
 def test_restore_until(tmp_path, stored):
     times, batches = stored
-    bucket = bucket_of([(MadePartition("t", batches=batches), [(base, base + SEGMENT_RECORDS) for base in BASES])])
+    bucket = bucket_of([(PartitionBuilder("t", batches=batches), [(base, base + SEGMENT_RECORDS) for base in BASES])])
     for until_ms in ASCENDING[3::4]:
-        (partition,) = Restoring(bucket, tmp_path).plan(until_ms=until_ms).partitions
+        (partition,) = RestoreHarness(bucket, tmp_path).plan(until_ms=until_ms).partitions
         first = first_at(times, until_ms)
         assert partition.log_end == first - first % BATCH_RECORDS
 
@@ -177,7 +177,7 @@ def test_restore_until(tmp_path, stored):
 def test_stored_segments_keep_their_retention_age(tmp_path):
     """Neither a lookup nor an append of old records makes them older than their last append."""
     appended_ms = T0 + 100 * DAY_MS
-    place = Place(tmp_path, replace(SMALL, retention_ms=DAY_MS))
+    place = DataDirectory(tmp_path, replace(SMALL, retention_ms=DAY_MS))
     write_partition(place.data / str(TP), segments_of(stored_batches(ASCENDING, 0)), TOPIC_ID)
     for path in (place.data / str(TP)).glob("*.log"):
         os.utime(path, (appended_ms / 1000, appended_ms / 1000))

@@ -3,19 +3,19 @@
 import pytest
 from hypothesis import settings
 
-from kit.log_machine import BOUNDED, CompactedModel, LogModel
+from kit.log_machine import BOUNDED, CompactedLogStateMachine, LogStateMachine
 
-TestLog, TestCompactedLog = LogModel.TestCase, CompactedModel.TestCase
+TestLog, TestCompactedLog = LogStateMachine.TestCase, CompactedLogStateMachine.TestCase
 TestLog.settings = TestCompactedLog.settings = BOUNDED
 
 
 @pytest.mark.full
 @pytest.mark.timeout(3600)
-class TestLogForLong(LogModel.TestCase):  # type: ignore[misc, valid-type]
+class TestLogForLong(LogStateMachine.TestCase):  # type: ignore[misc, valid-type]
     settings = settings(BOUNDED, max_examples=2000, stateful_step_count=80)
 
 
 @pytest.mark.full
 @pytest.mark.timeout(3600)
-class TestCompactedLogForLong(CompactedModel.TestCase):  # type: ignore[misc, valid-type]
+class TestCompactedLogForLong(CompactedLogStateMachine.TestCase):  # type: ignore[misc, valid-type]
     settings = settings(BOUNDED, max_examples=2000, stateful_step_count=80)

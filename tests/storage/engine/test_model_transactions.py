@@ -7,7 +7,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.stateful import precondition, rule
 
-from kit.log_machine import BOUNDED, PART, CompactedModel, LogModel, until_the_power_goes
+from kit.log_machine import BOUNDED, PART, CompactedLogStateMachine, LogStateMachine, reboot_on_power_cut
 from kit.log_model import client_batch
 from kit.logs import T0, slice_bytes
 from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches, parse_control
@@ -17,7 +17,7 @@ from tierd.storage.view import AbortedTxn
 WRITERS = st.integers(6, 8)
 
 
-class Transactional(LogModel):
+class Transactional(LogStateMachine):
     """Producers 6 to 8 write in transactions only."""
 
     @property
@@ -31,7 +31,7 @@ class Transactional(LogModel):
         codec=st.sampled_from([0, 0, 4]),
         producer=WRITERS,
     )
-    @until_the_power_goes
+    @reboot_on_power_cut
     def write_in_a_transaction(self, keys: list[int], size: int, codec: int, producer: int) -> None:
         if producer in self.model.strangers:
             return
@@ -46,7 +46,7 @@ class Transactional(LogModel):
 
     @precondition(lambda self: self.model.transactions().open)
     @rule(which=st.integers(0, 2), commit=st.booleans())
-    @until_the_power_goes
+    @reboot_on_power_cut
     def end_a_transaction(self, which: int, commit: bool) -> None:
         known = self.model.transactions()
         producer = sorted(known.open)[which % len(known.open)]
@@ -116,7 +116,7 @@ def shown(raw: bytes, aborted: tuple[AbortedTxn, ...]) -> tuple[list[Record], in
     return seen, first, stop
 
 
-class TransactionalCompacted(Transactional, CompactedModel):
+class TransactionalCompacted(Transactional, CompactedLogStateMachine):
     """Adds compaction, which removes aborted records."""
 
 

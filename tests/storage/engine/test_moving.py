@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TP, Place, batch, log_bytes, slice_bytes
+from kit.logs import SMALL, T0, TP, DataDirectory, batch, log_bytes, slice_bytes
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
@@ -16,12 +16,12 @@ from tierd.storage.logdir.partition_copy import CopyStopped, PartitionCopy
 
 
 @pytest.fixture
-def places(tmp_path: Path) -> tuple[Place, Place]:
-    return Place(tmp_path / "a"), Place(tmp_path / "b")
+def places(tmp_path: Path) -> tuple[DataDirectory, DataDirectory]:
+    return DataDirectory(tmp_path / "a"), DataDirectory(tmp_path / "b")
 
 
 @pytest.fixture
-def directories(places: tuple[Place, Place]) -> Iterator[tuple[LogDirectory, LogDirectory]]:
+def directories(places: tuple[DataDirectory, DataDirectory]) -> Iterator[tuple[LogDirectory, LogDirectory]]:
     opened = places[0].open(), places[1].open()
     yield opened
     for directory in opened:
@@ -50,7 +50,7 @@ def move(log: Log, source: LogDirectory, target: LogDirectory, between: int = 0)
 
 
 def test_moved_log_accepts_appends_and_reopens(
-    directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
+    directories: tuple[LogDirectory, LogDirectory], places: tuple[DataDirectory, DataDirectory]
 ) -> None:
     a, b = directories
     log = places[0].new_log(a)
@@ -81,7 +81,7 @@ def test_moved_log_accepts_appends_and_reopens(
 
 
 def test_producer_state_survives_a_move(
-    directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
+    directories: tuple[LogDirectory, LogDirectory], places: tuple[DataDirectory, DataDirectory]
 ) -> None:
     a, b = directories
     log = places[0].new_log(a)
@@ -93,7 +93,7 @@ def test_producer_state_survives_a_move(
 
 
 def test_log_start_is_checkpointed_in_the_new_directory(
-    directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
+    directories: tuple[LogDirectory, LogDirectory], places: tuple[DataDirectory, DataDirectory]
 ) -> None:
     a, b = directories
     log = places[0].new_log(a)
@@ -107,7 +107,7 @@ def test_log_start_is_checkpointed_in_the_new_directory(
 
 
 def test_segments_deleted_from_the_source_are_deleted_from_the_copy(
-    directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]
+    directories: tuple[LogDirectory, LogDirectory], places: tuple[DataDirectory, DataDirectory]
 ) -> None:
     a, b = directories
     log = places[0].new_log(a)
@@ -126,7 +126,7 @@ def test_preallocated_space_is_not_copied(tmp_path: Path) -> None:
     import dataclasses
 
     settings = dataclasses.replace(SMALL, preallocate=True, internal_segment_bytes=1 << 20)
-    one, two = Place(tmp_path / "a", settings), Place(tmp_path / "b", settings)
+    one, two = DataDirectory(tmp_path / "a", settings), DataDirectory(tmp_path / "b", settings)
     a, b = one.open(), two.open()
     log = one.new_log(a)
     fill(log, 20)
@@ -142,7 +142,7 @@ def test_preallocated_space_is_not_copied(tmp_path: Path) -> None:
 
 
 def test_the_reserve_of_the_target_is_not_touched(tmp_path: Path) -> None:
-    one, two = Place(tmp_path / "a"), Place(tmp_path / "b", reserve_bytes=1 << 60)
+    one, two = DataDirectory(tmp_path / "a"), DataDirectory(tmp_path / "b", reserve_bytes=1 << 60)
     a, b = one.open(), two.open()
     log = one.new_log(a)
     fill(log, 5)
@@ -158,7 +158,9 @@ def test_the_reserve_of_the_target_is_not_touched(tmp_path: Path) -> None:
     b.close(clean=False)
 
 
-def test_a_copy_can_be_stopped(directories: tuple[LogDirectory, LogDirectory], places: tuple[Place, Place]) -> None:
+def test_a_copy_can_be_stopped(
+    directories: tuple[LogDirectory, LogDirectory], places: tuple[DataDirectory, DataDirectory]
+) -> None:
     a, b = directories
     log = places[0].new_log(a)
     fill(log, 5)

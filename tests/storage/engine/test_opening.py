@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch
+from kit.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch
 from tierd.base.ids import TopicPartition
 from tierd.storage.format.batch import assign_offset_and_epoch
 from tierd.storage.format.checkpoint_files import encode_checkpoint
@@ -25,13 +25,13 @@ def read_bytes() -> int:
     return int(Path("/proc/self/io").read_text().split("rchar: ")[1].split()[0])
 
 
-def opened(place: Place, reports: list[LoadProgress] | None = None) -> LogDirectory:
+def opened(place: DataDirectory, reports: list[LoadProgress] | None = None) -> LogDirectory:
     return place.open(settings=SMALL, on_progress=(reports if reports is not None else []).append)
 
 
-def many(root: Path, count: int) -> Place:
+def many(root: Path, count: int) -> DataDirectory:
     """Create a log of *count* closed single-record segments, as left by a kill."""
-    place = Place(root)
+    place = DataDirectory(root)
     directory = place.open()
     log = place.new_log(directory)
     log.append(batch(1, size=300), now_ms=T0)
@@ -94,9 +94,9 @@ def test_without_a_checkpoint_everything_is_read_once(tmp_path: Path) -> None:
     directory.close(clean=False)
 
 
-def several(root: Path, count: int = 12) -> Place:
+def several(root: Path, count: int = 12) -> DataDirectory:
     """Create *count* logs of a few segments each, as left by a kill."""
-    place = Place(root)
+    place = DataDirectory(root)
     directory = place.open()
     for number in range(count):
         log = directory.create(TopicPartition("t", number), TOPIC_ID, SMALL)

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from kit.logs import SMALL, T0, TP, Place, batch, log_bytes
-from kit.model_disk import ModelDisk, PowerCut
+from kit.logs import SMALL, T0, TP, DataDirectory, batch, log_bytes
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.storage.format.batch import iter_batches, parse_header
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.log.log import Log
@@ -49,7 +49,7 @@ class Promise:
             self.durable_to = max(self.durable_to, job.upto)
 
 
-def run_lifecycle(place: Place, promise: Promise) -> None:
+def run_lifecycle(place: DataDirectory, promise: Promise) -> None:
     """Create, append to, roll, flush, evict, trim, close and reopen a log."""
     directory = place.open()
     log = place.new_log(directory)
@@ -75,7 +75,7 @@ def run_lifecycle(place: Place, promise: Promise) -> None:
     directory.close(clean=False)
 
 
-def check(place: Place, promise: Promise, *, survives: bool) -> None:
+def check(place: DataDirectory, promise: Promise, *, survives: bool) -> None:
     """Reopen the log. Check that it has all durable records, no foreign ones, and accepts appends."""
     directory = place.open()
     must_be_there = promise.durable_to if not survives else max([0, *(b + 2 for b in promise.acked)])
@@ -115,8 +115,8 @@ def assert_appendable(log: Log) -> None:
 
 def count_steps(root: Path) -> int:
     root.mkdir()
-    disk = ModelDisk(root)
-    run_lifecycle(Place(root, TIERED, disk=disk), Promise())
+    disk = PowerCutDisk(root)
+    run_lifecycle(DataDirectory(root, TIERED, disk=disk), Promise())
     return disk.steps
 
 
@@ -128,21 +128,21 @@ def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
         for how in ("killed", "nothing", "some"):
             root = tmp_path / "life"
             root.mkdir()
-            disk = ModelDisk(root, dies_at)
+            disk = PowerCutDisk(root, dies_at)
             promise = Promise()
             with pytest.raises(PowerCut):
-                run_lifecycle(Place(root, TIERED, disk=disk), promise)
+                run_lifecycle(DataDirectory(root, TIERED, disk=disk), promise)
             if how != "killed":
                 disk.lose_unsynced(Random(dies_at) if how == "some" else None)
             try:
-                check(Place(root, TIERED, disk=ModelDisk(root)), promise, survives=how == "killed")
+                check(DataDirectory(root, TIERED, disk=PowerCutDisk(root)), promise, survives=how == "killed")
             except Exception as error:
                 error.add_note(f"step {dies_at} ({disk.trace[-1]}), {how}; before: {disk.trace[-6:-1]}")
                 raise
             shutil.rmtree(root)
 
 
-def flush_and_roll(place: Place) -> None:
+def flush_and_roll(place: DataDirectory) -> None:
     """Flush and checkpoint the active segment, then roll it."""
     directory = place.open()
     log = place.new_log(directory)
@@ -159,18 +159,18 @@ def flush_and_roll(place: Place) -> None:
 def test_power_cut_before_indexes_of_a_closed_segment_are_durable(lose: bool, tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()
-    disk = ModelDisk(whole)
-    flush_and_roll(Place(whole, TIERED, disk=disk))
+    disk = PowerCutDisk(whole)
+    flush_and_roll(DataDirectory(whole, TIERED, disk=disk))
     rolled = disk.trace.index(f"create {6:020d}.log")
     for dies_at in range(rolled, disk.steps + 1):
         root = tmp_path / "life"
         root.mkdir()
-        disk = ModelDisk(root, dies_at)
+        disk = PowerCutDisk(root, dies_at)
         with pytest.raises(PowerCut):
-            flush_and_roll(Place(root, TIERED, disk=disk))
+            flush_and_roll(DataDirectory(root, TIERED, disk=disk))
         if lose:
             disk.lose_unsynced()
-        directory = Place(root, TIERED, disk=ModelDisk(root)).open()
+        directory = DataDirectory(root, TIERED, disk=PowerCutDisk(root)).open()
         log = directory.logs[TP]
         assert log.log_end == 6
         for view in log.closed():
@@ -182,7 +182,7 @@ def test_power_cut_before_indexes_of_a_closed_segment_are_durable(lose: bool, tm
 @pytest.mark.parametrize("seed", range(12))
 def test_truncated_bytes_do_not_reappear_after_a_power_cut(seed: int, tmp_path: Path) -> None:
     """This holds even if only the next segment's name survived, so that this one is not scanned again."""
-    place, promise = Place(tmp_path, TIERED, disk=ModelDisk(tmp_path)), Promise()
+    place, promise = DataDirectory(tmp_path, TIERED, disk=PowerCutDisk(tmp_path)), Promise()
     directory = place.open()
     log = place.new_log(directory)
     promise.append(log, 3)
@@ -191,19 +191,19 @@ def test_truncated_bytes_do_not_reappear_after_a_power_cut(seed: int, tmp_path: 
     directory.close(clean=False)
     with (log.directory / f"{0:020d}.log").open("ab") as file:
         file.write(bytes(batch(2, size=60))[:-10])
-    disk = place.disk = ModelDisk(tmp_path)
+    disk = place.disk = PowerCutDisk(tmp_path)
     directory = place.open()
     directory.logs[TP].roll()
     directory.close(clean=False)
     disk.lose_unsynced(Random(seed))
-    directory = Place(tmp_path, TIERED).open()
+    directory = DataDirectory(tmp_path, TIERED).open()
     assert log_bytes(directory.logs[TP]) == b"".join(promise.acked.values())
     directory.close(clean=True)
 
 
 def assert_detects_duplicate(tmp_path: Path, epoch: int) -> None:
     """Reopen the log and check that the producer's last batch is recognized as a duplicate."""
-    directory = Place(tmp_path, TIERED).open()
+    directory = DataDirectory(tmp_path, TIERED).open()
     log = directory.logs[TP]
     log.begin(epoch, 0)
     again = log.append(batch(2, size=60, producer=(PRODUCER, 0, 4), at_ms=T0 + 4), now_ms=T0)
@@ -214,9 +214,9 @@ def assert_detects_duplicate(tmp_path: Path, epoch: int) -> None:
 @pytest.mark.parametrize("flushed", [True, False])
 def test_producer_state_survives_deletion_of_all_its_segments(flushed: bool, tmp_path: Path) -> None:
     """This holds even without a flush between the roll and the power cut."""
-    disk, promise = ModelDisk(tmp_path), Promise()
-    directory = Place(tmp_path, TIERED, disk=disk).open()
-    log = Place(tmp_path, TIERED, disk=disk).new_log(directory)
+    disk, promise = PowerCutDisk(tmp_path), Promise()
+    directory = DataDirectory(tmp_path, TIERED, disk=disk).open()
+    log = DataDirectory(tmp_path, TIERED, disk=disk).new_log(directory)
     promise.append(log, 3)
     promise.flush(log, active=True)
     log.roll()
@@ -232,8 +232,8 @@ def test_producer_state_survives_deletion_of_all_its_segments(flushed: bool, tmp
 def test_segment_rolled_after_its_flush_is_not_treated_as_sealed(tmp_path: Path) -> None:
     """The recovery point equals the new segment's base, but it came from a flush while the previous segment was active.
     After a kill, nothing on disk shows that."""
-    disk, promise = ModelDisk(tmp_path), Promise()
-    place = Place(tmp_path, TIERED, disk=disk)
+    disk, promise = PowerCutDisk(tmp_path), Promise()
+    place = DataDirectory(tmp_path, TIERED, disk=disk)
     directory = place.open()
     log = place.new_log(directory)
     promise.append(log, 3)
@@ -253,7 +253,7 @@ def test_segment_rolled_after_its_flush_is_not_treated_as_sealed(tmp_path: Path)
 SEED = LogSeed(encode_snapshot([]), b"0\n2\n0 0\n5 70\n")
 
 
-def fall_behind(place: Place, promise: Promise) -> None:
+def fall_behind(place: DataDirectory, promise: Promise) -> None:
     """Reset a shorter local log to the remote end offset 100."""
     directory = place.open()
     log = place.new_log(directory)
@@ -268,22 +268,22 @@ def fall_behind(place: Place, promise: Promise) -> None:
 def test_power_cut_during_reset_to_the_remote_end(tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()
-    disk = ModelDisk(whole)
-    fall_behind(Place(whole, TIERED, disk=disk), Promise())
+    disk = PowerCutDisk(whole)
+    fall_behind(DataDirectory(whole, TIERED, disk=disk), Promise())
     for dies_at in range(1, disk.steps + 1):
         for lose in (False, True):
             root = tmp_path / "life"
             root.mkdir()
-            disk, promise = ModelDisk(root, dies_at), Promise()
+            disk, promise = PowerCutDisk(root, dies_at), Promise()
             with pytest.raises(PowerCut):
-                fall_behind(Place(root, TIERED, disk=disk), promise)
+                fall_behind(DataDirectory(root, TIERED, disk=disk), promise)
             if lose:
                 disk.lose_unsynced()
-            check_above(Place(root, TIERED, disk=ModelDisk(root)), promise)
+            check_above(DataDirectory(root, TIERED, disk=PowerCutDisk(root)), promise)
             shutil.rmtree(root)
 
 
-def check_above(place: Place, promise: Promise) -> None:
+def check_above(place: DataDirectory, promise: Promise) -> None:
     """Check that the next startup completes the reset, and that all old batches are in the log or quarantined."""
     directory = place.open()
     if TP not in directory.logs:
@@ -306,7 +306,7 @@ def check_above(place: Place, promise: Promise) -> None:
     directory.close(clean=True)
 
 
-def create_and_delete(place: Place) -> None:
+def create_and_delete(place: DataDirectory) -> None:
     directory = place.open()
     log = place.new_log(directory)
     Promise().append(log, 8)
@@ -320,18 +320,18 @@ def create_and_delete(place: Place) -> None:
 def test_power_cut_while_a_partition_is_deleted(how: str, tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()
-    disk = ModelDisk(whole)
-    create_and_delete(Place(whole, TIERED, disk=disk))
+    disk = PowerCutDisk(whole)
+    create_and_delete(DataDirectory(whole, TIERED, disk=disk))
     removed = disk.trace.index("fsync_dir data", disk.trace.index("mkdir t-0"))
     for dies_at in range(1, disk.steps + 1):
         root = tmp_path / "life"
         root.mkdir()
-        disk = ModelDisk(root, dies_at)
+        disk = PowerCutDisk(root, dies_at)
         with pytest.raises(PowerCut):
-            create_and_delete(Place(root, TIERED, disk=disk))
+            create_and_delete(DataDirectory(root, TIERED, disk=disk))
         if how != "killed":
             disk.lose_unsynced(Random(dies_at) if how == "some" else None)
-        place = Place(root, TIERED, disk=ModelDisk(root))
+        place = DataDirectory(root, TIERED, disk=PowerCutDisk(root))
         directory = place.open()
         assert TP not in directory.logs or dies_at <= removed
         directory.purge()
@@ -341,7 +341,7 @@ def test_power_cut_while_a_partition_is_deleted(how: str, tmp_path: Path) -> Non
 
 
 def test_disk_model_loses_unsynced_writes(tmp_path: Path) -> None:
-    disk = ModelDisk(tmp_path)
+    disk = PowerCutDisk(tmp_path)
     disk.write_new(tmp_path / "a", b"one")
     disk.fsync_file(tmp_path / "a")
     disk.fsync_dir(tmp_path)

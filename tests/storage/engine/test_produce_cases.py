@@ -10,7 +10,7 @@ import pytest
 from crc32c import crc32c
 
 from kit.golden import golden
-from kit.logs import Place
+from kit.logs import DataDirectory
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import (
@@ -61,7 +61,7 @@ def code(refused: AppendRefused) -> int:
 
 
 def test_produce_results_match_those_of_kafka(tmp_path: Path) -> None:
-    directory = Place(tmp_path).open()
+    directory = DataDirectory(tmp_path).open()
     logs = {}
     for i, (name, settings) in enumerate(TOPICS.items()):
         logs[name] = directory.create(TopicPartition(name, 0), Uuid(bytes([i] * 16)), settings)
@@ -89,7 +89,7 @@ def test_produce_results_match_those_of_kafka(tmp_path: Path) -> None:
 def test_record_count_must_fit_an_uncompressed_payload(validate: str, count: int, fits: bool, tmp_path: Path) -> None:
     """Kafka finds the mismatch by decoding the records. The count and payload size alone reveal it too."""
     settings = replace(FULL, tierd_validate_records=validate)
-    log = Place(tmp_path).open().create(TopicPartition("t", 0), Uuid(bytes(16)), settings)
+    log = DataDirectory(tmp_path).open().create(TopicPartition("t", 0), Uuid(bytes(16)), settings)
     log.begin(0, 0)
     raw = bytearray(encode_batch([Record(i, NOW_MS, None, None) for i in range(60)]))
     struct.pack_into(">i", raw, 23, count - 1)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import T0, TP, Place, batch
+from kit.logs import T0, TP, DataDirectory, batch
 from tierd.storage.errors import OutOfOrderSequence
 from tierd.storage.log.log import Log
 from tierd.storage.recovery import producer_history
@@ -17,7 +17,7 @@ def append(log: Log, number: int, pid: int = 5) -> tuple[int, bool]:
     return done.first_offset, done.duplicate
 
 
-def reopened(place: Place, epoch: int) -> Log:
+def reopened(place: DataDirectory, epoch: int) -> Log:
     log = place.open().logs[TP]
     log.begin(epoch, 0)
     return log
@@ -26,7 +26,7 @@ def reopened(place: Place, epoch: int) -> Log:
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("rolled_before", range(6))
 def test_five_duplicates_are_detected_after_a_roll_and_restart(rolled_before: int, clean: bool, tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     offsets = []
@@ -45,7 +45,7 @@ def test_five_duplicates_are_detected_after_a_roll_and_restart(rolled_before: in
 
 
 def test_history_is_restored_across_several_segments_and_restarts(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     offsets = []
@@ -63,7 +63,7 @@ def test_history_is_restored_across_several_segments_and_restarts(tmp_path: Path
 
 def test_history_search_is_limited_to_the_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producer_history, "TAIL_BYTES", 1000)
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     append(log, 0)
@@ -76,7 +76,7 @@ def test_history_search_is_limited_to_the_tail(tmp_path: Path, monkeypatch: pyte
 
 
 def test_corruption_ends_the_history_search(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     for number in range(4):

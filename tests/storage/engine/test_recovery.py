@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kit.golden import golden, partitions
-from kit.logs import SMALL, T0, TOPIC_ID, TP, Place, batch, by_time, copy_recording, log_bytes, slice_bytes
+from kit.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch, by_time, copy_recording, log_bytes, slice_bytes
 from tierd.base.ids import TopicPartition
 from tierd.storage.errors import ProducerFenced, ReadOnly
 from tierd.storage.format.checkpoint_files import parse_epochs
@@ -31,7 +31,7 @@ def read(path: Path) -> bytes | None:
 
 
 def test_a_killed_broker_recovers_to_kafkas_files(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.adopt("killed")
     for topic in RECOVERED:
         log = directory.logs[TopicPartition(topic, 0)]
@@ -95,7 +95,7 @@ def test_all_recorded_kinds_of_corruption_are_covered() -> None:
 @pytest.mark.parametrize("kind", sorted(set(KINDS) - {"no-partition-metadata"}))
 def test_damage_is_repaired_as_kafka_does(kind: str, tmp_path: Path) -> None:
     topic = f"rd-{kind}"
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.adopt("damaged", topic)
     log = directory.logs[TopicPartition(topic, 0)]
     log.begin(2, 0)
@@ -120,7 +120,7 @@ def compared(ours: Path, want: Path) -> dict[str, str]:
 
 def test_corruption_in_the_middle_keeps_later_segments(tmp_path: Path) -> None:
     """Kafka deletes every later segment. tierd truncates only the corrupt one and quarantines the bytes."""
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.adopt("damaged", "rd-flip-mid")
     log = directory.logs[TopicPartition("rd-flip-mid", 0)]
     assert (log.log_start, log.log_end) == (0, 200)
@@ -142,7 +142,7 @@ def test_corruption_in_the_middle_keeps_later_segments(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", ["bad-index", "bad-index-size", "no-timeindex"])
 def test_wrong_indexes_below_the_recovery_point_are_rebuilt(kind: str, tmp_path: Path) -> None:
     topic = f"rd-{kind}"
-    log = Place(tmp_path).adopt("damaged", topic).logs[TopicPartition(topic, 0)]
+    log = DataDirectory(tmp_path).adopt("damaged", topic).logs[TopicPartition(topic, 0)]
     control = golden("kafka") / "damaged" / "rd-control-0"
     assert b"".join(path.read_bytes() for path in sorted(control.glob("*.log")))[:4] == bytes(4)
     for offset in range(log.log_end):
@@ -157,7 +157,7 @@ def test_wrong_indexes_below_the_recovery_point_are_rebuilt(kind: str, tmp_path:
 
 
 def test_partition_without_metadata_is_read_only(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.adopt("damaged", "rd-no-partition-metadata")
     tp = TopicPartition("rd-no-partition-metadata", 0)
     assert directory.logs == {}
@@ -190,7 +190,7 @@ def fill(log: Log, batches: int = 40, producer: int | None = 5) -> bytes:
 
 
 def test_nothing_is_lost_when_the_process_dies(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     written = fill(log)
@@ -207,7 +207,7 @@ def test_nothing_is_lost_when_the_process_dies(tmp_path: Path) -> None:
 
 
 def test_recovery_gives_the_same_files_as_a_clean_shutdown(tmp_path: Path) -> None:
-    clean, killed = Place(tmp_path / "clean"), Place(tmp_path / "killed")
+    clean, killed = DataDirectory(tmp_path / "clean"), DataDirectory(tmp_path / "killed")
     for place, cleanly in ((clean, True), (killed, False)):
         directory = place.open()
         fill(place.new_log(directory))
@@ -218,7 +218,7 @@ def test_recovery_gives_the_same_files_as_a_clean_shutdown(tmp_path: Path) -> No
 
 
 def test_only_segments_from_the_recovery_point_are_scanned(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     fill(log)
@@ -238,7 +238,7 @@ def test_only_segments_from_the_recovery_point_are_scanned(tmp_path: Path) -> No
 
 
 def test_a_missing_epoch_file_is_rebuilt_from_the_batches(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 20)
@@ -251,7 +251,7 @@ def test_a_missing_epoch_file_is_rebuilt_from_the_batches(tmp_path: Path) -> Non
 
 
 def test_the_epoch_at_the_log_end_without_records_is_kept(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 1)
@@ -262,7 +262,7 @@ def test_the_epoch_at_the_log_end_without_records_is_kept(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("clean", [True, False])
 def test_producers_survive_without_any_snapshot(clean: bool, tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     fill(place.new_log(directory))
     directory.close(clean=clean)
@@ -279,7 +279,7 @@ def test_producers_survive_without_any_snapshot(clean: bool, tmp_path: Path) -> 
 
 def test_interrupted_eviction_leaves_no_hole(tmp_path: Path) -> None:
     """The renames were issued oldest first, but only a later one reached the disk."""
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     written = fill(log)
@@ -297,7 +297,7 @@ def test_interrupted_eviction_leaves_no_hole(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("marked", [(0,), (0, 1)])
 def test_interrupted_deletion_of_the_oldest_segments_is_finished(marked: tuple[int, ...], tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     fill(log)
@@ -312,7 +312,7 @@ def test_interrupted_deletion_of_the_oldest_segments_is_finished(marked: tuple[i
 
 def test_segments_replaced_by_compaction_are_not_restored(tmp_path: Path) -> None:
     """Kafka marks all source segments of a compacted one as deleted. The topic's policy may be unknown here."""
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     fill(log)
@@ -331,7 +331,7 @@ def test_segments_replaced_by_compaction_are_not_restored(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("recording", ["killed", "final"])
 def test_compaction_holes_are_not_gaps_even_if_the_policy_is_unknown(recording: str, tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     copy_recording(recording, place.data, "compacted")
     directory = place.open(settings=SMALL)
     log = directory.logs[TopicPartition("compacted", 0)]
@@ -342,7 +342,7 @@ def test_compaction_holes_are_not_gaps_even_if_the_policy_is_unknown(recording: 
 
 
 def test_gap_recorded_without_a_topic_id_is_kept_once_the_id_is_known(tmp_path: Path) -> None:
-    place, tp = Place(tmp_path), TopicPartition("rd-flip-mid", 0)
+    place, tp = DataDirectory(tmp_path), TopicPartition("rd-flip-mid", 0)
     copy_recording("damaged", place.data, tp.topic)
     metadata = place.data / str(tp) / "partition.metadata"
     kept = metadata.read_bytes()

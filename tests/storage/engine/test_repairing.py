@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TP, Place, batch, fill, log_bytes, slice_bytes
-from kit.model_disk import ModelDisk, PowerCut
+from kit.logs import SMALL, T0, TP, DataDirectory, batch, fill, log_bytes, slice_bytes
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
 from tierd.storage.format.batch import iter_batches
@@ -50,7 +50,7 @@ class Damaged:
     """A log whose second segment is 100 bytes short. `gap` covers the two records of its last batch."""
 
     def __init__(self, root: Path) -> None:
-        self.place = Place(root, SETTINGS)
+        self.place = DataDirectory(root, SETTINGS)
         directory = self.place.open()
         log = self.place.new_log(directory)
         fill(log, 60)
@@ -64,7 +64,7 @@ class Damaged:
     def copied(self, root: Path) -> "Damaged":
         shutil.copytree(self.place.root, root)
         other = copy(self)
-        other.place = Place(root, SETTINGS)
+        other.place = DataDirectory(root, SETTINGS)
         return other
 
     def path(self, suffix: Suffix) -> Path:
@@ -220,7 +220,7 @@ def test_gap_is_recorded_before_the_index_that_reveals_it_is_replaced(tmp_path: 
 
 @pytest.mark.parametrize("more", [3, 20])
 def test_active_segment_grows_or_rolls_during_an_index_rebuild(more: int, tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     fill(place.new_log(directory), 10)
     directory.close(clean=True)
@@ -253,7 +253,7 @@ def test_active_segment_grows_or_rolls_during_an_index_rebuild(more: int, tmp_pa
 
 
 def test_txn_index_is_rebuilt_in_the_background(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     log.append(batch(3, producer=(7, 0, 0), attributes=0x10), now_ms=T0, in_transaction=True)
@@ -278,7 +278,7 @@ def test_crash_at_any_repair_step_loses_and_duplicates_nothing(power: bool, tmp_
     template = Damaged(tmp_path / "template")
     for dies_at in count(1):
         damaged = template.copied(tmp_path / f"{dies_at}")
-        damaged.place.disk = disk = ModelDisk(damaged.place.root)
+        damaged.place.disk = disk = PowerCutDisk(damaged.place.root)
         damaged.open()
         disk.power_on(dies_at)
         try:

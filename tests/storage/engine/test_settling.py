@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TP, Place, batch, fill, log_bytes, slice_bytes
-from kit.model_disk import ModelDisk, PowerCut
+from kit.logs import SMALL, T0, TP, DataDirectory, batch, fill, log_bytes, slice_bytes
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -20,9 +20,9 @@ from tierd.storage.fs.posix_disk import PosixDisk
 TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 
 
-def stopped(root: Path) -> tuple[Place, bytes, list[tuple[int, int]]]:
+def stopped(root: Path) -> tuple[DataDirectory, bytes, list[tuple[int, int]]]:
     """Shut a log down cleanly. Return its bytes and the offset range of each closed segment."""
-    place = Place(root, TIERED)
+    place = DataDirectory(root, TIERED)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 60)
@@ -33,11 +33,11 @@ def stopped(root: Path) -> tuple[Place, bytes, list[tuple[int, int]]]:
     return place, whole, ranges
 
 
-def log_file(place: Place, base: int) -> Path:
+def log_file(place: DataDirectory, base: int) -> Path:
     return place.data / f"{TP}" / segment_file(base, Suffix.LOG)
 
 
-def torn(root: Path) -> tuple[Place, bytes, tuple[int, int], int]:
+def torn(root: Path) -> tuple[DataDirectory, bytes, tuple[int, int], int]:
     """Truncate the second segment by 100 bytes, which destroys its last batch of two records."""
     place, whole, ranges = stopped(root)
     path = log_file(place, ranges[1][0])
@@ -152,7 +152,7 @@ def test_indexes_left_by_compaction_do_not_indicate_a_loss(steps: int, tmp_path:
     path.replace(deleted)
     before = log_file(place, ranges[1][0])
     before.with_name(f"{before.name}.deleted").write_bytes(before.read_bytes())
-    place.disk = disk = ModelDisk(tmp_path)
+    place.disk = disk = PowerCutDisk(tmp_path)
     disk.dies_at = disk.steps + steps
     with suppress(PowerCut):
         place.open().close(clean=False)
@@ -244,7 +244,7 @@ def shallow() -> Iterator[None]:
 
 def test_long_run_of_emptied_segments_needs_no_recursion(tmp_path: Path, shallow: None) -> None:
     """Only their indexes show that they had records."""
-    place = Place(tmp_path, TIERED, disk=WithoutSync())
+    place = DataDirectory(tmp_path, TIERED, disk=WithoutSync())
     directory = place.open()
     fill(place.new_log(directory), 2)
     directory.close(clean=True)

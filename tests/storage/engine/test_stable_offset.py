@@ -1,6 +1,6 @@
 """The last stable offset and the aborted transactions of one log."""
 
-from kit.logs import T0, Opened, batch, by_time, fill, slice_bytes
+from kit.logs import T0, OpenLog, batch, by_time, fill, slice_bytes
 from tierd.storage.format.batch import ControlType, encode_control_batch
 from tierd.storage.view import AbortedTxn
 
@@ -16,7 +16,7 @@ def transactional(sequence: int, epoch: int) -> memoryview:
     return batch(2, producer=(7, epoch, sequence), attributes=0x10)
 
 
-def test_transactions_hold_back_the_stable_offset(opened: Opened) -> None:
+def test_transactions_hold_back_the_stable_offset(opened: OpenLog) -> None:
     log = opened.log
     log.append(batch(2), now_ms=T0)
     log.append(transactional(0, 0), now_ms=T0, internal=True)
@@ -39,7 +39,7 @@ def test_transactions_hold_back_the_stable_offset(opened: Opened) -> None:
         assert log.last_stable == log.log_end
 
 
-def test_an_aborted_transaction_is_kept_across_restarts_and_rolls(opened: Opened) -> None:
+def test_an_aborted_transaction_is_kept_across_restarts_and_rolls(opened: OpenLog) -> None:
     log = opened.log
     log.append(transactional(0, 0), now_ms=T0, internal=True)
     log.append(marker(2, ControlType.ABORT), now_ms=T0, internal=True)
@@ -52,7 +52,7 @@ def test_an_aborted_transaction_is_kept_across_restarts_and_rolls(opened: Opened
     assert opened.again().aborted(0, 6) == (AbortedTxn(7, 0), AbortedTxn(7, 3))
 
 
-def test_a_hanging_transaction_survives_a_restart(opened: Opened) -> None:
+def test_a_hanging_transaction_survives_a_restart(opened: OpenLog) -> None:
     opened.log.append(transactional(0, 0), now_ms=T0, internal=True)
     fill(opened.log, 30)
     for clean in (True, False):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from kit.followed import Beside
-from kit.logs import T0, Place, batch, by_time, largest_timestamp
+from kit.followed import FollowedLogPair
+from kit.logs import T0, DataDirectory, batch, by_time, largest_timestamp
 
 RECORDS = 60
 
@@ -19,7 +19,7 @@ def test_lookups_ignore_a_corrupt_entry(opened, tmp_path, mode):
     assert len(opened.log.view().closed) >= 2
     path = opened.log.directory / f"{0:020}.timeindex"
     original, expected = path.read_bytes(), (list(range(RECORDS)), RECORDS - 1)
-    reader = Place(tmp_path / "reader").open()
+    reader = DataDirectory(tmp_path / "reader").open()
     try:
         for entry in {0, len(original) - 12}:
             for byte, mask in ((2, 0x01), (6, 0x01), (7, 0x10), (7, 0x20), (7, 0x40), (11, 0x02), (11, 0x04)):
@@ -29,7 +29,7 @@ def test_lookups_ignore_a_corrupt_entry(opened, tmp_path, mode):
                 if mode == "own":
                     assert lookups(opened.again()) == expected, (entry, byte, mask)
                 else:
-                    follower = Beside(opened.log, reader)
+                    follower = FollowedLogPair(opened.log, reader)
                     follower.catch_up()
                     assert lookups(follower.log) == expected, (entry, byte, mask)
                     assert path.read_bytes() == corrupt, "Kafka's files are not changed"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import T0, Place, batch
+from kit.logs import T0, DataDirectory, batch
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import CoordinatorFenced, InTransaction, ProducerFenced, TransactionRefused
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -15,7 +15,7 @@ from tierd.storage.view import AbortedTxn
 
 @pytest.fixture
 def log(tmp_path: Path) -> Iterator[Log]:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     yield place.new_log(directory)
     directory.close(clean=False)
@@ -103,7 +103,7 @@ class ScarceDisk(PosixDisk):
 def test_marker_may_use_the_disk_reserve(tmp_path: Path) -> None:
     """Otherwise the segments that the transaction blocks could never be evicted."""
     disk = ScarceDisk()
-    place = Place(tmp_path, disk=disk, reserve_bytes=1000)
+    place = DataDirectory(tmp_path, disk=disk, reserve_bytes=1000)
     directory = place.open()
     log = place.new_log(directory)
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)

@@ -11,8 +11,8 @@ import hypothesis.strategies as st
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from kit.logs import SMALL, T0, TP, Place, batch
-from kit.model_disk import ModelDisk, PowerCut
+from kit.logs import SMALL, T0, TP, DataDirectory, batch
+from kit.model_disk import PowerCut, PowerCutDisk
 from tierd.storage.log.log import Log
 from tierd.storage.view import AbortedTxn
 
@@ -62,8 +62,8 @@ class TransactionModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.root = Path(tempfile.mkdtemp(prefix="tierd-model-"))
-        self.disk = ModelDisk(self.root)
-        self.place = Place(self.root, SMALL, disk=self.disk)
+        self.disk = PowerCutDisk(self.root)
+        self.place = DataDirectory(self.root, SMALL, disk=self.disk)
         self.directory = self.place.open()
         self.log: Log = self.place.new_log(self.directory)
         self.model = Transactions()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kit.compaction import flush
-from kit.logs import T0, TP, Opened, batch, slice_bytes
+from kit.logs import T0, TP, OpenLog, batch, slice_bytes
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.txn_index import ENTRY_BYTES, parse_txn_index
 from tierd.storage.log.log import Log
@@ -63,13 +63,13 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.fixture
-def damaged(opened: Opened) -> Opened:
+def damaged(opened: OpenLog) -> OpenLog:
     write_transactions(opened.log)
     return opened
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
-def test_corrupt_index_is_rebuilt_on_first_use(damaged: Opened, kind: str) -> None:
+def test_corrupt_index_is_rebuilt_on_first_use(damaged: OpenLog, kind: str) -> None:
     log = damaged.log
     before, end = everything(log), log.log_end
     victim = sorted(log.directory.glob("*.txnindex"))[2]
@@ -87,7 +87,7 @@ def test_corrupt_index_is_rebuilt_on_first_use(damaged: Opened, kind: str) -> No
 
 
 @pytest.mark.parametrize("less_bytes", [3, ENTRY_BYTES])
-def test_truncated_index_of_the_active_segment_is_rebuilt(damaged: Opened, less_bytes: int) -> None:
+def test_truncated_index_of_the_active_segment_is_rebuilt(damaged: OpenLog, less_bytes: int) -> None:
     log = damaged.log
     before = everything(log)
     damaged.directory.close(clean=True)
@@ -99,7 +99,7 @@ def test_truncated_index_of_the_active_segment_is_rebuilt(damaged: Opened, less_
     assert victim.read_bytes() == good
 
 
-def test_rebuild_without_snapshots_replays_earlier_segments(damaged: Opened) -> None:
+def test_rebuild_without_snapshots_replays_earlier_segments(damaged: OpenLog) -> None:
     log = damaged.log
     for path in log.directory.glob("*.snapshot"):
         path.unlink()
@@ -115,7 +115,7 @@ def test_rebuild_without_snapshots_replays_earlier_segments(damaged: Opened) -> 
     assert spans
 
 
-def test_rebuild_fails_if_the_open_transactions_are_unknown(damaged: Opened) -> None:
+def test_rebuild_fails_if_the_open_transactions_are_unknown(damaged: OpenLog) -> None:
     log = damaged.log
     gone, base = log.closed()[0], log.closed()[1].base
     for path in [*log.directory.glob("*.snapshot"), *log.directory.glob(f"{gone.base:020d}.*")]:
@@ -124,7 +124,7 @@ def test_rebuild_fails_if_the_open_transactions_are_unknown(damaged: Opened) -> 
         find_aborted(log.directory, base, log.closed()[1].size_bytes)
 
 
-def test_index_is_cached_after_the_first_read(damaged: Opened) -> None:
+def test_index_is_cached_after_the_first_read(damaged: OpenLog) -> None:
     log = damaged.again()
     before = everything(log)
     for path in log.directory.glob("*.txnindex"):
@@ -133,7 +133,7 @@ def test_index_is_cached_after_the_first_read(damaged: Opened) -> None:
     assert slice_bytes(log, 0, committed=True)
 
 
-def test_index_deleted_at_runtime_is_rebuilt(damaged: Opened) -> None:
+def test_index_deleted_at_runtime_is_rebuilt(damaged: OpenLog) -> None:
     log = damaged.again()
     victim = sorted(log.directory.glob("*.txnindex"))[1]
     good = victim.read_bytes()
@@ -145,7 +145,7 @@ def test_index_deleted_at_runtime_is_rebuilt(damaged: Opened) -> None:
 
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("which", [0, 1, 2, -1])
-def test_index_missing_at_startup_is_rebuilt(damaged: Opened, which: int, clean: bool) -> None:
+def test_index_missing_at_startup_is_rebuilt(damaged: OpenLog, which: int, clean: bool) -> None:
     log = damaged.log
     before = everything(log)
     flush(log)
@@ -159,7 +159,7 @@ def test_index_missing_at_startup_is_rebuilt(damaged: Opened, which: int, clean:
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_inventory_detects_a_missing_entry(damaged: Opened, clean: bool) -> None:
+def test_inventory_detects_a_missing_entry(damaged: OpenLog, clean: bool) -> None:
     log = damaged.log
     before = everything(log)
     flush(log)
@@ -175,7 +175,7 @@ def test_inventory_detects_a_missing_entry(damaged: Opened, clean: bool) -> None
     assert victim.read_bytes() == good
 
 
-def test_inventory_entry_is_ignored_if_the_segment_has_changed(damaged: Opened) -> None:
+def test_inventory_entry_is_ignored_if_the_segment_has_changed(damaged: OpenLog) -> None:
     """Kafka has compacted the segment meanwhile."""
     log = damaged.log
     base = log.closed()[1].base
@@ -188,7 +188,7 @@ def test_inventory_entry_is_ignored_if_the_segment_has_changed(damaged: Opened) 
     assert damaged.place.set_aside_files() == []
 
 
-def test_older_inventory_format_is_accepted(damaged: Opened) -> None:
+def test_older_inventory_format_is_accepted(damaged: OpenLog) -> None:
     log = damaged.log
     before = everything(log)
     damaged.directory.close(clean=True)
@@ -200,7 +200,7 @@ def test_older_inventory_format_is_accepted(damaged: Opened) -> None:
     assert {len(row) for row in json.loads(path.read_bytes())} == {4}
 
 
-def test_inventory_tracks_the_segments_and_is_deleted_with_the_log(damaged: Opened) -> None:
+def test_inventory_tracks_the_segments_and_is_deleted_with_the_log(damaged: OpenLog) -> None:
     log, folder = damaged.log, damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)
     flush(log)
     [path] = folder.iterdir()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kit.logs import TP, Place, fill, slice_bytes
+from kit.logs import TP, DataDirectory, fill, slice_bytes
 from tierd.base.errors import StartRefused
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch import iter_batches
@@ -10,7 +10,7 @@ from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECK
 
 
 def stopped_log(tmp_path, batches):
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     fill(place.new_log(directory), batches)
     directory.close(clean=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.logs import SMALL, T0, TP, Place, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
+from kit.logs import SMALL, T0, TP, DataDirectory, batch, by_time, fill, largest_timestamp, log_bytes, slice_bytes
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.format.batch import iter_batches
@@ -26,7 +26,7 @@ def wrong(log: Log, base: int, number: int, *, offset: int = 0, position: int = 
     path.write_bytes(raw)
 
 
-def reopened(place: Place) -> Log:
+def reopened(place: DataDirectory) -> Log:
     log = place.open().logs[TP]
     log.begin(1, 0)
     return log
@@ -35,7 +35,7 @@ def reopened(place: Place) -> Log:
 @pytest.mark.parametrize("error", [{"position": 5}, {"offset": -1}])
 @pytest.mark.parametrize("number", [0, 2])
 def test_wrong_entry_of_the_active_segment_is_rebuilt(number: int, error: dict[str, int], tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     fill(log, 12)
@@ -55,7 +55,7 @@ SPARSE = replace(SMALL, index_interval_bytes=600)
 """An entry for every third of the batches below."""
 
 
-def closed(place: Place) -> Log:
+def closed(place: DataDirectory) -> Log:
     """Write a closed segment of single records, with a transaction that starts in it and is aborted in the next."""
     directory = place.open()
     log = place.new_log(directory)
@@ -73,7 +73,7 @@ def closed(place: Place) -> Log:
 
 
 def test_wrong_entry_does_not_change_where_a_read_ends(tmp_path: Path) -> None:
-    place = Place(tmp_path, SPARSE)
+    place = DataDirectory(tmp_path, SPARSE)
     log = closed(place)
     (_, header), *_ = iter_batches((log.directory / segment_file(0, Suffix.LOG)).read_bytes())
     size = header.size_bytes
@@ -85,7 +85,7 @@ def test_wrong_entry_does_not_change_where_a_read_ends(tmp_path: Path) -> None:
 
 def test_wrong_entry_does_not_hide_an_aborted_transaction(tmp_path: Path) -> None:
     """The corrupt entry suggests that the response ends before the transaction starts."""
-    place = Place(tmp_path, SPARSE)
+    place = DataDirectory(tmp_path, SPARSE)
     log = closed(place)
     wrong(log, 0, 2, offset=-1)
     log = reopened(place)
@@ -97,7 +97,7 @@ def test_wrong_entry_does_not_hide_an_aborted_transaction(tmp_path: Path) -> Non
 
 
 def test_corrupt_log_triggers_only_one_index_rebuild(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    place = Place(tmp_path, SPARSE)
+    place = DataDirectory(tmp_path, SPARSE)
     log = closed(place)
     path = log.directory / segment_file(0, Suffix.LOG)
     raw = bytearray(path.read_bytes())
@@ -123,7 +123,7 @@ TIMES = {
 
 
 def test_corrupt_batch_with_a_wrong_time_index_is_repaired_once(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     for i in range(60):
@@ -153,7 +153,7 @@ def test_corrupt_batch_with_a_wrong_time_index_is_repaired_once(tmp_path: Path) 
 @pytest.mark.parametrize("kind", TIMES)
 def test_wrong_time_index_entry_is_rebuilt(kind: str, number: int, tmp_path: Path) -> None:
     """It would otherwise hide records from time lookups and let retention delete them early."""
-    place = Place(tmp_path)
+    place = DataDirectory(tmp_path)
     directory = place.open()
     log = place.new_log(directory)
     for i in range(90):

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from kit.clock import FakeClock
-from kit.looking import KEYS, PLAIN, Looking, head_of
-from kit.made_bucket import MadePartition, bucket_of
+from kit.looking import KEYS, PLAIN, InventoryHarness, head_of
+from kit.made_bucket import PartitionBuilder, bucket_of
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import HEAD
 from tierd.storage.view import AbortedTxn
@@ -21,8 +21,8 @@ from tierd.tiering.reader import RemoteReader
 
 
 @pytest.fixture
-def looking(tmp_path: Path) -> Iterator[Looking]:
-    made = Looking(tmp_path)
+def looking(tmp_path: Path) -> Iterator[InventoryHarness]:
+    made = InventoryHarness(tmp_path)
     with closing(made.catalog):
         yield made
 
@@ -33,7 +33,7 @@ def flipped(raw: bytes, at: int) -> bytes:
 
 @pytest.mark.parametrize("damaged", [1, 2])
 def test_open_transactions_are_rebuilt_from_batches_if_snapshots_are_corrupt(tmp_path: Path, damaged: int) -> None:
-    partition = MadePartition("t")
+    partition = PartitionBuilder("t")
     partition.data(1)
     first = partition.data(2, producer=(7, 0))
     partition.data(3)
@@ -46,7 +46,7 @@ def test_open_transactions_are_rebuilt_from_batches_if_snapshots_are_corrupt(tmp
 
 @pytest.mark.parametrize(("times", "lost"), [(1, ()), (3, ((60, 120),))])
 def test_manifest_corrupted_in_transit_is_retried_by_the_next_scan(
-    looking: Looking, monkeypatch: pytest.MonkeyPatch, times: int, lost: object
+    looking: InventoryHarness, monkeypatch: pytest.MonkeyPatch, times: int, lost: object
 ) -> None:
     real_get, manifest, left = looking.store.get_with_info, looking.keys(60)[-1], iter(range(times))
 
@@ -59,7 +59,7 @@ def test_manifest_corrupted_in_transit_is_retried_by_the_next_scan(
     assert looking.part().remote.lost == ()
 
 
-def test_corrupt_head_keeps_the_last_log_start_and_is_reported(looking: Looking) -> None:
+def test_corrupt_head_keeps_the_last_log_start_and_is_reported(looking: InventoryHarness) -> None:
     looking.look()
     key = KEYS.head("plain", PLAIN, 0)
     HEAD.put(looking.store, key, replace(head_of(looking), log_start=70))
@@ -73,7 +73,7 @@ def test_corrupt_head_keeps_the_last_log_start_and_is_reported(looking: Looking)
 def test_transaction_index_corrupted_in_transit_hides_no_abort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_crc: bool
 ) -> None:
-    looking = Looking(tmp_path, "txn")
+    looking = InventoryHarness(tmp_path, "txn")
     part, real_get, corrupted = looking.part().remote.id, looking.store.get, set[str]()
     rows = looking.catalog.segments(part)
     if not with_crc:

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from kit.looking import END, KEYS, PART, PLAIN, Looking, head_of
+from kit.looking import END, KEYS, PART, PLAIN, InventoryHarness, head_of
 from kit.tiers import until
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
@@ -29,13 +29,13 @@ from tierd.tiering.inventory.bucket_poller import PendingTopicChanges
 
 
 @pytest.fixture
-def looking(tmp_path: Path) -> Iterator[Looking]:
-    made = Looking(tmp_path)
+def looking(tmp_path: Path) -> Iterator[InventoryHarness]:
+    made = InventoryHarness(tmp_path)
     yield made
     made.catalog.close()
 
 
-def test_aiven_bucket_has_the_offsets_and_epochs_that_kafka_reports(looking: Looking) -> None:
+def test_aiven_bucket_has_the_offsets_and_epochs_that_kafka_reports(looking: InventoryHarness) -> None:
     topic = looking.topic()
     assert (topic.name, topic.topic_id, dict(topic.config)) == ("plain", PLAIN, {})
     (part,) = topic.partitions
@@ -46,7 +46,7 @@ def test_aiven_bucket_has_the_offsets_and_epochs_that_kafka_reports(looking: Loo
 
 
 def test_transaction_open_at_the_remote_end_is_reported(tmp_path: Path) -> None:
-    first, second = (Looking(make_directory(tmp_path / name), "txn") for name in ("ended", "open"))
+    first, second = (InventoryHarness(make_directory(tmp_path / name), "txn") for name in ("ended", "open"))
     assert first.part().open_from is None
     last = first.catalog.segments(first.part().remote.id)[-1].remote
     where, raw = last.layout.producer_snapshot, first.store.get(last.indexes_key)
@@ -65,7 +65,7 @@ def make_directory(folder: Path) -> Path:
     return folder
 
 
-def test_unchanged_objects_are_not_read_again(looking: Looking) -> None:
+def test_unchanged_objects_are_not_read_again(looking: InventoryHarness) -> None:
     first = looking.look()
     assert looking.gets
     again = looking.look()
@@ -76,7 +76,7 @@ def test_unchanged_objects_are_not_read_again(looking: Looking) -> None:
     assert [key for key in looking.gets if not key.endswith("archive.json")] == [], "the catalog has it"
 
 
-def test_added_and_deleted_segments_are_detected(looking: Looking) -> None:
+def test_added_and_deleted_segments_are_detected(looking: InventoryHarness) -> None:
     kept = looking.take_away(*looking.keys(180))
     assert looking.part().log_end == 180
     looking.put_back(kept)
@@ -93,7 +93,7 @@ def test_added_and_deleted_segments_are_detected(looking: Looking) -> None:
     assert looking.catalog.covering(PART, 0) is None
 
 
-def test_rewritten_manifest_is_not_a_gap(looking: Looking) -> None:
+def test_rewritten_manifest_is_not_a_gap(looking: InventoryHarness) -> None:
     """Key rotation rewrites manifests."""
     looking.look()
     *_, manifest = looking.keys(60)
@@ -105,7 +105,7 @@ def test_rewritten_manifest_is_not_a_gap(looking: Looking) -> None:
     assert manifest not in looking.gets
 
 
-def test_manifest_without_its_log_is_a_gap(looking: Looking) -> None:
+def test_manifest_without_its_log_is_a_gap(looking: InventoryHarness) -> None:
     _, log, _ = looking.keys(60)
     kept = looking.take_away(log)
     part = looking.part()
@@ -116,7 +116,7 @@ def test_manifest_without_its_log_is_a_gap(looking: Looking) -> None:
     assert looking.catalog.covering(PART, 60) is not None
 
 
-def test_known_segment_that_loses_its_log_becomes_a_gap(looking: Looking) -> None:
+def test_known_segment_that_loses_its_log_becomes_a_gap(looking: InventoryHarness) -> None:
     assert looking.part().remote.lost == ()
     _, log, _ = looking.keys(60)
     kept = looking.take_away(log)
@@ -127,21 +127,21 @@ def test_known_segment_that_loses_its_log_becomes_a_gap(looking: Looking) -> Non
     assert looking.part().remote.lost == ()
 
 
-def test_gap_at_the_end_keeps_the_log_end_offset(looking: Looking) -> None:
+def test_gap_at_the_end_keeps_the_log_end_offset(looking: InventoryHarness) -> None:
     indexes, log, _ = looking.keys(180)
     looking.take_away(indexes, log)
     part = looking.part()
     assert (part.readable_to, part.log_end, part.remote.lost) == (180, END, ((180, END),))
 
 
-def test_segment_without_a_manifest_is_ignored(looking: Looking) -> None:
+def test_segment_without_a_manifest_is_ignored(looking: InventoryHarness) -> None:
     *_, manifest = looking.keys(180)
     looking.take_away(manifest)
     part = looking.part()
     assert (part.log_end, part.remote.lost) == (180, ())
 
 
-def test_newest_of_two_topic_ids_gets_the_name(looking: Looking) -> None:
+def test_newest_of_two_topic_ids_gets_the_name(looking: InventoryHarness) -> None:
     other = Uuid(bytes(16 - 1) + b"\x07")
     looking.copy_as(other, written_ms=1)
     assert {topic.name: topic.topic_id for topic in looking.look().topics.values()} == {
@@ -155,7 +155,7 @@ def test_newest_of_two_topic_ids_gets_the_name(looking: Looking) -> None:
     assert names == {"plain", f"plain.{PLAIN}"}
 
 
-def test_scan_that_fails_partway_still_reports_its_changes(looking: Looking) -> None:
+def test_scan_that_fails_partway_still_reports_its_changes(looking: InventoryHarness) -> None:
     looking.look()
     _, log, _ = looking.keys(60)
     looking.take_away(log)
@@ -178,7 +178,7 @@ def test_scan_that_fails_partway_still_reports_its_changes(looking: Looking) -> 
     assert PART not in found.rearranged
 
 
-def test_bucket_that_becomes_empty_is_treated_as_unavailable(looking: Looking) -> None:
+def test_bucket_that_becomes_empty_is_treated_as_unavailable(looking: InventoryHarness) -> None:
     looking.look()
     looking.take_away(*[info.key for info in looking.store.list("tier/")])
     with pytest.raises(RemoteUnavailable):
@@ -186,7 +186,7 @@ def test_bucket_that_becomes_empty_is_treated_as_unavailable(looking: Looking) -
     assert looking.catalog.covering(PART, 0) is not None
 
 
-def test_changed_archive_id_is_refused(looking: Looking) -> None:
+def test_changed_archive_id_is_refused(looking: InventoryHarness) -> None:
     create_archive(looking.store, KEYS, Archive(archive_id=Uuid(bytes(16)), created_ms=0))
     looking.look()
     looking.take_away(KEYS.archive)
@@ -195,7 +195,7 @@ def test_changed_archive_id_is_refused(looking: Looking) -> None:
         looking.look()
 
 
-def test_heads_topic_files_and_tombstones_are_applied(looking: Looking) -> None:
+def test_heads_topic_files_and_tombstones_are_applied(looking: InventoryHarness) -> None:
     looking.look()
     head = replace(head_of(looking), log_start=70, copied_to=300)
     update_head(looking.store, KEYS, lambda _: head, topic="plain", topic_id=PLAIN, partition=0)
@@ -218,7 +218,7 @@ def test_heads_topic_files_and_tombstones_are_applied(looking: Looking) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_incremental_scans_match_a_fresh_scan(looking: Looking, tmp_path: Path, seed: int) -> None:
+def test_incremental_scans_match_a_fresh_scan(looking: InventoryHarness, tmp_path: Path, seed: int) -> None:
     """Objects disappear and return in random order. The result must not depend on earlier scans."""
     rng, removed = Random(seed), dict[str, bytes]()
     if seed % 2:
@@ -244,7 +244,7 @@ def test_incremental_scans_match_a_fresh_scan(looking: Looking, tmp_path: Path, 
         fresh.close()
 
 
-def test_segment_that_a_later_leader_drops_from_the_head_is_hidden(looking: Looking) -> None:
+def test_segment_that_a_later_leader_drops_from_the_head_is_hidden(looking: InventoryHarness) -> None:
     """An unclean election discarded the end of the log, and the new leader's head lists only the rest."""
     looking.look()
     for key in [info.key for info in looking.store.list("tier/") if info.key.endswith(".rsm-manifest")]:
@@ -260,7 +260,7 @@ def test_segment_that_a_later_leader_drops_from_the_head_is_hidden(looking: Look
     assert looking.part().readable_to == last.base
 
 
-def test_huge_partition_numbers_and_misplaced_metadata_are_ignored(looking: Looking) -> None:
+def test_huge_partition_numbers_and_misplaced_metadata_are_ignored(looking: InventoryHarness) -> None:
     """One object must not create millions of partitions, and a copied head must not apply to another partition."""
     for key in looking.keys(0):
         looking.put(key.replace("/0/", "/4000000000/"), looking.store.get(key))
@@ -273,12 +273,12 @@ def test_huge_partition_numbers_and_misplaced_metadata_are_ignored(looking: Look
     assert len(looking.topic().partitions) == MAX_PARTITIONS
 
 
-def test_corrupt_head_falls_back_to_the_segments(looking: Looking) -> None:
+def test_corrupt_head_falls_back_to_the_segments(looking: InventoryHarness) -> None:
     looking.put(KEYS.head("plain", PLAIN, 0), b"{")
     assert looking.part().log_end == END
 
 
-def test_first_change_batch_has_all_renames_and_removals(looking: Looking) -> None:
+def test_first_change_batch_has_all_renames_and_removals(looking: InventoryHarness) -> None:
     """Other changes are sent in small batches, each change exactly once."""
     topic, pending = looking.topic(), PendingTopicChanges()
     ids = [Uuid(number.to_bytes(16, "big")) for number in range(120)]
@@ -295,7 +295,7 @@ def test_first_change_batch_has_all_renames_and_removals(looking: Looking) -> No
     assert pending.pop_batch() == ((), ())
 
 
-def test_read_only_store_refuses_every_write(looking: Looking) -> None:
+def test_read_only_store_refuses_every_write(looking: InventoryHarness) -> None:
     store = ReadOnlyStore(looking.store)
     for write in (
         lambda: store.put("k", b"", crc32c=0),
@@ -308,7 +308,7 @@ def test_read_only_store_refuses_every_write(looking: Looking) -> None:
     assert store.head(looking.keys(0)[0]).size
 
 
-def test_scan_by_heads_skips_partitions_with_an_unchanged_head(looking: Looking) -> None:
+def test_scan_by_heads_skips_partitions_with_an_unchanged_head(looking: InventoryHarness) -> None:
     looking.look()
     head, key = head_of(looking), KEYS.head("plain", PLAIN, 0)
     looking.put(key, HEAD.encode(head))

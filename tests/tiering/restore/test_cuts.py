@@ -10,9 +10,9 @@ import pytest
 
 from kit.aiven import KEYS, recorded_bucket, recorded_ring
 from kit.golden import golden
-from kit.logs import Place
-from kit.made_bucket import EPOCH, MadePartition, bucket_of
-from kit.restoring import Restoring
+from kit.logs import DataDirectory
+from kit.made_bucket import EPOCH, PartitionBuilder, bucket_of
+from kit.restoring import RestoreHarness
 from kit.verifying import flip, replaced
 from tierd.base.ids import TopicPartition
 from tierd.remote.store_factory import Bucket
@@ -27,9 +27,9 @@ from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.restore.point_in_time import CutPointUnreadable
 
 
-def recorded(root: Path, variant: str) -> Restoring:
+def recorded(root: Path, variant: str) -> RestoreHarness:
     store, _ = recorded_bucket(variant)
-    return Restoring(Bucket(store, KEYS, "memory:", recorded_ring()), root)
+    return RestoreHarness(Bucket(store, KEYS, "memory:", recorded_ring()), root)
 
 
 def batches(variant: str) -> list[tuple[BatchHeader, bytes]]:
@@ -76,9 +76,9 @@ def check_folder(folder: Path, cut: int) -> None:
 
 
 @contextmanager
-def opened(restoring: Restoring, name: str) -> Iterator[Log]:
+def opened(restoring: RestoreHarness, name: str) -> Iterator[Log]:
     """Open the restored partition with tierd's storage engine, which needs no recovery."""
-    place = Place(restoring.root / "opened")
+    place = DataDirectory(restoring.root / "opened")
     shutil.copytree(restoring.to, place.data)
     directory = place.open()
     try:
@@ -109,14 +109,14 @@ def test_cut_at_any_offset_leaves_no_open_transaction(tmp_path: Path, variant: s
 
 def test_cut_is_before_the_first_batch_that_reaches_the_time(tmp_path: Path) -> None:
     """Later batches with earlier timestamps do not matter."""
-    part = MadePartition("t")
+    part = PartitionBuilder("t")
     for timestamp_ms in (100, 200, 150, 300, 250, 120, 400):
         part.data(timestamp_ms, 2)
     bucket = bucket_of([(part, [(0, 6), (6, 14)])])
     for until_ms, end in ((0, 0), (100, 0), (101, 2), (200, 2), (201, 6), (300, 6), (301, 12), (400, 12), (401, 14)):
-        (plan,) = Restoring(bucket, tmp_path).plan(until_ms=until_ms).partitions
+        (plan,) = RestoreHarness(bucket, tmp_path).plan(until_ms=until_ms).partitions
         assert (plan.log_end, plan.source_end, plan.torn) == (end, 14, False), until_ms
-    (restored,) = Restoring(bucket, tmp_path)(until_ms=301)
+    (restored,) = RestoreHarness(bucket, tmp_path)(until_ms=301)
     assert (restored.log_start, restored.log_end) == (0, 12)
     assert logs_of(tmp_path / "restored" / "t-0") == part.log(0, 12)
     epochs = parse_epochs((tmp_path / "restored" / "t-0" / file_names.LEADER_EPOCH_CHECKPOINT).read_bytes())
@@ -124,10 +124,10 @@ def test_cut_is_before_the_first_batch_that_reaches_the_time(tmp_path: Path) -> 
 
 
 def test_cut_before_the_log_start_gives_an_empty_log_at_the_log_start(tmp_path: Path) -> None:
-    part = MadePartition("t")
+    part = PartitionBuilder("t")
     for timestamp_ms in (100, 200, 300):
         part.data(timestamp_ms, 5)
-    restoring = Restoring(bucket_of([(part, [(5, 15)])]), tmp_path)
+    restoring = RestoreHarness(bucket_of([(part, [(5, 15)])]), tmp_path)
     (restored,) = restoring(until_ms=50)
     assert (restored.log_start, restored.log_end, restored.lost, restored.size_bytes) == (5, 5, (), 0)
     with opened(restoring, "t-0") as log:
@@ -142,9 +142,9 @@ def test_storage_engine_opens_a_cut_log(tmp_path: Path) -> None:
         assert log.log_start == 0
 
 
-def two_logs() -> tuple[MadePartition, MadePartition]:
+def two_logs() -> tuple[PartitionBuilder, PartitionBuilder]:
     """Two logs with a shared transaction, whose record in the second log is long before its marker."""
-    one, two = MadePartition("one"), MadePartition("two")
+    one, two = PartitionBuilder("one"), PartitionBuilder("two")
     minute, producer = 60_000, (7, 2)
     one.data(minute)
     two.data(minute)
@@ -164,29 +164,29 @@ def test_transaction_cut_in_one_partition_is_cut_in_all(tmp_path: Path) -> None:
     """A late timestamp ends the first log before the transaction, while the second log has all of it."""
     one, two = two_logs()
     bucket = bucket_of([(one, [(0, 1), (1, 2), (2, one.end)]), (two, [(0, 3), (3, 6), (6, two.end)])])
-    plan = {str(one.name): one for one in Restoring(bucket, tmp_path).plan(until_ms=8 * 60_000).partitions}
+    plan = {str(one.name): one for one in RestoreHarness(bucket, tmp_path).plan(until_ms=8 * 60_000).partitions}
     assert {name: (one.log_end, one.torn) for name, one in plan.items()} == {"one-0": (1, False), "two-0": (1, True)}
-    restored = {str(one.plan.name): one for one in Restoring(bucket, tmp_path)(until_ms=8 * 60_000)}
+    restored = {str(one.plan.name): one for one in RestoreHarness(bucket, tmp_path)(until_ms=8 * 60_000)}
     assert {name: one.log_end for name, one in restored.items()} == {"one-0": 1, "two-0": 1}
     assert logs_of(tmp_path / "restored" / "two-0") == two.log(0, 1)
     check_folder(tmp_path / "restored" / "two-0", 1)
 
 
 def test_hanging_transaction_is_removed_only_by_a_point_in_time_restore(tmp_path: Path) -> None:
-    part = MadePartition("t")
+    part = PartitionBuilder("t")
     part.data(1)
     part.data(2, producer=(5, 0))
     part.data(3)
     bucket = bucket_of([(part, [(0, part.end)])])
-    (plan,) = Restoring(bucket, tmp_path).plan(until_ms=1_000).partitions
+    (plan,) = RestoreHarness(bucket, tmp_path).plan(until_ms=1_000).partitions
     assert (plan.log_end, plan.torn) == (1, True)
-    (plan,) = Restoring(bucket, tmp_path).plan().partitions
+    (plan,) = RestoreHarness(bucket, tmp_path).plan().partitions
     assert plan.log_end == 3, "a full restore keeps it"
 
 
 def test_unrelated_transactions_are_kept(tmp_path: Path) -> None:
     """An earlier transaction of the same producer and one of another producer are unaffected."""
-    one, two = MadePartition("one"), MadePartition("two")
+    one, two = PartitionBuilder("one"), PartitionBuilder("two")
     for number, part in enumerate((one, two)):
         part.data(1_000, producer=(7, 0))
         part.marker(1_001 + number, (7, 0))
@@ -196,27 +196,27 @@ def test_unrelated_transactions_are_kept(tmp_path: Path) -> None:
     one.data(400_000)
     one.marker(400_001, (7, 0))
     bucket = bucket_of([(one, [(0, 4), (4, one.end)]), (two, [(0, 2), (2, two.end)])])
-    ends = {str(one.name): one.log_end for one in Restoring(bucket, tmp_path).plan(until_ms=450_000).partitions}
+    ends = {str(one.name): one.log_end for one in RestoreHarness(bucket, tmp_path).plan(until_ms=450_000).partitions}
     assert ends == {"one-0": 4, "two-0": 4}
 
 
 def test_cut_in_a_corrupt_segment_is_refused(tmp_path: Path) -> None:
     store, rows = recorded_bucket("plain")
     replaced(store, next(one.log_key for one in rows.segments if one.base == 60), flip)
-    restoring = Restoring(Bucket(store, KEYS, "memory:"), tmp_path)
+    restoring = RestoreHarness(Bucket(store, KEYS, "memory:"), tmp_path)
     with pytest.raises(CutPointUnreadable, match="cannot find the restore point of plain-0"):
         restoring.plan(ends={"plain-0": 90})
     assert [one.log_end for one in restoring.plan(ends={"plain-0": 150}).partitions] == [150]
 
 
 def test_overlapping_segments_are_restored_as_one_log(tmp_path: Path) -> None:
-    part = MadePartition("t")
+    part = PartitionBuilder("t")
     for number in range(20):
         part.data(100 + number, 2, producer=(3, 1) if number in (4, 5) else None, sequence=2 * (number - 4))
         if number == 7:
             part.marker(100 + number, (3, 1), abort=True)
     bucket = bucket_of([(part, [(0, 14), (8, 14), (10, 23), (19, 31), (31, part.end)])])
-    restoring = Restoring(bucket, tmp_path)
+    restoring = RestoreHarness(bucket, tmp_path)
     (restored,) = restoring()
     folder = restoring.to / "t-0"
     assert (restored.log_start, restored.log_end, restored.lost) == (0, part.end, ())

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from kit.made_bucket import MadePartition, bucket_of
-from kit.restoring import Restoring
+from kit.made_bucket import PartitionBuilder, bucket_of
+from kit.restoring import RestoreHarness
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
@@ -47,10 +47,10 @@ def test_newest_valid_backup_before_the_time_is_selected() -> None:
 
 
 def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
-    part = MadePartition("t")
+    part = PartitionBuilder("t")
     for number in range(4):
         part.data(number, 5)
-    plan = Restoring(bucket_of([(part, [(0, 20)])]), tmp_path).plan(ends={"t-0": 10})
+    plan = RestoreHarness(bucket_of([(part, [(0, 20)])]), tmp_path).plan(ends={"t-0": 10})
     rows = (
         COMMITTED,
         replace(COMMITTED, topic_id=part.topic_id, topic="renamed", offset=10, expire_ms=5_000),

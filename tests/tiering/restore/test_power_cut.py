@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from kit.aiven import KEYS, recorded_bucket
-from kit.model_disk import ModelDisk, PowerCut
-from kit.restoring import Restoring, files
+from kit.model_disk import PowerCut, PowerCutDisk
+from kit.restoring import RestoreHarness, files
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.store_factory import Bucket
@@ -23,7 +23,7 @@ GROUPS = TopicPartition("__consumer_offsets", 7)
 COMMIT = encode_batch([Record(0, 1, b"key", b"value")])
 
 
-def work(restoring: Restoring, disk: Disk, plan: RestorePlan) -> None:
+def work(restoring: RestoreHarness, disk: Disk, plan: RestorePlan) -> None:
     restoring.disk = disk
     end = make_partition(disk, restoring.to, GROUPS, Uuid(b"\1" * 16), [COMMIT])
     restoring.run(plan, {GROUPS: end})
@@ -33,7 +33,7 @@ def work(restoring: Restoring, disk: Disk, plan: RestorePlan) -> None:
 @pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.full)], ids=["some", "all"])
 def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool, stride: int) -> None:
     store, _ = recorded_bucket("txn")
-    restoring = Restoring(Bucket(store, KEYS, "memory:"), tmp_path)
+    restoring = RestoreHarness(Bucket(store, KEYS, "memory:"), tmp_path)
     plan = restoring.plan(ends={"txn-0": 104})
     work(restoring, PosixDisk(), plan)
     whole = files(restoring.to)
@@ -42,7 +42,7 @@ def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool, 
         shutil.rmtree(restoring.to)
         restoring.to.mkdir()
         steps += rng.randint(1, stride)
-        disk = ModelDisk(restoring.to, dies_at=steps)
+        disk = PowerCutDisk(restoring.to, dies_at=steps)
         try:
             work(restoring, disk, plan)
             break

@@ -12,9 +12,9 @@ from kit.aiven import KEYS, VARIANTS, recorded_bucket, recorded_ring
 from kit.clock import FakeClock
 from kit.failing_disk import FailingDisk
 from kit.golden import golden
-from kit.restoring import Dying, Restoring, files
+from kit.restoring import DyingDisk, RestoreHarness, files
 from kit.tierer_bench import KEYS as OURS
-from kit.tierer_bench import Bench, drive, who
+from kit.tierer_bench import TiererHarness, run_identity, run_with_tierer
 from kit.verifying import flip, replaced
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, UsageError
 from tierd.base.ids import TopicPartition
@@ -38,9 +38,9 @@ CHECKPOINTS = {
 PLAIN = TopicPartition("plain", 0)
 
 
-def recorded(tmp_path: Path, variant: str = "plain", ring: KeyRing | None = None) -> tuple[Restoring, MemoryStore]:
+def recorded(tmp_path: Path, variant: str = "plain", ring: KeyRing | None = None) -> tuple[RestoreHarness, MemoryStore]:
     store, _ = recorded_bucket(variant)
-    return Restoring(Bucket(store, KEYS, "memory:", ring or recorded_ring()), tmp_path), store
+    return RestoreHarness(Bucket(store, KEYS, "memory:", ring or recorded_ring()), tmp_path), store
 
 
 def keys(store: MemoryStore, base: int) -> dict[str, str]:
@@ -80,7 +80,7 @@ def test_restored_files_equal_the_brokers_files(tmp_path: Path, variant: str) ->
     assert (restoring.seen[-1].bytes_done, restoring.seen[-1].segments_done) == (restoring.seen[-1].bytes, len(bases))
 
 
-def checkpoint(restoring: Restoring, name: str) -> dict[TopicPartition, int]:
+def checkpoint(restoring: RestoreHarness, name: str) -> dict[TopicPartition, int]:
     return parse_checkpoint((restoring.to / name).read_bytes())
 
 
@@ -169,7 +169,7 @@ def test_restore_resumes_after_an_io_error_at_any_step(tmp_path: Path) -> None:
     for steps in itertools.count(1, 13):
         shutil.rmtree(restoring.to)
         restoring.to.mkdir()
-        restoring.disk = disk = Dying(steps)
+        restoring.disk = disk = DyingDisk(steps)
         try:
             restoring()
         except OSError:
@@ -211,16 +211,16 @@ def test_topic_selection_and_its_errors(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no topic 'plane': did you mean plain"):
         restoring.plan("plane")
     with pytest.raises(StartRefused, match="contains no topic to restore"):
-        Restoring(Bucket(MemoryStore(FakeClock()), KEYS, "memory:"), tmp_path).plan()
+        RestoreHarness(Bucket(MemoryStore(FakeClock()), KEYS, "memory:"), tmp_path).plan()
 
 
 def test_restore_applies_the_log_start_and_accepted_gaps_of_the_head(tmp_path: Path) -> None:
     """The log start offset is inside a segment, and the segments before it are not restored."""
 
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.adopt("codec-none-0")
         source = files(view.directory)
-        await bench.open(who())
+        await bench.open(run_identity())
         await bench.copy()
         await bench.tierer.publish_head(view.id)
         rows = [row.remote for row in bench.catalog.segments(view.id)]
@@ -231,7 +231,7 @@ def test_restore_applies_the_log_start_and_accepted_gaps_of_the_head(tmp_path: P
         head |= {"log_start": start, "gaps": [gap]}
         replaced(bench.store, key, lambda _: json.dumps(head).encode())
         bench.store.delete([gone.log_key])
-        restoring = Restoring(Bucket(bench.store, OURS, "memory:"), tmp_path)
+        restoring = RestoreHarness(Bucket(bench.store, OURS, "memory:"), tmp_path)
         (restored,) = restoring()
         name = view.name
         assert (restored.plan.name, restored.log_start, restored.log_end) == (name, start, rows[-1].next_base)
@@ -245,4 +245,4 @@ def test_restore_applies_the_log_start_and_accepted_gaps_of_the_head(tmp_path: P
         assert all(created[item] == source[item] for item in segments)
         assert checkpoint(restoring, file_names.LOG_START_CHECKPOINT) == {name: start}
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

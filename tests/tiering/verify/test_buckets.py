@@ -9,9 +9,9 @@ from kit.aiven import recorded_ring
 from kit.bucket import in_weed
 from kit.golden import golden, partitions
 from kit.tierer_bench import KEYS as BENCH_KEYS
-from kit.tierer_bench import SETTINGS, Bench, drive, who
-from kit.verifying import DEEP, FRESH, Looked, flip, reasons, replaced, told, topic_of, with_copy
-from kit.weed import Weed
+from kit.tierer_bench import SETTINGS, TiererHarness, run_identity, run_with_tierer
+from kit.verifying import DEEP, FRESH, VerifyHarness, flip, reasons, replaced, topic_of, verdicts, with_copy
+from kit.weed import SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
 from tierd.remote.file.store import FileStore
@@ -23,10 +23,10 @@ from tierd.tiering.verify.checkpoint import PartitionReport
 from tierd.tiering.verify.findings import Verdict
 
 
-def _recorded(tmp_path: Path, variant: str) -> Looked:
+def _recorded(tmp_path: Path, variant: str) -> VerifyHarness:
     shutil.copytree(golden("aiven") / f"bucket-{variant}", tmp_path / "bucket")
     store = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=SystemClock())
-    return Looked(Bucket(store, Keys("tier/"), "file:", recorded_ring()))
+    return VerifyHarness(Bucket(store, Keys("tier/"), "file:", recorded_ring()))
 
 
 @pytest.mark.parametrize("variant", ["plain", "plain-chunks", "txn", "zstd", "enc", "enc-nocomp", "txn-enc"])
@@ -57,40 +57,40 @@ def test_flipped_bits_in_kafkas_logs_are_detected(tmp_path: Path, variant: str) 
 def test_every_partition_uploaded_by_tierd_verifies(tmp_path: Path, folder: Path) -> None:
     """This covers compacted and transactional topics, all codecs, and advanced log start offsets."""
 
-    async def work(bench: Bench) -> None:
+    async def work(bench: TiererHarness) -> None:
         view = bench.local.adopt(folder, bench.root / "data", SETTINGS)
-        await bench.open(who(), topics=(topic_of(view),))
+        await bench.open(run_identity(), topics=(topic_of(view),))
         await bench.copy()
         await bench.tierer.publish_head(view.id)
-        report = Looked(Bucket(bench.store, BENCH_KEYS, "memory:"))()
+        report = VerifyHarness(Bucket(bench.store, BENCH_KEYS, "memory:"))()
         if not folder.name.startswith("compacted"):
             assert (report.verdict, reasons(report)) == (Verdict.OK, "")
             return
         for fresh in (FRESH, DEEP):
-            report = Looked(Bucket(bench.store, BENCH_KEYS, "memory:"))(fresh)
+            report = VerifyHarness(Bucket(bench.store, BENCH_KEYS, "memory:"))(fresh)
             assert report.verdict is Verdict.WARNING
             assert all("compact" in reason for reason in reasons(report).splitlines())
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.s3
-def test_corruption_and_loss_are_detected_on_a_real_server(tmp_path: Path, weed_server: Weed) -> None:
+def test_corruption_and_loss_are_detected_on_a_real_server(tmp_path: Path, weed_server: SeaweedServer) -> None:
     server = in_weed(weed_server, "verify")
 
-    def work(bench: Bench, look: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, look: VerifyHarness, rows: list[RemoteSegment]) -> None:
         for info in bench.store.list("p/"):
             whole, raw = bench.store.get_with_info(info.key)
             key = server.bucket.keys.prefix + info.key.removeprefix("p/")
             server.bucket.store.put(key, raw, crc32c=crc.crc32c(raw), metadata=whole.metadata)
         for fresh in (FRESH, DEEP):
-            report = Looked(server.bucket)(fresh)
-            assert (report.verdict, told(report)) == (Verdict.OK, [(Verdict.OK, 0, rows[-1].next_base)])
+            report = VerifyHarness(server.bucket)(fresh)
+            assert (report.verdict, verdicts(report)) == (Verdict.OK, [(Verdict.OK, 0, rows[-1].next_base)])
         key = server.bucket.keys.prefix + rows[1].log_key.removeprefix("p/")
         replaced(server.bucket.store, key, flip)
-        assert Looked(server.bucket)(FRESH).verdict is Verdict.FAILURE, "the server reports a different CRC-32C"
+        assert VerifyHarness(server.bucket)(FRESH).verdict is Verdict.FAILURE, "the server reports a different CRC-32C"
         server.bucket.store.delete([key])
-        assert told(Looked(server.bucket)())[1] == (Verdict.FAILURE, rows[1].base, rows[1].next_base)
+        assert verdicts(VerifyHarness(server.bucket)())[1] == (Verdict.FAILURE, rows[1].base, rows[1].next_base)
 
     with_copy(tmp_path, work)
     server.bucket.store.close()

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import Bench
-from kit.verifying import DEEP, Looked, flip, replaced, told, with_copy
+from kit.tierer_bench import TiererHarness
+from kit.verifying import DEEP, VerifyHarness, flip, replaced, verdicts, with_copy
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.errors import RequestRefused
 from tierd.remote.object_keys import Keys
@@ -20,7 +20,7 @@ from tierd.tiering.verify.verifier import EmptyBucket
 
 
 def test_run_stops_at_its_budget_and_later_runs_finish_the_pass(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         replaced(bench.store, rows[0].log_key, flip)
         offsets = []
         for _ in range(100):
@@ -30,19 +30,19 @@ def test_run_stops_at_its_budget_and_later_runs_finish_the_pass(tmp_path: Path) 
                 break
             assert report.checkpoint.cursor is not None
             offsets.append(report.checkpoint.cursor.offset)
-            assert told(report)[-1][2] == report.checkpoint.cursor.offset
+            assert verdicts(report)[-1][2] == report.checkpoint.cursor.offset
         assert report.complete
         assert offsets == sorted(set(offsets))
         assert 1 < len(offsets) < len(rows)
         (partition,) = report.checkpoint.reports
         assert partition.looked_into == len(rows)
-        assert told(report)[-1] == (Verdict.OK, told(report)[-1][1], rows[-1].next_base)
+        assert verdicts(report)[-1] == (Verdict.OK, verdicts(report)[-1][1], rows[-1].next_base)
 
     with_copy(tmp_path, work)
 
 
 def test_smallest_budget_still_makes_progress(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         runs = 0
         while not (report := verify(budget=Budget(requests=1))).complete:
             runs += 1
@@ -54,7 +54,7 @@ def test_smallest_budget_still_makes_progress(tmp_path: Path) -> None:
 
 
 def test_successive_samples_cover_all_segments(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         read = set()
         bench.store.before = lambda operation, key: read.add(key) if key.endswith(".log") else None
         checked = [verify(replace(DEEP, percent=25.0)).checkpoint.reports[0].looked_into for _ in range(4)]
@@ -69,7 +69,7 @@ def test_successive_samples_cover_all_segments(tmp_path: Path) -> None:
 
 
 def test_checkpoint_keeps_the_progress_when_the_bucket_becomes_unavailable(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         def fail_third_segment(operation: str, key: str) -> None:
             if key == rows[2].log_key:
                 raise RemoteUnavailable("S3 503")
@@ -83,13 +83,13 @@ def test_checkpoint_keeps_the_progress_when_the_bucket_becomes_unavailable(tmp_p
         bench.store.before = lambda operation, key: None
         report = verify()
         assert report.complete
-        assert told(report) == [(Verdict.OK, 0, rows[-1].next_base)]
+        assert verdicts(report) == [(Verdict.OK, 0, rows[-1].next_base)]
 
     with_copy(tmp_path, work)
 
 
 def test_checkpoint_round_trips_through_a_file(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         bench.store.delete([rows[0].log_key])
         replaced(bench.store, rows[1].log_key, flip)
         verify(budget=Budget(requests=20))
@@ -106,7 +106,7 @@ def test_checkpoint_round_trips_through_a_file(tmp_path: Path) -> None:
 
 
 def test_counted_store_refuses_writes(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         before = bench.objects()
         store = CountedStore(bench.store)
         with pytest.raises(RequestRefused):
@@ -126,8 +126,8 @@ def test_counted_store_refuses_writes(tmp_path: Path) -> None:
 
 
 def test_empty_prefix_is_an_error(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         with pytest.raises(EmptyBucket, match="no tierd archive and no segments"):
-            Looked(Bucket(bench.store, Keys("q/"), "memory:q/"))()
+            VerifyHarness(Bucket(bench.store, Keys("q/"), "memory:q/"))()
 
     with_copy(tmp_path, work)

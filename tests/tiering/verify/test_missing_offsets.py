@@ -13,8 +13,8 @@ from kit import legacy
 from kit.cli import tierd
 from kit.folder_tier import view_of
 from kit.remote_log import content
-from kit.tierer_bench import KEYS, SETTINGS, drive, who
-from kit.verifying import DEEP, FRESH, Looked, reasons, told, topic_of
+from kit.tierer_bench import KEYS, SETTINGS, run_identity, run_with_tierer
+from kit.verifying import DEEP, FRESH, VerifyHarness, reasons, topic_of, verdicts
 from tierd.base.errors import UsageError
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
@@ -62,13 +62,15 @@ def write_indexes_of_truncated_segment(directory, *, offset_index):
 async def archive(bench, directory, *, settings=SETTINGS, lost=(), **topic):
     view = replace(view_of(directory, settings), lost=lost, cleaned_to=30 if settings.compacted else None)
     bench.local.views[view.id] = view
-    await bench.open(who(), topics=(topic_of(view, **topic),))
+    await bench.open(run_identity(), topics=(topic_of(view, **topic),))
     await bench.copy()
     return view
 
 
 def problems(bench, level):
-    return [found for found in told(Looked(Bucket(bench.store, KEYS, "memory:"))(level)) if found[0] is not OK]
+    return [
+        found for found in verdicts(VerifyHarness(Bucket(bench.store, KEYS, "memory:"))(level)) if found[0] is not OK
+    ]
 
 
 def restore(bench, capsys):
@@ -112,7 +114,7 @@ def test_verdict_depends_on_the_recorded_policy(tmp_path, capsys, shape, policy)
         assert len(list((tmp_path / "r" / "t-0").glob("*.log"))) >= len(bases), "the remaining records are restored"
         assert (tmp_path / "r" / "cleaner-offset-checkpoint").exists() is (verdict is WARNING)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("offset_index", [False, True], ids=["indexes copied", "indexes rebuilt"])
@@ -135,7 +137,7 @@ def test_source_indexes_prove_a_truncation(tmp_path, capsys, offset_index, topic
             "uploading the same segment again would repair nothing"
         )
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_source_indexes_prove_that_an_empty_segment_had_records(tmp_path):
@@ -147,7 +149,7 @@ def test_source_indexes_prove_that_an_empty_segment_had_records(tmp_path):
         await bench.tierer.publish_head(view.id)
         assert problems(bench, DEEP) == problems(bench, FRESH) == [(FAILURE, 10, 20)]
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_loss_known_to_the_broker_fails_until_it_is_accepted(tmp_path, capsys):
@@ -163,7 +165,7 @@ def test_loss_known_to_the_broker_fails_until_it_is_accepted(tmp_path, capsys):
         code, partition = restore(bench, capsys)
         assert (code, [item["accepted"] for item in partition["lost"]]) == (0, [True])
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_topic_that_was_compacted_earlier_does_not_fail(tmp_path):
@@ -184,7 +186,7 @@ def test_topic_that_was_compacted_earlier_does_not_fail(tmp_path):
         assert compacted_below() == 30
         assert problems(bench, DEEP) == problems(bench, FRESH) == [(WARNING, 0, 30)]
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_offsets_below_the_log_start_are_not_missing(tmp_path):
@@ -195,18 +197,20 @@ def test_offsets_below_the_log_start_are_not_missing(tmp_path):
         assert problems(bench, DEEP) == []
         assert problems(bench, FRESH) == [(WARNING, 5, 10)]
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_smallest_sample_checks_one_segment_and_all_record_counts(tmp_path):
     async def work(bench):
         await archive(bench, write_without(tmp_path, range(10, 20), bases=(0, 20)), adopted=False)
-        verify = Looked(Bucket(bench.store, KEYS, "memory:"))
+        verify = VerifyHarness(Bucket(bench.store, KEYS, "memory:"))
         reports = [verify(replace(DEEP, percent=0.001)) for _ in range(2)]
         assert [(item.complete, item.checkpoint.reports[0].looked_into) for item in reports] == [(True, 1)] * 2
-        assert [told(item)[0] for item in reports] == [(OK, 0, 10), (FAILURE, 0, 20)], "each run takes another segment"
+        assert [verdicts(item)[0] for item in reports] == [(OK, 0, 10), (FAILURE, 0, 20)], (
+            "each run takes another segment"
+        )
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("codec", [legacy.NONE, legacy.GZIP, legacy.SNAPPY, legacy.LZ4])
@@ -236,7 +240,7 @@ def test_legacy_formats_and_missing_max_timestamps_verify_and_read(tmp_path, cod
         finally:
             await reader.close()
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)
 
 
 def test_unknown_format_is_a_failure(tmp_path):
@@ -244,8 +248,8 @@ def test_unknown_format_is_a_failure(tmp_path):
         view = await archive(bench, write_without(tmp_path, ()))
         stored = bench.store._objects[bench.catalog.covering(view.id, 10).log_key]
         stored.data = stored.data[:16] + b"\x03" + stored.data[17:]
-        report = Looked(Bucket(bench.store, KEYS, "memory:"))()
-        assert told(report) == [(OK, 0, 10), (FAILURE, 10, 20), (OK, 20, 30)]
+        report = VerifyHarness(Bucket(bench.store, KEYS, "memory:"))()
+        assert verdicts(report) == [(OK, 0, 10), (FAILURE, 10, 20), (OK, 20, 30)]
         assert "format" in reasons(report)
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

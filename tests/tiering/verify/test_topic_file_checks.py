@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kit.cli import tierd
-from kit.tierer_bench import KEYS, drive, who
+from kit.tierer_bench import KEYS, run_identity, run_with_tierer
 from kit.verifying import topic_of
 from tierd.remote.metadata.topic_files import TOPIC, read_topic
 
@@ -25,7 +25,7 @@ from tierd.remote.metadata.topic_files import TOPIC, read_topic
 def test_topic_file_is_compared_with_the_bucket_and_the_catalog(tmp_path, capsys, in_bucket, in_catalog, expected):
     async def work(bench):
         view = bench.adopt("codec-none-0")
-        await bench.open(who(), topics=(topic_of(view),))
+        await bench.open(run_identity(), topics=(topic_of(view),))
         await bench.copy()
         key = KEYS.topic_file(view.name.topic, view.id.topic_id)
         if in_bucket is None:
@@ -46,4 +46,4 @@ def test_topic_file_is_compared_with_the_bucket_and_the_catalog(tmp_path, capsys
         if in_bucket is None:
             assert "has no topic file" in tierd(capsys, "restore", "--set", url, "--to", tmp_path / "restored").err
 
-    drive(tmp_path, work)
+    run_with_tierer(tmp_path, work)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kit.tierer_bench import KEYS, Bench
-from kit.verifying import DEEP, FRESH, Looked, flip, reasons, replaced, told, with_copy
+from kit.tierer_bench import KEYS, TiererHarness
+from kit.verifying import DEEP, FRESH, VerifyHarness, flip, reasons, replaced, verdicts, with_copy
 from tierd.remote import crc
 from tierd.remote.metadata.heads import HEAD, Gap, read_head
 from tierd.remote.segment.manifest import encode_manifest, parse_manifest
@@ -17,11 +17,11 @@ from tierd.tiering.verify.findings import Verdict
 
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
 def test_intact_bucket_verifies(tmp_path: Path, fresh: VerifyCheckpoint) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         report = verify(fresh)
         assert report.verdict is Verdict.OK
         assert report.complete
-        assert told(report) == [(Verdict.OK, 0, rows[-1].next_base)]
+        assert verdicts(report) == [(Verdict.OK, 0, rows[-1].next_base)]
         (partition,) = report.checkpoint.reports
         assert (partition.segments, partition.looked_into) == (len(rows), len(rows))
         assert verify.seen[-1].segments_done == len(rows)
@@ -35,13 +35,13 @@ def test_intact_bucket_verifies(tmp_path: Path, fresh: VerifyCheckpoint) -> None
 @pytest.mark.parametrize("kind", [".log", ".indexes", ".rsm-manifest"])
 @pytest.mark.parametrize("named", [True, False], ids=["named by the head", "head gone"])
 def test_missing_object_fails_its_segment(tmp_path: Path, kind: str, named: bool) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         bench.store.delete([rows[2].stem + kind])
         if not named:
             bench.store.delete([KEYS.head(rows[2].topic, rows[2].part.topic_id, 0)])
         report = verify()
         assert report.verdict is Verdict.FAILURE
-        assert told(report) == [
+        assert verdicts(report) == [
             (Verdict.OK, 0, rows[2].base),
             (Verdict.FAILURE, rows[2].base, rows[2].next_base),
             (Verdict.OK, rows[2].next_base, rows[-1].next_base),
@@ -54,10 +54,10 @@ def test_missing_object_fails_its_segment(tmp_path: Path, kind: str, named: bool
 @pytest.mark.parametrize("kind", [".log", ".indexes", ".rsm-manifest"])
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
 def test_truncated_object_fails_its_segment(tmp_path: Path, kind: str, fresh: VerifyCheckpoint) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         replaced(bench.store, rows[1].stem + kind, lambda raw: raw[:-1])
         report = verify(fresh)
-        assert (Verdict.FAILURE, rows[1].base, rows[1].next_base) in told(report)
+        assert (Verdict.FAILURE, rows[1].base, rows[1].next_base) in verdicts(report)
 
     with_copy(tmp_path, work)
 
@@ -65,10 +65,12 @@ def test_truncated_object_fails_its_segment(tmp_path: Path, kind: str, fresh: Ve
 @pytest.mark.parametrize("kind", [".log", ".indexes"])
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
 def test_object_modified_in_place_fails_its_crc(tmp_path: Path, kind: str, fresh: VerifyCheckpoint) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         replaced(bench.store, rows[1].stem + kind, flip)
         report = verify(fresh)
-        assert {found[0] for found in told(report) if rows[1].base <= found[1] < rows[1].next_base} == {Verdict.FAILURE}
+        assert {found[0] for found in verdicts(report) if rows[1].base <= found[1] < rows[1].next_base} == {
+            Verdict.FAILURE
+        }
         assert "CRC-32C" in reasons(report)
 
     with_copy(tmp_path, work)
@@ -77,7 +79,7 @@ def test_object_modified_in_place_fails_its_crc(tmp_path: Path, kind: str, fresh
 def test_deep_check_detects_a_corrupt_batch_without_object_crcs(tmp_path: Path) -> None:
     """Copy tools can drop user metadata and servers may report no CRC, but every batch has its own."""
 
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         for row in rows:
             raw = bench.store.get(row.manifest_key)
             bench.store.put(row.manifest_key, raw, crc32c=crc.crc32c(raw))
@@ -85,14 +87,14 @@ def test_deep_check_detects_a_corrupt_batch_without_object_crcs(tmp_path: Path) 
         assert verify().verdict is Verdict.WARNING
         assert "CRC-32C of the uploaded objects is not recorded" in reasons(verify())
         replaced(bench.store, rows[1].log_key, flip)
-        found = told(verify())
+        found = verdicts(verify())
         assert [item[0] for item in found] == [Verdict.WARNING, Verdict.FAILURE, Verdict.WARNING]
 
     with_copy(tmp_path, work)
 
 
 def test_corruption_in_transit_is_not_a_finding(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         once = [rows[1].log_key]
         plain = bench.store.get
 
@@ -111,7 +113,7 @@ def test_corruption_in_transit_is_not_a_finding(tmp_path: Path) -> None:
 
 
 def test_manifest_that_contradicts_its_key_or_the_head_is_a_failure(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         other = bench.store.get(rows[2].manifest_key)
         replaced(bench.store, rows[1].manifest_key, lambda _: other)
         manifest = parse_manifest(bench.store.get(rows[3].manifest_key), "m")
@@ -120,7 +122,7 @@ def test_manifest_that_contradicts_its_key_or_the_head_is_a_failure(tmp_path: Pa
         report = verify()
         assert "describes another segment" in reasons(report)
         assert "the head records" in reasons(report)
-        assert [item[1:] for item in told(report) if item[0] is Verdict.FAILURE] == [
+        assert [item[1:] for item in verdicts(report) if item[0] is Verdict.FAILURE] == [
             (rows[1].base, rows[1].next_base),
             (rows[3].base, rows[3].next_base),
         ]
@@ -129,7 +131,7 @@ def test_manifest_that_contradicts_its_key_or_the_head_is_a_failure(tmp_path: Pa
 
 
 def test_accepted_gap_is_a_warning(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         lost = rows[2]
         bench.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
         assert verify().verdict is Verdict.FAILURE
@@ -146,7 +148,7 @@ def test_accepted_gap_is_a_warning(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("which", ["head", "topic", "claim", "archive"])
 def test_corrupt_metadata_object_is_a_failure(tmp_path: Path, which: str) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         keys = {
             "head": KEYS.head(rows[0].topic, rows[0].part.topic_id, 0),
             "topic": KEYS.topic_file(rows[0].topic, rows[0].part.topic_id),
@@ -162,7 +164,7 @@ def test_corrupt_metadata_object_is_a_failure(tmp_path: Path, which: str) -> Non
 
 
 def test_deleted_topic_is_not_verified(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         raw = (
             f'{{"version":1,"topic":"{rows[0].topic}","topic_id":"{rows[0].part.topic_id}","partitions":1,'
             '"config":{},"created_ms":1,"deleted_ms":2,"epoch":0}'
@@ -179,7 +181,7 @@ def test_deleted_topic_is_not_verified(tmp_path: Path) -> None:
 def test_concurrent_retention_is_not_a_failure(tmp_path: Path) -> None:
     """The head's log start offset advances first, and then the objects are deleted."""
 
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         head = KEYS.head(rows[0].topic, rows[0].part.topic_id, 0)
         plain = bench.store.list
 
@@ -196,13 +198,13 @@ def test_concurrent_retention_is_not_a_failure(tmp_path: Path) -> None:
         bench.store.before = late
         report = verify()
         assert plain == bench.store.list
-        assert told(report) == [(Verdict.OK, rows[1].next_base, rows[-1].next_base)]
+        assert verdicts(report) == [(Verdict.OK, rows[1].next_base, rows[-1].next_base)]
 
     with_copy(tmp_path, work)
 
 
 def test_objects_of_an_upload_in_progress_are_ignored(tmp_path: Path) -> None:
-    def work(bench: Bench, verify: Looked, rows: list[RemoteSegment]) -> None:
+    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         stem = rows[-1].stem[:-42] + f"{rows[-1].next_base:020d}" + rows[-1].stem[-22 - 1 :]
         bench.store.put(stem[:-1] + "A.log", b"x", crc32c=crc.crc32c(b"x"))
         assert verify().verdict is Verdict.OK

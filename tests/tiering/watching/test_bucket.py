@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kit.golden import golden
-from kit.neighbour import Neighbour
+from kit.neighbour import WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.remote.memory_store import MemoryStore
@@ -25,7 +25,7 @@ def test_bucket_without_conditional_writes_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data" / "meta.properties").write_bytes((golden("kafka") / "final" / "meta.properties").read_bytes())
 
     async def run() -> None:
-        instance = Neighbour(tmp_path, Unconditional(SystemClock()), tmp_path / "data", 1, "127.0.0.1:1", "*")
+        instance = WatchTiererHarness(tmp_path, Unconditional(SystemClock()), tmp_path / "data", 1, "127.0.0.1:1", "*")
         instance.tierer.context.bucket = replace(instance.bucket, url="s3://old/")
         with pytest.raises(StartRefused, match="does not support conditional writes"):
             await instance.tierer.join_archive()

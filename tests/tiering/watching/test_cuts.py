@@ -7,7 +7,7 @@ import pytest
 from kit.clock import FakeClock
 from kit.folder_tier import view_of
 from kit.golden import golden
-from kit.made_bucket import MadePartition
+from kit.made_bucket import PartitionBuilder
 from kit.tierer_bench import KEYS
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import TopicSettings
@@ -69,7 +69,7 @@ def test_range_that_splits_a_batch_is_rejected(tmp_path: Path) -> None:
 def test_prefix_of_a_remote_segment_is_downloaded(tmp_path: Path) -> None:
     store = MemoryStore(FakeClock())
     bucket = Bucket(store, KEYS, "memory:")
-    made = MadePartition("orders")
+    made = PartitionBuilder("orders")
     for at in range(8):
         made.data(1000 + at)
     made.copied(store, (0, 3), (3, 8))
@@ -80,7 +80,7 @@ def test_prefix_of_a_remote_segment_is_downloaded(tmp_path: Path) -> None:
     assert (tmp_path / "cut" / file_names.snapshot_file(6)).exists()
 
 
-def _remotes(bucket: Bucket, made: MadePartition) -> list[RemoteSegment]:
+def _remotes(bucket: Bucket, made: PartitionBuilder) -> list[RemoteSegment]:
     folder = bucket.keys.partition_folder(made.topic, made.topic_id, made.partition)
     rows = [
         load_row(bucket.store, bucket.keys, found, {}) for found in list_segments(bucket.store, bucket.keys, folder)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from kit.logs import SMALL, Place, slice_bytes
+from kit.logs import SMALL, DataDirectory, slice_bytes
 from kit.watch_logs import START_MS, make_batch, make_v1_message, recreate, write_segments
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool
@@ -41,7 +41,7 @@ def pins(directory, tmp_path):
 
 @pytest.fixture
 def read_followed(tmp_path):
-    home = Place(tmp_path / "reader").open()
+    home = DataDirectory(tmp_path / "reader").open()
 
     def read_followed(replica):
         log = FollowedLog(

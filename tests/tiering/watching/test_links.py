@@ -7,7 +7,7 @@ import pytest
 
 from kit.failing_disk import FailingDisk
 from kit.mounts import small_disk
-from kit.watched import Watched, bases_of
+from kit.watched import WatchedLogDir, bases_of
 from tierd.base.errors import DiskFull
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.watch.pin_directory import check_hard_links
@@ -49,7 +49,7 @@ def test_missing_log_directory_is_reported(tmp_path: Path) -> None:
 
 
 def test_full_disk_keeps_the_earlier_pins(tmp_path: Path) -> None:
-    watched, disk = Watched(tmp_path), FailingDisk()
+    watched, disk = WatchedLogDir(tmp_path), FailingDisk()
     watched.write(60)
     pins, replica = watched.pins(disk), watched.look()
     full_at = replica.directory / f"{replica.bases[2]:020d}.log"

@@ -5,21 +5,21 @@ from pathlib import Path
 
 import pytest
 
-from kit.watched import PART, Watched, bases_of
+from kit.watched import PART, WatchedLogDir, bases_of
 from tierd.base.errors import StartRefused
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.watch.log_dirs import WatchedLogDirs
 
 
-def disk(root: Path, cluster: str = "c") -> Watched:
+def disk(root: Path, cluster: str = "c") -> WatchedLogDir:
     root.mkdir()
-    watched = Watched(root)
+    watched = WatchedLogDir(root)
     watched.write(60)
     (watched.log_dir / "meta.properties").write_text(f"version=1\nnode.id=1\ncluster.id={cluster}\n")
     return watched
 
 
-def opened(*disks: Watched, node_id: int = 1) -> WatchedLogDirs:
+def opened(*disks: WatchedLogDir, node_id: int = 1) -> WatchedLogDirs:
     return WatchedLogDirs({item.log_dir: item.pin_dir for item in disks}, node_id, PosixDisk(), by_links=True)
 
 
@@ -48,7 +48,7 @@ def test_deleted_pin_directory_is_filled_again(tmp_path: Path) -> None:
 
 
 def test_log_directory_of_another_broker_or_cluster_is_refused(tmp_path: Path) -> None:
-    ours, late = disk(tmp_path / "ours"), Watched(tmp_path / "late")
+    ours, late = disk(tmp_path / "ours"), WatchedLogDir(tmp_path / "late")
     with pytest.raises(StartRefused, match=r"meta\.properties"):
         opened(late)
     with pytest.raises(StartRefused, match="belongs to node 1"):

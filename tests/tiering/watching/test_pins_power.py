@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from kit.model_disk import ModelDisk, PowerCut
-from kit.watched import Watched, stock_of
+from kit.model_disk import PowerCut, PowerCutDisk
+from kit.watched import WatchedLogDir, pinned_segments
 from tierd.storage.format.file_names import Suffix, log_file, segment_file
 from tierd.tiering.watch.pin_store import PinStore
 from tierd.tiering.watch.replicas import Replica
@@ -19,20 +19,20 @@ RNGS = (None, Random(1), Random(2))
 
 @pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    created = Watched(tmp_path_factory.mktemp("broker"))
+    created = WatchedLogDir(tmp_path_factory.mktemp("broker"))
     created.write(40)
     return created.root
 
 
-def fail_at_every_step(broker: Path, tmp_path: Path, work: Callable[[PinStore, Replica], None]) -> list[Watched]:
+def fail_at_every_step(broker: Path, tmp_path: Path, work: Callable[[PinStore, Replica], None]) -> list[WatchedLogDir]:
     """Return the state after a power failure at each step of *work*, and after its end."""
-    found: list[Watched] = []
+    found: list[WatchedLogDir] = []
     for dies_at in itertools.count(1):
         for i, rng in enumerate(RNGS):
             root = tmp_path / f"{dies_at}-{i}" / "here"
             shutil.copytree(broker, root)
-            watched = Watched(root)
-            disk = ModelDisk(root)
+            watched = WatchedLogDir(root)
+            disk = PowerCutDisk(root)
             replica = watched.look()
             pins = watched.pins(disk)
             disk.power_on(dies_at)
@@ -58,13 +58,13 @@ def test_pins_survive_a_power_failure_at_any_step(broker: Path, tmp_path: Path) 
                 if (path := replica.directory / segment_file(base, suffix)).exists():
                     pins.disk.unlink(path)
 
-    before = Watched(broker).look()
+    before = WatchedLogDir(broker).look()
     contents = {base: (before.directory / log_file(base)).read_bytes() for base in before.bases[:-1]}
     assert len(contents) > 1
     for watched in fail_at_every_step(broker, tmp_path, work):
         pins = watched.pins()
         pins.pin(watched.look())
-        pinned = stock_of(pins)
+        pinned = pinned_segments(pins)
         assert {
             segment.base: (pinned.directory / log_file(segment.base)).read_bytes() for segment in pinned.closed
         } == contents
@@ -80,11 +80,11 @@ def test_unpinning_completes_after_a_power_failure_at_any_step(broker: Path, tmp
 
     pinned = tmp_path / "pinned"
     shutil.copytree(broker, pinned)
-    Watched(pinned).pins().pin(Watched(pinned).look())
+    WatchedLogDir(pinned).pins().pin(WatchedLogDir(pinned).look())
     for watched in fail_at_every_step(pinned, tmp_path, work):
         pins, replica = watched.pins(), watched.look()
         if pins.parts:
-            pinned = stock_of(pins)
+            pinned = pinned_segments(pins)
             assert {segment.base for segment in pinned.closed} <= set(replica.bases[:-1])
             assert all(
                 (pinned.directory / log_file(segment.base)).stat().st_size == segment.size_bytes

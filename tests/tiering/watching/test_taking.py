@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.clock import FakeClock
-from kit.made_bucket import EPOCH, MadePartition
+from kit.made_bucket import EPOCH, PartitionBuilder
 from kit.tierer_bench import KEYS
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import ClaimLost
@@ -28,7 +28,7 @@ class NewLeader:
     def __init__(self, root: Path) -> None:
         self.store = MemoryStore(FakeClock())
         self.bucket = Bucket(self.store, KEYS, "memory:")
-        self.source = MadePartition(NAME.topic)
+        self.source = PartitionBuilder(NAME.topic)
         for at in range(10):
             self.source.data(1000 + at)
         self.part = PartitionId(self.source.topic_id, 0)

@@ -63,7 +63,7 @@ def named(rig: Rig, assignment: Any) -> dict[str, set[int]]:
     return {names[row.topic_id]: set(row.partitions) for row in assignment.topic_partitions}
 
 
-async def shown(rig: Rig, version: int = 1, group: str = "g") -> Any:
+async def describe_group(rig: Rig, version: int = 1, group: str = "g") -> Any:
     message = request(DESCRIBE, version, group_ids=(group,), include_authorized_operations=False)
     answer = await rig.ask(DESCRIBE, version, message)
     return answer.groups[0]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker.groups.consumer.member import BEAT, DESCRIBE, Consumer, shown
+from broker.groups.consumer.member import BEAT, DESCRIBE, Consumer, describe_group
 from broker.groups.rig import Rig, commit, error_of_commit, ms, run
 from broker.groups.test_admin import deleted, listed, response_to
 from tierd.base.ids import Uuid
@@ -62,7 +62,7 @@ def test_describing_a_classic_group_matches_kafka_recordings() -> None:
             _, position = parse_request_header(memoryview(frame.raw))
             asked = decode_control(frame.api_key, frame.version, memoryview(frame.raw)[position:])
             assert await rig.ask(DESCRIBE, frame.version, asked) == response_to(frame.name)
-        assert (await shown(rig)).error_message == "Group g not found."
+        assert (await describe_group(rig)).error_message == "Group g not found."
 
     run(scenario())
 
@@ -135,7 +135,7 @@ def test_size_and_memory_limits_are_enforced() -> None:
         one = Consumer(rig, "one", "t1")
         await one.beat()
         assert await Consumer(rig, "two", "t1").error() == ErrorCode.POLICY_VIOLATION
-        assert len((await shown(rig)).members) == 1
+        assert len((await describe_group(rig)).members) == 1
         held = rig.coordinator.memory.held_bytes
         await one.beat(member_epoch=-1)
         assert 0 < rig.coordinator.memory.held_bytes < held
@@ -151,11 +151,11 @@ def test_failed_write_leaves_the_group_unchanged() -> None:
         one, two = Consumer(rig, "one", "t1"), Consumer(rig, "two", "t1")
         await one.beat()
         rig.log.full = True
-        before = await shown(rig)
+        before = await describe_group(rig)
         assert await two.error() == ErrorCode.COORDINATOR_NOT_AVAILABLE
         assert await one.error(member_epoch=-1) == ErrorCode.COORDINATOR_NOT_AVAILABLE
         assert await one.error() == ErrorCode.NONE, "nothing to write"
-        assert await shown(rig) == before
+        assert await describe_group(rig) == before
         rig.close()
 
     run(scenario())

@@ -11,7 +11,7 @@ from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
 from .classic import ClassicConsumer
-from .member import Consumer, shown
+from .member import Consumer, describe_group
 
 REBALANCING = ErrorCode.REBALANCE_IN_PROGRESS
 
@@ -51,7 +51,7 @@ def test_upgrade_and_downgrade_keep_one_owner_per_partition(eager: bool) -> None
         answer = await new.beat()
         assert answer.error_code == ErrorCode.NONE
         assert new.reads == {}, "the partitions have not been revoked yet"
-        group = await shown(rig)
+        group = await describe_group(rig)
         assert {member.member_id: member.member_type for member in group.members} == {old.id: 0, "new": 1}
         rig = old.rig = new.rig = rig.restart()
         await settle(old, new)
@@ -59,7 +59,7 @@ def test_upgrade_and_downgrade_keep_one_owner_per_partition(eager: bool) -> None
         assert old.reads
         assert new.reads
         await new.beat(member_epoch=-1)
-        assert (await shown(rig)).error_code == ErrorCode.GROUP_ID_NOT_FOUND, "the group was downgraded"
+        assert (await describe_group(rig)).error_code == ErrorCode.GROUP_ID_NOT_FOUND, "the group was downgraded"
         rig = old.rig = rig.restart()
         assert await old.heartbeat() == ErrorCode.NONE, "it keeps its assignment after a restart"
         await old.join()
@@ -168,11 +168,11 @@ def test_static_member_keeps_assignment_when_switching_protocol() -> None:
         await settle(new)
         assert all_once(new)
         assert await old.heartbeat() == ErrorCode.FENCED_INSTANCE_ID
-        assert {member.member_id for member in (await shown(rig)).members} == {"new"}
+        assert {member.member_id for member in (await describe_group(rig)).members} == {"new"}
         back = ClassicConsumer(rig, "t1", group_instance_id="i")
         await back.join()
         assert all_once(back)
-        assert (await shown(rig)).error_code == ErrorCode.GROUP_ID_NOT_FOUND
+        assert (await describe_group(rig)).error_code == ErrorCode.GROUP_ID_NOT_FOUND
         assert await new.error() in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNKNOWN_MEMBER_ID)
         rig.close()
 
@@ -301,9 +301,9 @@ def test_group_too_large_for_one_record_is_not_downgraded() -> None:
             more.id = (await more.ask_to_join(protocols=metadata)).member_id
             assert (await more.ask_to_join(protocols=metadata)).error_code == ErrorCode.NONE
         assert await new.error(member_epoch=-1) == ErrorCode.NONE
-        assert len((await shown(rig)).members) == 4
+        assert len((await describe_group(rig)).members) == 4
         await rig.pass_time(11_000)  # sessions still expire
-        assert (await shown(rig)).members == ()
+        assert (await describe_group(rig)).members == ()
         rig.close()
 
     run(scenario())

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from broker.groups.consumer.member import Consumer, shown
-from broker.groups.rig import Rig, commit, error_of_commit, fetched, join, lonely_member, request, run
+from broker.groups.consumer.member import Consumer, describe_group
+from broker.groups.rig import Rig, commit, error_of_commit, fetched, join, request, run, single_member
 from broker.groups.test_admin import deleted, described, listed, offset_deleted
 from broker.groups.test_expiry import KEEP_MS, expiry
 from tierd.wire.api_versions import ApiKey
@@ -75,7 +75,7 @@ def test_admin_apis_show_consumer_groups() -> None:
         assert (row.protocol_type, row.group_state, row.group_type) == ("consumer", "Stable", "consumer")
         assert set(await listed(rig, types_filter=("consumer",))) == {"g"}
         assert await listed(rig, types_filter=("classic",)) == {}
-        group = await shown(rig)
+        group = await describe_group(rig)
         assert (group.group_epoch, group.assignment_epoch, group.assignor_name) == (1, 1, "uniform")
         (member,) = group.members
         assert (member.member_id, member.instance_id, member.rack_id, member.member_epoch) == ("one", "i", "r", 1)
@@ -106,7 +106,7 @@ def test_empty_group_can_switch_protocol() -> None:
         refused = await rig.ask(ApiKey.JOIN_GROUP, 3, join(3))
         assert refused.error_code == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
         await one.beat(member_epoch=-1)
-        member = await lonely_member(rig)
+        member = await single_member(rig)
         one.epoch, one.reads = 0, {}
         answer = await one.beat(obey=False)
         assert answer.error_code == ErrorCode.GROUP_ID_NOT_FOUND
@@ -167,7 +167,7 @@ def test_admin_client_removes_members() -> None:
             who = {"member_id": member_id, "group_instance_id": instance_id, "reason": None}
             answer = await rig.ask(ApiKey.LEAVE_GROUP, 5, request(ApiKey.LEAVE_GROUP, 5, group_id="g", members=[who]))
             assert [row.error_code for row in answer.members] == [error]
-        assert (await shown(rig)).group_state == "Empty"
+        assert (await describe_group(rig)).group_state == "Empty"
         assert await one.error() == ErrorCode.UNKNOWN_MEMBER_ID
         rig.close()
 

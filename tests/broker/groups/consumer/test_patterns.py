@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.groups.consumer.member import Consumer, shown
+from broker.groups.consumer.member import Consumer, describe_group
 from broker.groups.fake_log import FakeTopics
 from broker.groups.rig import Rig, run
 from tierd.base.ids import Uuid
@@ -66,7 +66,7 @@ def test_regex_subscription_picks_up_new_topics() -> None:
         await rig.pass_time(REFRESH_MS)
         await one.beat()
         assert one.reads == {"t1": {0, 1, 2}, "new-1": {0, 1, 2}}
-        (member,) = (await shown(rig)).members
+        (member,) = (await describe_group(rig)).members
         assert (member.subscribed_topic_regex, member.subscribed_topic_names) == ("t1|new.*", ())
         rig.close()
 

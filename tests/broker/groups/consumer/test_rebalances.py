@@ -1,6 +1,6 @@
 """Reconciliation in KIP-848 groups as members join, leave, expire and return."""
 
-from broker.groups.consumer.member import Consumer, named, shown, uuid_of
+from broker.groups.consumer.member import Consumer, describe_group, named, uuid_of
 from broker.groups.rig import Rig, ms, run
 from tierd.wire.errors import ErrorCode
 
@@ -14,11 +14,11 @@ def test_new_member_waits_until_partitions_are_revoked() -> None:
         await one.beat()
         answer = await two.beat()
         assert (answer.member_epoch, two.reads) == (2, {})
-        assert (await shown(rig)).group_state == "Reconciling"
+        assert (await describe_group(rig)).group_state == "Reconciling"
         before = dict(one.reads)
         response = await one.beat(obey=False)
         assert (response.member_epoch, len(named(rig, response.assignment)["t1"])) == (1, 2)
-        first, _ = (await shown(rig)).members
+        first, _ = (await describe_group(rig)).members
         assert named(rig, first.assignment) == before, "partitions being revoked are still listed"
         await two.beat()
         assert two.reads == {}, "the first member still owns them"
@@ -28,7 +28,7 @@ def test_new_member_waits_until_partitions_are_revoked() -> None:
         assert (await one.beat()).member_epoch == 2
         await two.beat()
         assert sorted(one.reads["t1"] | two.reads["t1"]) == [0, 1, 2]
-        assert (await shown(rig)).group_state == "Stable"
+        assert (await describe_group(rig)).group_state == "Stable"
         rig.close()
 
     run(scenario())
@@ -41,9 +41,9 @@ def test_reconciliation_survives_restart() -> None:
         await one.beat()
         await two.beat()
         response = await one.beat(obey=False)
-        before = await shown(rig)
+        before = await describe_group(rig)
         rig = one.rig = two.rig = rig.restart()
-        assert await shown(rig) == before
+        assert await describe_group(rig) == before
         await two.beat()
         assert two.reads == {}
         one.reads = named(rig, response.assignment)
@@ -51,11 +51,11 @@ def test_reconciliation_survives_restart() -> None:
         await two.beat()
         assert sorted(one.reads["t1"] | two.reads["t1"]) == [0, 1, 2]
         rig = one.rig = two.rig = rig.restart()
-        assert (await shown(rig)).group_epoch == 2, "a restart does not bump the epoch"
+        assert (await describe_group(rig)).group_epoch == 2, "a restart does not bump the epoch"
         assert (await one.beat()).member_epoch == 2
         await rig.pass_time(SESSION_MS)
         assert await one.error() == ErrorCode.UNKNOWN_MEMBER_ID
-        assert (await shown(rig)).group_state == "Empty"
+        assert (await describe_group(rig)).group_state == "Empty"
         rig.close()
 
     run(scenario())
@@ -72,10 +72,10 @@ def test_expired_member_is_removed_and_partitions_reassigned() -> None:
         await one.beat()
         rig.log.full = True
         await rig.pass_time(1)
-        assert len((await shown(rig)).members) == 2, "it cannot be written"
+        assert len((await describe_group(rig)).members) == 2, "it cannot be written"
         rig.log.full = False
         await rig.pass_time(1_000)
-        assert [member.member_id for member in (await shown(rig)).members] == ["one"]
+        assert [member.member_id for member in (await describe_group(rig)).members] == ["one"]
         await one.beat()
         assert one.reads == {"t1": {0, 1, 2}}
         assert await two.error() == ErrorCode.UNKNOWN_MEMBER_ID
@@ -114,8 +114,8 @@ def test_leaving_releases_partitions_immediately() -> None:
         assert two.reads == {"t1": {0, 1, 2}}
         assert await one.error(member_epoch=-1) == ErrorCode.UNKNOWN_MEMBER_ID
         await two.beat(obey=False, member_epoch=-1)
-        assert (await shown(rig)).group_state == "Empty"
-        assert (await shown(rig.restart())).group_state == "Empty"
+        assert (await describe_group(rig)).group_state == "Empty"
+        assert (await describe_group(rig.restart())).group_state == "Empty"
 
     run(scenario())
 
@@ -143,7 +143,7 @@ def test_static_member_gets_its_assignment_back() -> None:
         assert await Consumer(rig, "x", "t1", instance_id="j").error(member_epoch=1) == ErrorCode.UNKNOWN_MEMBER_ID
         await newer.beat(member_epoch=-2)
         await rig.pass_time(SESSION_MS)
-        assert [member.member_id for member in (await shown(rig)).members] == []
+        assert [member.member_id for member in (await describe_group(rig)).members] == []
         rig.close()
 
     run(scenario())
@@ -178,7 +178,7 @@ def test_member_can_become_static_by_rejoining() -> None:
         await Consumer(rig, "one", "t1").beat()
         answer = await Consumer(rig, "one", "t1", instance_id="i").beat()
         assert (answer.error_code, answer.member_epoch) == (ErrorCode.NONE, 1), "the epoch is unchanged"
-        (member,) = (await shown(rig.restart())).members
+        (member,) = (await describe_group(rig.restart())).members
         assert (member.member_id, member.instance_id, len(named(rig, member.assignment)["t1"])) == ("one", "i", 3)
         rig.close()
 
@@ -191,15 +191,18 @@ def test_only_subscription_changes_bump_the_group_epoch() -> None:
         idle, other, one = Consumer(rig, "idle"), Consumer(rig, "other"), Consumer(rig, "one", "t1")
         for consumer in (idle, other):
             assert (await consumer.beat(subscribed_topic_names=())).member_epoch == 1
-        assert (await shown(rig)).group_state == "Stable"
+        assert (await describe_group(rig)).group_state == "Stable"
         assert (await one.beat()).member_epoch == 2
         assert (await one.beat(server_assignor="range")).member_epoch == 2
-        assert (await shown(rig)).group_epoch == 2
+        assert (await describe_group(rig)).group_epoch == 2
         rig = idle.rig = one.rig = rig.restart()
         assert (await idle.beat()).member_epoch == 2
         assert (await one.beat(subscribed_topic_names=())).member_epoch == 2, "it must revoke its partitions first"
         assert one.reads == {}
-        assert ((await shown(rig)).group_epoch, (await one.beat(subscribed_topic_names=())).member_epoch) == (3, 3)
+        assert ((await describe_group(rig)).group_epoch, (await one.beat(subscribed_topic_names=())).member_epoch) == (
+            3,
+            3,
+        )
         rig.close()
 
     run(scenario())

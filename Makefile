@@ -47,8 +47,8 @@ bench: $(DEV)
 	$(RUN) -m bench.watch_mode
 
 fuzz: $(TEST)
-	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_mutations.py tests/broker/test_fuzz.py \
-		tests/storage/formats/test_legacy_fuzz.py
+	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_fuzzing.py tests/broker/test_fuzz.py \
+		tests/storage/format/test_legacy_fuzz.py
 
 peers: $(DEV)
 	PYTHONPATH=tests $(RUN) -m peers $(if $(CHECKOUTS),--checkouts $(CHECKOUTS)) $(SUITES)

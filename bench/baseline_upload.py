@@ -16,7 +16,7 @@ from typing import Any
 from crc32c import crc32c
 
 from bench.measure import MIB
-from kit import weed
+from kit.servers import seaweedfs
 from tierd.remote.s3.client import S3Options, make_client
 
 PART_BYTES = 16 * MIB
@@ -66,7 +66,7 @@ class _Uploader:
 
 def baseline_s3_options(endpoint: str) -> S3Options:
     return S3Options(
-        endpoint=endpoint, path_style=True, access_key_id=weed.ACCESS_KEY, secret_access_key=weed.SECRET_KEY
+        endpoint=endpoint, path_style=True, access_key_id=seaweedfs.ACCESS_KEY, secret_access_key=seaweedfs.SECRET_KEY
     )
 
 

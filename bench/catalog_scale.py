@@ -18,8 +18,8 @@ from pathlib import Path
 import click
 
 from bench.measure import MIB
-from kit.folder_tier import FakeLocalTier
-from kit.tierer_bench import KEYS, REMOTE, run_identity
+from kit.fakes.local_tier import FakeLocalTier
+from kit.harnesses.own_tierer import KEYS, REMOTE, run_identity
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS, TopicSettings

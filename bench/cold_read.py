@@ -20,7 +20,7 @@ import click
 from bench.cold_read_data import RelayConfig, upload_segments
 from bench.cold_read_relay import Relay, relay
 from bench.measure import GIB, MIB, Sample, interleaved, private_mib, spread
-from kit import weed
+from kit.servers import seaweedfs
 from tierd.storage.format.batch import encode_batch, parse_header
 from tierd.storage.format.records import Record
 from tierd.tiering.reader import ReaderOptions
@@ -49,7 +49,7 @@ class ColdReadOptions:
     range_bytes: int = ReaderOptions().range_bytes
     cache_bytes: int = ReaderOptions().cache_bytes
 
-    def plan(self, server: weed.SeaweedServer, batch: bytes) -> RelayConfig:
+    def plan(self, server: seaweedfs.SeaweedServer, batch: bytes) -> RelayConfig:
         """Return the relay configuration for the baseline."""
         return RelayConfig(
             kind="bare",
@@ -69,7 +69,7 @@ def cold_reads(work: ColdReadOptions, directory: Path) -> tuple[dict[str, list[S
     """Fill a new SeaweedFS and read it through each relay in turn. Return the samples and each process's memory."""
     batch = batch_of(work.batch_bytes)
     buffer = memoryview(bytearray(work.fetch_bytes + 16 * MIB))
-    with weed.running() as server, ExitStack() as stack:
+    with seaweedfs.running() as server, ExitStack() as stack:
         bare = work.plan(server, batch)
         upload_segments(bare, batch)
         plans = {

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bench.measure import MIB
-from kit import weed
+from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
@@ -38,8 +38,8 @@ class RelayConfig:
         options = S3Options(
             endpoint=self.endpoint,
             path_style=True,
-            access_key_id=weed.ACCESS_KEY,
-            secret_access_key=weed.SECRET_KEY,
+            access_key_id=seaweedfs.ACCESS_KEY,
+            secret_access_key=seaweedfs.SECRET_KEY,
         )
         return S3Store(self.bucket, options, clock=SystemClock())
 

@@ -19,7 +19,7 @@ from bench.connections_load import LoadResult
 from bench.measure import cpu_seconds
 from bench.produce_fetch import RunOptions, batch_of
 from bench.servers import Server
-from kit.certificates import CertificateAuthority, IssuedCertificate
+from kit.builders.certificates import CertificateAuthority, IssuedCertificate
 
 CONNECTIONS: Final = (1, 16, 256, 4_096)
 SECONDS: Final = 2.0

@@ -21,7 +21,8 @@ from bench.cold_read_relay import relay as relaying
 from bench.measure import MIB, Sample, interleaved, timed
 from bench.produce_fetch import RunOptions, ThroughputResult, batch_of
 from bench.servers import Server, tierd
-from kit import tiers, weed
+from kit.harnesses import daemon_ops
+from kit.servers import seaweedfs
 from tierd.cli.common.control_client import send_request
 from tierd.remote.s3.client import make_client
 from tierd.storage.format.batch import parse_header
@@ -50,7 +51,7 @@ def upload(run: RunOptions) -> ThroughputResult:
     with tierd(run.directory / "source") as server:
         _fill(server, run.total_bytes)
     files = _closed_segments(server)
-    with weed.running() as buckets, ExitStack() as stack:
+    with seaweedfs.running() as buckets, ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for name, options in (("bare PUT", ()), ("bare PUT, checked", (CHECKED,))):
             bare = stack.enter_context(closing(BaselineUploader(buckets.endpoint, files, *options)))
@@ -77,7 +78,7 @@ def _upload_more(server: Server, total_bytes: int, requests: Callable[[], int]) 
 
     def copy() -> int:
         send_request(daemon.control, "resume")
-        tiers.copy(daemon)
+        daemon_ops.copy(daemon)
         return moved_bytes
 
     return timed(copy, server.pids, requests)
@@ -89,7 +90,7 @@ def cold_sequential(run: RunOptions) -> ThroughputResult:
     The cache holds a quarter of the data, so no round benefits from the previous one.
     """
     batch = batch_of(BATCH_BYTES)
-    with weed.running() as bucket_server, ExitStack() as stack:
+    with seaweedfs.running() as bucket_server, ExitStack() as stack:
         plan = _relay_plan(bucket_server, run, batch)
         upload_segments(plan, batch)
         relay = stack.enter_context(relaying(plan))
@@ -114,7 +115,7 @@ def cold_sequential(run: RunOptions) -> ThroughputResult:
     return ThroughputResult(name="cold sequential read", bare="bare relay", samples=samples, private_mib=memory)
 
 
-def _relay_plan(server: weed.SeaweedServer, run: RunOptions, batch: bytes) -> RelayConfig:
+def _relay_plan(server: seaweedfs.SeaweedServer, run: RunOptions, batch: bytes) -> RelayConfig:
     work = ColdReadOptions(
         total_bytes=run.total_bytes, rounds=run.rounds, fetch_bytes=FETCH_BYTES, batch_bytes=len(batch)
     )
@@ -133,7 +134,7 @@ def cold_first_record(run: RunOptions) -> LatencyResult:
     large, small = "bare GET of 1 MiB", f"bare GET of {first_bytes // 1024} KiB"
     uncached, indexed, cached = "tierd, indexes not cached", "tierd, indexes cached", "tierd, records cached"
     ms: dict[str, list[float]] = {name: [] for name in (large, small, uncached, indexed, cached)}
-    with weed.running() as buckets, closing(make_client(baseline_s3_options(buckets.endpoint))) as client:
+    with seaweedfs.running() as buckets, closing(make_client(baseline_s3_options(buckets.endpoint))) as client:
         bucket, directory = buckets.bucket("tierd"), run.directory / "first"
         started = partial(tierd, directory, f"s3://{bucket}/", "segment.bytes=16MiB", server=buckets)
         with started() as server:

@@ -15,9 +15,9 @@ from confluent_kafka.cimpl import NewTopic
 
 from bench.measure import GIB, private_mib
 from bench.raw_client import wait_served
-from kit import kafka as kafka_kit
-from kit import weed
-from kit.daemon import Daemon
+from kit.servers import kafka as kafka_kit
+from kit.servers import seaweedfs
+from kit.servers.daemon import Daemon
 
 KAFKA = "Kafka 4.3.1"
 KAFKA_JVM = (
@@ -54,7 +54,7 @@ class Server:
 
 @contextmanager
 def tierd(
-    place: Path, remote: str | None = None, *sets: str, server: weed.SeaweedServer | None = None
+    place: Path, remote: str | None = None, *sets: str, server: seaweedfs.SeaweedServer | None = None
 ) -> Iterator[Server]:
     """Run tierd with its data under *place*, and shut it down cleanly. *sets* are `--set` arguments."""
     words = ["segment.bytes=64MiB", "log.level=warning", *sets]

@@ -16,8 +16,8 @@ from typing import Protocol
 from bench import raw_client, servers
 from bench.measure import MIB, Sample, cpu_seconds, interleaved, private_mib
 from bench.produce_fetch import T0_MS, RunOptions, ThroughputResult, batch_of
-from kit import kafka as kafka_kit
-from kit.daemon import Daemon
+from kit.servers import kafka as kafka_kit
+from kit.servers.daemon import Daemon
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings

@@ -21,9 +21,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from bench import raw_client, servers
 from bench.measure import MIB, BackgroundLoad, Sample, interleaved, private_mib, spread, timed
 from bench.produce_fetch import batch_of
-from kit import kafka as kafka_kit
-from kit.tiers import until
-from kit.watching import WatchDaemon, watching
+from kit.harnesses.daemon_ops import until
+from kit.servers import kafka as kafka_kit
+from kit.servers.watch_daemon import WatchDaemon, watching
 from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
 from tierd.storage.format.file_names import META_PROPERTIES, PARTITION_METADATA, Suffix, segment_file

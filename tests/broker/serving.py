@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import Any
 
-from kit.clock import FakeClock
+from kit.fakes.clock import FakeClock
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.server import Server
 from tierd.config.listeners import Listener

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import pytest
 
-from kit.cli import tierd
+from kit.harnesses.cli import tierd
 from tierd.base.exit_codes import Exit
 from tierd.cli.main import EXIT_CODES, group
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.cli import tierd
+from kit.harnesses.cli import tierd
 from tierd import __version__
 from tierd.cli.main import COMMANDS, run
 

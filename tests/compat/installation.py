@@ -19,12 +19,13 @@ from pathlib import Path
 
 import pytest
 
-from kit import cli, transactions
-from kit.archived import ArchiveDaemon
-from kit.daemon import Daemon
+from kit.clients import transactions
+from kit.harnesses import cli
+from kit.harnesses.daemon_ops import http, until
 from kit.ports import free_ports
-from kit.tiers import http, until
-from kit.watching import WatchDaemon
+from kit.servers.archive_daemon import ArchiveDaemon
+from kit.servers.daemon import Daemon
+from kit.servers.watch_daemon import WatchDaemon
 from tierd.base.ids import Uuid
 from tierd.daemon.claim_identity import new_identity
 

@@ -6,9 +6,10 @@ import pytest
 from confluent_kafka import admin
 
 from compat.installation import GROUP, LOGIN, read_records, unpack
-from kit import kafka, transactions
-from kit.daemon import running
-from kit.tiers import until
+from kit.clients import transactions
+from kit.harnesses.daemon_ops import until
+from kit.servers import kafka
+from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
 

@@ -34,9 +34,10 @@ from compat.installation import (
     read_records,
     unpack,
 )
-from kit import kafka, transactions
-from kit.answers import KafkaConnection
-from kit.tiers import until
+from kit.checkers.kafka_responses import KafkaConnection
+from kit.clients import transactions
+from kit.harnesses.daemon_ops import until
+from kit.servers import kafka
 
 DAY_MS = 86_400_000
 COMMON = """\

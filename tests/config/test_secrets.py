@@ -2,7 +2,7 @@
 
 import pytest
 
-from kit.cli import tierd
+from kit.harnesses.cli import tierd
 
 SECRET = "wJalr/XUtn+FEMI"
 TOML = [

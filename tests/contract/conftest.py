@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from kit import ceph, weed
-from kit.clock import FakeClock
-from kit.minio import S3Server
+from kit.fakes.clock import FakeClock
+from kit.servers import ceph, seaweedfs
+from kit.servers.minio import S3Server
 from tierd.base.clock import SystemClock
 from tierd.remote.file.store import FileStore
 from tierd.remote.memory_store import MemoryStore
@@ -21,9 +21,9 @@ _NUMBER = itertools.count(1)
 _FEATURES: dict[str, S3Features] = {}
 
 
-def s3_store(endpoint: str, key: str = weed.ACCESS_KEY, secret: str = weed.SECRET_KEY) -> S3Store:
+def s3_store(endpoint: str, key: str = seaweedfs.ACCESS_KEY, secret: str = seaweedfs.SECRET_KEY) -> S3Store:
     """Return a store for a new, empty bucket."""
-    options = weed.options(endpoint, access_key_id=key, secret_access_key=secret)
+    options = seaweedfs.options(endpoint, access_key_id=key, secret_access_key=secret)
     store = S3Store(f"contract-{next(_NUMBER)}", options, clock=SystemClock())
     store.client.create_bucket(Bucket=store.bucket)
     return store

@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from kit.logs import SMALL, T0, TOPIC_ID, DataDirectory, batch
-from kit.model_disk import PowerCut, PowerCutDisk
+from kit.builders.logs import SMALL, T0, TOPIC_ID, DataDirectory, batch
+from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.common.counters import Counters
 from tierd.broker.partitions.group_commit import GroupCommitter

@@ -15,15 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from crash import small_deeds
-from crash.small_deeds import PARTITION, Operation, Run
-from kit import aiven_decoder, bucket
-from kit.archived import aiven_bucket
-from kit.bucket import BucketFixture
-from kit.cli import tierd
+from crash import small_operations
+from crash.small_operations import PARTITION, Operation, Run
+from kit.checkers import aiven_decoder
+from kit.fault_injection.crash_at_step import crashes_at_step
 from kit.golden import golden
-from kit.last_step import crashes_at_step
-from kit.restoring import files
+from kit.harnesses import bucket
+from kit.harnesses.bucket import BucketFixture
+from kit.harnesses.cli import tierd
+from kit.harnesses.restore import files
+from kit.servers.archive_daemon import aiven_bucket
 from tierd.broker.partitions.registry import Registry
 from tierd.config.state_files import REGISTRY, RESTORE
 from tierd.remote.metadata.heads import list_heads, read_head
@@ -53,10 +54,10 @@ class Case:
 
 
 CASES = (
-    Case(small_deeds.copy, active=75, before=(), after=(0,)),
-    Case(small_deeds.delete_oldest, active=150, before=(0, 75), after=(75,)),
-    Case(small_deeds.delete_topic, active=75, before=(0,), after=()),
-    Case(small_deeds.rotate, active=150, before=(0, 75), after=(0, 75), keys=("old", "new")),
+    Case(small_operations.copy, active=75, before=(), after=(0,)),
+    Case(small_operations.delete_oldest, active=150, before=(0, 75), after=(75,)),
+    Case(small_operations.delete_topic, active=75, before=(0,), after=()),
+    Case(small_operations.rotate, active=150, before=(0, 75), after=(0, 75), keys=("old", "new")),
 )
 
 
@@ -72,7 +73,7 @@ def prepare(case: Case, run: Run, target: BucketFixture) -> None:
     if target.folder is not None:
         target.folder.mkdir(parents=True)
     if case.before:
-        replace(run, operation=small_deeds.copy, keys=run.keys[:1]).complete(target.bucket)
+        replace(run, operation=small_operations.copy, keys=run.keys[:1]).complete(target.bucket)
 
 
 def committed(target: BucketFixture, keys: tuple[Path, ...]) -> tuple[int, ...]:
@@ -147,7 +148,7 @@ def test_restore_survives_a_crash_at_every_step(
         shutil.rmtree(host)
         host.mkdir()
         died = crashes_at_step(
-            partial(small_deeds.restore, words), step, tmp_path, power_of=host if end == "cut" else None
+            partial(small_operations.restore, words), step, tmp_path, power_of=host if end == "cut" else None
         )
         assert not (to / "txn-0").exists() or files_without_ids(to / "txn-0") == partition, step
         if died and ((state / RESTORE).exists() or not (state / REGISTRY).exists()):

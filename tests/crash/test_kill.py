@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from kit import weed
-from kit.bucket import in_weed
-from kit.chaos import kill_rounds
-from kit.deeds import LONG, OPERATIONS
+from kit.fault_injection.killable_operations import LONG, OPERATIONS
+from kit.harnesses.bucket import in_weed
+from kit.servers import seaweedfs
+from kit.workloads.random_kills import kill_rounds
 
 
 @pytest.mark.e2e
@@ -33,7 +33,7 @@ def test_a_thousand_kills_lose_nothing(tmp_path: Path, seed: int) -> None:
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("seed", range(4))
 def test_kills_over_s3_lose_nothing(tmp_path: Path, seed: int) -> None:
-    with weed.running() as server:
+    with seaweedfs.running() as server:
         settings = {"segment.bytes": "6MiB", "remote.part.bytes": "5MiB", "remote.request.timeout.ms": "2s"}
         there = in_weed(server, "kills")
         kill_rounds(tmp_path, rounds=50, seed=200 + seed, say=print, remotely=there, settings=settings)

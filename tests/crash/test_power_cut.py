@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from crash.world import CHANGES, KEPT, SMALL, STEPS, Loses, Wire, World
-from kit.machine import Machine, MachineRun
+from crash.power_cut_harness import CHANGES, KEPT, SMALL, STEPS, Loses, Wire, World
+from kit.harnesses.power_cut_machine import Machine, MachineRun
 
 pytestmark = pytest.mark.e2e
 

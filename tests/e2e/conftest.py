@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from kit.proxy import TcpProxy, tcp_proxy_to
-from kit.weed import SeaweedServer
+from kit.fault_injection.tcp_proxy import TcpProxy, tcp_proxy_to
+from kit.servers.seaweedfs import SeaweedServer
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from broker.client import Client, offsets_of
-from kit import tiers
-from kit.daemon import Daemon
+from kit.harnesses import daemon_ops
+from kit.servers.daemon import Daemon
 
 
 class DaemonWithSeparateLog(Daemon):
@@ -50,7 +50,7 @@ def read_all(client: Client, topic: str, number: int, end: int) -> list[int]:
 
 
 def health(daemon: Daemon) -> dict[str, Any]:
-    response: dict[str, Any] = json.loads(tiers.http(daemon, "/health"))
+    response: dict[str, Any] = json.loads(daemon_ops.http(daemon, "/health"))
     return response
 
 

@@ -6,9 +6,9 @@ import struct
 
 import pytest
 
-from kit.cli import tierd
-from kit.daemon import running
-from kit.log_dirs import ImportHarness, expected, records_in, v0, write_partition, write_segment
+from kit.builders.kafka_log_dirs import ImportHarness, expected, records_in, v0, write_partition, write_segment
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
 

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kit import aio, franz, kcat, tiers, tools, traffic
-from kit.daemon import Daemon, running
+from kit.clients import aiokafka_client, franz_go, kafka_tools, kcat, traffic
+from kit.harnesses import daemon_ops
+from kit.servers.daemon import Daemon, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
@@ -22,8 +23,8 @@ def tierd(tmp_path: Path) -> Iterator[Daemon]:
 
 def upload_and_evict(tierd: Daemon, topic: str) -> None:
     """Upload and evict everything except an empty active segment."""
-    tiers.copy(tierd, roll=True)
-    tiers.evict(tierd)
+    daemon_ops.copy(tierd, roll=True)
+    daemon_ops.evict(tierd)
     row = tierd.partition(topic)
     assert row["local_start"] == row["log_end"] == row["copied_to"], row
 
@@ -45,9 +46,20 @@ def upload_and_evict(tierd: Daemon, topic: str) -> None:
             traffic.offset_at_kafka_python,
             id="kafka-python",
         ),
-        pytest.param(aio.produce, aio.consume, aio.group, aio.offset_at, id="aiokafka"),
         pytest.param(
-            franz.produce, franz.consume, franz.group, franz.offset_at, id="franz-go", marks=pytest.mark.programs
+            aiokafka_client.produce,
+            aiokafka_client.consume,
+            aiokafka_client.group,
+            aiokafka_client.offset_at,
+            id="aiokafka",
+        ),
+        pytest.param(
+            franz_go.produce,
+            franz_go.consume,
+            franz_go.group,
+            franz_go.offset_at,
+            id="franz-go",
+            marks=pytest.mark.programs,
         ),
     ],
 )
@@ -88,7 +100,7 @@ def test_kcat_reads_the_same_log_from_both_tiers(tierd: Daemon) -> None:
 
 @pytest.mark.kafka
 def test_kafka_tools_read_the_same_log_from_both_tiers(tierd: Daemon, tmp_path: Path) -> None:
-    with tools.running(tierd.address, tmp_path) as kafkas:
+    with kafka_tools.running(tierd.address, tmp_path) as kafkas:
 
         def run_tool(tool: str, *words: str) -> str:
             output = kafkas.run(tool, *words)

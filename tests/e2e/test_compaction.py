@@ -9,8 +9,8 @@ import pytest
 from confluent_kafka import Consumer, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from kit import tiers
-from kit.daemon import Daemon, running
+from kit.harnesses import daemon_ops
+from kit.servers.daemon import Daemon, running
 
 pytestmark = pytest.mark.e2e
 
@@ -103,7 +103,7 @@ def test_segments_are_uploaded_after_they_are_cleaned(tmp_path: Path) -> None:
         wanted = write(tierd, "c")
         bases = [int(path.stem) for path in (tmp_path / "data" / "c-0").glob("*.log")]
         until(lambda: tierd.partition("c")["copied_to"] == max(bases), tierd)
-        tiers.evict(tierd)
+        daemon_ops.evict(tierd)
         row = tierd.partition("c")
         assert row["local_start"] == row["copied_to"]
         messages = read(tierd, "c")

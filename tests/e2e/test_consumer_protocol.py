@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
-from kit.daemon import Daemon, running
+from kit.servers.daemon import Daemon, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from kit.cli import tierd
-from kit.daemon import Daemon, running
-from kit.tiers import alter, copy, create, evict, fill, http, read_back, until
-from kit.traffic import Message
-from kit.weed import SeaweedServer
+from kit.clients.traffic import Message
+from kit.harnesses.cli import tierd
+from kit.harnesses.daemon_ops import alter, copy, create, evict, fill, http, read_back, until
+from kit.servers.daemon import Daemon, running
+from kit.servers.seaweedfs import SeaweedServer
 from tierd.cli.common.control_client import send_request
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]

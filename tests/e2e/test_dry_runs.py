@@ -8,10 +8,11 @@ from contextlib import closing
 import click
 import pytest
 
-from kit import tiers, traffic
-from kit.cli import tierd
-from kit.daemon import running
+from kit.clients import traffic
 from kit.golden import golden
+from kit.harnesses import daemon_ops
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
 from tierd.base.exit_codes import Exit
 from tierd.cli.main import group
 from tierd.config.state_files import USAGE
@@ -77,7 +78,7 @@ def run_all(capsys, root):
 
 def add_segment(daemon, topic):
     traffic.produce_confluent(daemon.address, topic, traffic.stream(topic, 0, 10, 100))
-    tiers.copy(daemon, roll=True)
+    daemon_ops.copy(daemon, roll=True)
 
 
 def damage(bucket):
@@ -98,7 +99,7 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
     with running(tmp_path / "data", f"file:{bucket}", *sets) as daemon:
         add_segment(daemon, "orders")
         add_segment(daemon, "people")
-        tiers.evict(daemon)
+        daemon_ops.evict(daemon)
         add_segment(daemon, "orders")
         traffic.produce_confluent(daemon.address, "orders", traffic.stream("orders", 20, 30, 100))
         assert tierd(capsys, "users", "add", "alice", "--password-file", tmp_path / "password", *daemon.place).code == 0
@@ -109,7 +110,7 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         encryption = (f"remote.encryption.key.files={key}", "remote.encryption.key.active=key")
         daemon.extra = [*sets, *(word for setting in encryption for word in ("--set", setting))]
         daemon.start()
-        tiers.copy(daemon)
+        daemon_ops.copy(daemon)
         rounds.append(run_all(capsys, tmp_path))
 
         damage(bucket)

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from kit import bucket, traffic
-from kit.bucket import BucketFixture
-from kit.daemon import Daemon
-from kit.tiers import copy, evict, read_back
+from kit.clients import traffic
+from kit.harnesses import bucket
+from kit.harnesses.bucket import BucketFixture
+from kit.harnesses.daemon_ops import copy, evict, read_back
+from kit.servers.daemon import Daemon
 from tierd.cli.common.control_client import send_request
 from tierd.cli.main import run
 

@@ -10,8 +10,8 @@ import pytest
 
 from broker.client import Client, batch
 from e2e.disks import connect
-from kit.daemon import Daemon, running
-from kit.transactions import SMALL
+from kit.clients.transactions import SMALL
+from kit.servers.daemon import Daemon, running
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode

@@ -9,11 +9,12 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from kit import tiers, traffic
-from kit.certificates import CertificateAuthority
-from kit.cli import tierd
-from kit.daemon import running
+from kit.builders.certificates import CertificateAuthority
+from kit.clients import traffic
 from kit.golden import golden
+from kit.harnesses import daemon_ops
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
 
@@ -27,10 +28,10 @@ def assert_reported(capsys, daemon, partition, operation, text):
     assert text in tierd(capsys, "status", *daemon.place).out
     assert operation in [row["operation"] for row in daemon.status()["failures"]]
     assert text in tierd(capsys, "why", partition, *daemon.place).out
-    health = json.loads(tiers.http(daemon, "/health"))
+    health = json.loads(daemon_ops.http(daemon, "/health"))
     assert health["status"] == "degraded"
     assert any(text in reason for reason in health["reasons"])
-    assert f'tierd_archiving_failures{{operation="{operation}"}} 1.0' in tiers.http(daemon, "/metrics")
+    assert f'tierd_archiving_failures{{operation="{operation}"}} 1.0' in daemon_ops.http(daemon, "/metrics")
     return copied.code
 
 
@@ -54,7 +55,7 @@ def test_failing_writes_are_reported_until_they_succeed(tmp_path, capsys):
             obstacle.unlink()
             assert tierd(capsys, "copy", "--wait", *daemon.place).code == 0
             assert daemon.status()["failures"] == []
-            assert json.loads(tiers.http(daemon, "/health"))["status"] == "ok"
+            assert json.loads(daemon_ops.http(daemon, "/health"))["status"] == "ok"
 
 
 def test_partition_without_topic_id_is_reported(tmp_path, capsys):
@@ -77,8 +78,8 @@ def test_unknown_certificate_authority_is_reported(tmp_path, capsys):
         credentials = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
         try:
             with running(tmp_path / "data", "s3://archive/k/", *endpoint, *HTTP, env=credentials) as daemon:
-                tiers.create(daemon, "orders")
-                tiers.until("the second attempt has failed", lambda: daemon.status()["failures"] or None)
+                daemon_ops.create(daemon, "orders")
+                daemon_ops.until("the second attempt has failed", lambda: daemon.status()["failures"] or None)
                 assert assert_reported(capsys, daemon, "orders-0", "claim", "CERTIFICATE_VERIFY_FAILED") == 5
         finally:
             server.shutdown()

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch, request_frame
-from kit.daemon import Daemon, running
+from kit.servers.daemon import Daemon, running
 
 pytestmark = pytest.mark.e2e
 

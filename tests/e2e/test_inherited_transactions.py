@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from kit import tiers, transactions
-from kit.cli import tierd
-from kit.daemon import running
+from kit.clients import transactions
+from kit.harnesses import daemon_ops
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
 
@@ -16,16 +17,16 @@ def test_open_transaction_is_aborted_after_restore_and_recovery(
 ) -> None:
     bucket = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "lost", bucket) as lost:
-        tiers.create(lost, "t", segment_bytes="1048576")
+        daemon_ops.create(lost, "t", segment_bytes="1048576")
         producer = transactions.producer(lost.address, "one")
         transactions.write(producer, "t", [b"before"], commit=True)
         transactions.write(producer, "t", [bytes(700_000)] * 2, commit=True)
-        tiers.copy(lost)
+        daemon_ops.copy(lost)
         assert lost.stop() == 0
     restored = tierd(capsys, "restore", "--remote", bucket, "--to", tmp_path / "restored")
     assert "t-0: the transaction at offset 2 is still open" in restored.err
     for place, *how in (("restored",), ("recovered", bucket, "--recover", "--take-over")):
         with running(tmp_path / place, *how) as daemon:
             transactions.write(transactions.producer(daemon.address, "one"), "t", [b"after"], commit=True)
-            tiers.until("all is stable", lambda: daemon.partition("t")["last_stable"] == 6)
+            daemon_ops.until("all is stable", lambda: daemon.partition("t")["last_stable"] == 6)
             assert transactions.values(daemon.address, "t") == [b"before", b"after"]

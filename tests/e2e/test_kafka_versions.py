@@ -8,11 +8,13 @@ from pathlib import Path
 import confluent_kafka
 import pytest
 
-from kit import kafka, traffic, transactions, trial
-from kit.bucket import BucketFixture
-from kit.daemon import running
-from kit.tiers import until
-from kit.watch_kafka import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
+from kit.clients import traffic, transactions
+from kit.clients.topic_writer import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
+from kit.harnesses.bucket import BucketFixture
+from kit.harnesses.daemon_ops import until
+from kit.servers import kafka
+from kit.servers.daemon import running
+from kit.workloads import cluster_workload
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
 
@@ -95,12 +97,12 @@ def read_log(directory, partition, *, closed_only=False):
 
 
 def assert_archive_is_complete(source, remotely, home, *, closed_only=False):
-    trial.verify(remotely)
-    with trial.archive(home, remotely) as archive:
+    cluster_workload.verify(remotely)
+    with cluster_workload.archive(home, remotely) as archive:
         served = read_all(archive.address)
     for level, records in source.records.items():
         assert served[level] == (without_active(records) if closed_only else records), level
-    trial.run_command(remotely, "restore", "--to", str(home / "restored"))
+    cluster_workload.run_command(remotely, "restore", "--to", str(home / "restored"))
     for partition in range(PARTITIONS):
         assert (home / "restored" / f"{TOPIC}-{partition}").is_dir()
         assert read_log(home / "restored", partition) == read_log(source.data, partition, closed_only=closed_only)
@@ -113,7 +115,9 @@ def test_watch(source, tmp_path):
 
 def test_import(source, tmp_path, minio_bucket):
     remotely = minio_bucket.below(f"versions-{source.version}-import")
-    trial.run_command(remotely, "import", "--from", str(source.data), "--state", str(tmp_path / "import"), "--active")
+    cluster_workload.run_command(
+        remotely, "import", "--from", str(source.data), "--state", str(tmp_path / "import"), "--active"
+    )
     assert_archive_is_complete(source, remotely, tmp_path)
 
 
@@ -121,7 +125,7 @@ def test_adopt(source, tmp_path, minio_bucket):
     remotely = minio_bucket.below(f"versions-{source.version}-adopt")
     data = shutil.copytree(source.data, tmp_path / "data")
     if source.version == "2.8.2":
-        trial.run_command(remotely, "assign-ids", "--data", str(data))
+        cluster_workload.run_command(remotely, "assign-ids", "--data", str(data))
     with running(data, remotely.url, *remotely.sets, env=remotely.env) as daemon:
         assert traffic.committed_confluent(daemon.address, TOPIC, GROUP) == COMMITTED_OFFSET
         daemon.verb("copy", "--wait", "--roll")

@@ -12,11 +12,11 @@ import kafka
 import pytest
 
 from broker.client import Client, batch
-from kit.archived import ArchiveDaemon
-from kit.cli import tierd
-from kit.daemon import running
+from kit.builders.legacy import T0_MS
 from kit.golden import golden
-from kit.legacy import T0_MS
+from kit.harnesses.cli import tierd
+from kit.servers.archive_daemon import ArchiveDaemon
+from kit.servers.daemon import running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kit import tiers, traffic
-from kit.daemon import Daemon, running
+from kit.clients import traffic
+from kit.harnesses import daemon_ops
+from kit.servers.daemon import Daemon, running
 
 pytestmark = pytest.mark.e2e
 
@@ -27,9 +28,9 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def archive(place: Path) -> Iterator[tuple[Daemon, list[traffic.Message]]]:
     """A stopped daemon and its records, all of which are only in the bucket."""
     with running(place / "data", f"file:{place / 'bucket'}", *SETTINGS) as tierd:
-        sent = tiers.fill(tierd, "t", 3)
-        tiers.copy(tierd, roll=True)
-        tiers.evict(tierd)
+        sent = daemon_ops.fill(tierd, "t", 3)
+        daemon_ops.copy(tierd, roll=True)
+        daemon_ops.evict(tierd)
         assert tierd.partition("t")["local_start"] == len(sent)
         assert tierd.stop() == 0
         yield tierd, sent
@@ -44,14 +45,16 @@ def _stop_daemon(archive: tuple[Daemon, list[traffic.Message]]) -> Iterator[None
 
 def _assert_log_intact(tierd: Daemon, place: Path, sent: list[traffic.Message]) -> None:
     """Wait for this run's head to be published, then check that no records were deleted."""
-    bases = tiers.bases(place / "bucket", "t")
+    bases = daemon_ops.bases(place / "bucket", "t")
     epoch = tierd.status()["epoch"]
-    head = tiers.until("the head", lambda: (found := tiers.head(place / "bucket", "t")).get("epoch") == epoch and found)
+    head = daemon_ops.until(
+        "the head", lambda: (found := daemon_ops.head(place / "bucket", "t")).get("epoch") == epoch and found
+    )
     assert head["log_start"] == 0
     assert tierd.partition("t")["log_start"] == 0
     assert bases[0] == 0
-    assert tiers.bases(place / "bucket", "t") == bases
-    tiers.read_back(tierd, "t", sent)
+    assert daemon_ops.bases(place / "bucket", "t") == bases
+    daemon_ops.read_back(tierd, "t", sent)
 
 
 def test_lost_checkpoint_is_recovered_from_the_bucket(
@@ -70,7 +73,7 @@ def test_tiering_cannot_be_disabled_for_evicted_topic(
 ) -> None:
     tierd, sent = archive
     untiered = Daemon(tierd.data, tierd.remote, None, (*SETTINGS, "--set", "remote.storage.enable=false"))
-    output = tiers.refused(untiered)
+    output = daemon_ops.refused(untiered)
     assert f"remote.storage.enable=false for t-0, but its offsets 0 to {len(sent) - 1} are only in the bucket" in output
     tierd.start()
     _assert_log_intact(tierd, place, sent)
@@ -85,7 +88,7 @@ def test_unmounted_bucket_is_not_treated_as_a_new_one(
         path.unlink()
     (place / "bucket").rename(place / "elsewhere")
     (place / "bucket").mkdir()
-    assert "but the state directory belongs to archive" in tiers.refused(tierd)
+    assert "but the state directory belongs to archive" in daemon_ops.refused(tierd)
     assert not list((place / "bucket").rglob("*.log"))
     (place / "bucket").rmdir()
     (place / "elsewhere").rename(place / "bucket")

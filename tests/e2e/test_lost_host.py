@@ -18,10 +18,11 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from kit import bucket, tiers, traffic
-from kit.bucket import BucketFixture
-from kit.daemon import Daemon
-from kit.weed import SeaweedServer
+from kit.clients import traffic
+from kit.harnesses import bucket, daemon_ops
+from kit.harnesses.bucket import BucketFixture
+from kit.servers.daemon import Daemon
+from kit.servers.seaweedfs import SeaweedServer
 from tierd.remote.metadata.acl_quota_files import parse_access
 from tierd.remote.metadata.group_offset_files import parse_groups
 from tierd.tiering.metadata.group_and_acl_backups import read_access_backup, read_groups_backup
@@ -65,7 +66,7 @@ def consume_offsets(daemon: Daemon, group: str, topic: str, count: int) -> list[
 
     try:
         consumer.subscribe([topic])
-        tiers.until(f"{count} records for {group}", more)
+        daemon_ops.until(f"{count} records for {group}", more)
     finally:
         consumer.close()
     return got
@@ -94,7 +95,7 @@ def backdate_owner(folder: Path) -> None:
 def destroy_host(daemon: Daemon) -> None:
     daemon.kill()
     shutil.rmtree(daemon.data)
-    shutil.rmtree(tiers.state_of(daemon))
+    shutil.rmtree(daemon_ops.state_of(daemon))
 
 
 @pytest.mark.parametrize("kind", ["file", pytest.param("s3", marks=[pytest.mark.s3, pytest.mark.full])])
@@ -110,23 +111,25 @@ def test_new_host_continues_from_the_end_of_the_archive(
     second = host(tmp_path, "second", remotely)
     try:
         first.start()
-        tiers.create(first, "t", retention_ms="-1", max_message_bytes="2000000")
-        tiers.create(first, "empty", cleanup_policy="compact")
-        tiers.create(first, "gone")
-        sent = tiers.fill(first, "t", 2)
-        tiers.copy(first, roll=True)
-        tiers.delete(first, "gone")
+        daemon_ops.create(first, "t", retention_ms="-1", max_message_bytes="2000000")
+        daemon_ops.create(first, "empty", cleanup_policy="compact")
+        daemon_ops.create(first, "gone")
+        sent = daemon_ops.fill(first, "t", 2)
+        daemon_ops.copy(first, roll=True)
+        daemon_ops.delete(first, "gone")
         lost = traffic.stream("lost", len(sent), len(sent) + 20, 100)  # never uploaded
         traffic.produce_confluent(first.address, "t", lost)
         commit(first, "slow", "t", len(sent) - 10)
         commit(first, "quick", "t", len(sent) + 20)
-        tiers.until("the group file", lambda: backed_up_groups(remotely) == {"slow", "quick"})
-        tiers.until("the tombstone", lambda: not first.status()["problems"] and "gone" not in tiers.topics(first))
+        daemon_ops.until("the group file", lambda: backed_up_groups(remotely) == {"slow", "quick"})
+        daemon_ops.until(
+            "the tombstone", lambda: not first.status()["problems"] and "gone" not in daemon_ops.topics(first)
+        )
         before, epoch = config(first, "t"), first.status()["epoch"]
         destroy_host(first)
 
         if remotely.folder is not None:
-            assert "recover from the bucket with `tierd serve --recover`" in tiers.refused(second)
+            assert "recover from the bucket with `tierd serve --recover`" in daemon_ops.refused(second)
             backdate_owner(remotely.folder)
             second.extra = host(tmp_path, "", remotely, "--recover").extra
         else:
@@ -136,20 +139,20 @@ def test_new_host_continues_from_the_end_of_the_archive(
         assert "restored consumer group offsets from the bucket groups=2 offsets=2" in log_text
         assert second.status()["set_aside"] == 0
         assert not re.findall(r"(?:warning|error) +(?:storage|broker)\..*", log_text), "nothing was lost on this disk"
-        assert tiers.topics(second) >= {"t", "empty"}
-        assert "gone" not in tiers.topics(second)
+        assert daemon_ops.topics(second) >= {"t", "empty"}
+        assert "gone" not in daemon_ops.topics(second)
         assert config(second, "t") == before
         assert config(second, "empty")["cleanup.policy"] == "compact"
         row = second.partition("t")
         assert (row["log_start"], row["local_start"], row["log_end"]) == (0, len(sent), len(sent))
         assert second.status()["epoch"] > epoch
-        tiers.read_back(second, "t", sent)
+        daemon_ops.read_back(second, "t", sent)
 
         recovered = len(sent)
-        sent += tiers.fill(second, "t", 2, start=recovered)
+        sent += daemon_ops.fill(second, "t", 2, start=recovered)
         assert consume_offsets(second, "slow", "t", 15) == list(range(recovered - 10, recovered + 5))
         assert consume_offsets(second, "quick", "t", 5) == list(range(recovered, recovered + 5))
-        tiers.read_back(second, "t", sent)
+        daemon_ops.read_back(second, "t", sent)
         assert second.stop() == 0
     finally:
         first.kill()
@@ -175,14 +178,14 @@ def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
     )
     try:
         first.start()
-        tiers.create(first, "t")
+        daemon_ops.create(first, "t")
         admin = AdminClient({"bootstrap.servers": first.address})
         admin.create_acls([rule])[rule].result(60)
-        tiers.until("the access file", lambda: _acl_count(remotely) == 1)
+        daemon_ops.until("the access file", lambda: _acl_count(remotely) == 1)
         destroy_host(first)
         assert remotely.folder is not None
         backdate_owner(remotely.folder)
-        assert "authorizer.enable=true" in tiers.refused(second)
+        assert "authorizer.enable=true" in daemon_ops.refused(second)
         second.extra = host(tmp_path, "", remotely, "--recover", *closed).extra
         second.start()
         admin = AdminClient({"bootstrap.servers": second.address})

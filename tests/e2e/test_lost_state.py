@@ -8,11 +8,11 @@ import confluent_kafka
 import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 
-from kit import tiers
-from kit.answers import LATEST, Fetched, KafkaConnection
-from kit.bucket import BucketFixture
-from kit.daemon import Daemon, running
+from kit.checkers.kafka_responses import LATEST, Fetched, KafkaConnection
 from kit.golden import golden
+from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import BucketFixture
+from kit.servers.daemon import Daemon, running
 from tierd.storage.format.batch import iter_batches
 
 pytestmark = pytest.mark.e2e
@@ -24,7 +24,7 @@ NOT_CHANGING = ("--set", "local.retention.ms=-1", "--set", "log.retention.check.
 
 def collect_responses(daemon: Daemon, names: list[str]) -> dict[str, Any]:
     """Collect offsets, fetched bytes at both isolation levels, topic configs and committed offsets."""
-    found: dict[str, Any] = {"topics": sorted(tiers.topics(daemon) - {"__consumer_offsets"})}
+    found: dict[str, Any] = {"topics": sorted(daemon_ops.topics(daemon) - {"__consumer_offsets"})}
     admin = AdminClient({"bootstrap.servers": daemon.address})
     resources = [ConfigResource(ConfigResource.Type.TOPIC, topic) for topic in found["topics"]]
     for resource, future in admin.describe_configs(resources).items():
@@ -51,7 +51,7 @@ def fetch_all(client: KafkaConnection, topic: str, isolation: int) -> tuple[byte
         return got if got.records else None
 
     while offset < stop:
-        got = tiers.until(f"records of {topic} from {offset}", more)
+        got = daemon_ops.until(f"records of {topic} from {offset}", more)
         raw += got.records
         aborted |= set(got.aborted or ())
         offset = [header.next_offset for _, header in iter_batches(got.records)][-1]
@@ -76,13 +76,13 @@ def test_responses_are_unchanged_after_state_is_lost(tmp_path: Path, remotely: B
     quick = ("--set", "remote.head.interval.ms=100", "--set", "segment.bytes=1MiB", *NOT_CHANGING)
     with running(tmp_path / "data", remotely.url, *remotely.sets, *quick) as daemon:
         names = sorted({row["topic"] for row in daemon.status()["partitions"] if not row["topic"].startswith("__")})
-        tiers.create(daemon, "made", max_message_bytes="2000000")
-        tiers.create(daemon, "plain")
-        tiers.fill(daemon, "made", 2)
+        daemon_ops.create(daemon, "made", max_message_bytes="2000000")
+        daemon_ops.create(daemon, "plain")
+        daemon_ops.fill(daemon, "made", 2)
         committed(daemon, "made", 70)
         daemon.verb("copy", "--wait", "--roll", expect=None)
         daemon.verb("evict", expect=None)
-        tiers.until("topic files", lambda: len(remotely.named("tierd/topics/*")) == len(names) + 2, timeout_s=20)
+        daemon_ops.until("topic files", lambda: len(remotely.named("tierd/topics/*")) == len(names) + 2, timeout_s=20)
         before = collect_responses(daemon, [*names, "made"])
         assert daemon.stop() == 0
         shutil.rmtree(tmp_path / "data.tierd")

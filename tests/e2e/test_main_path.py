@@ -8,8 +8,9 @@ import boto3
 import pytest
 
 import tierd
-from kit import cli, traffic
-from kit.daemon import running
+from kit.clients import traffic
+from kit.harnesses import cli
+from kit.servers.daemon import running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.main_path]
 

@@ -6,10 +6,10 @@ import shutil
 import pytest
 
 from broker.client import Client, batch
-from kit import tiers
-from kit.cli import tierd
-from kit.daemon import running
 from kit.golden import golden
+from kit.harnesses import daemon_ops
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
 from tierd.remote.crc import crc32c
 from tierd.wire.errors import ErrorCode
 
@@ -33,20 +33,20 @@ def upload_as_multipart(store, key):
 def test_archive_stays_usable_after_every_object_gets_a_new_etag(tmp_path, minio_bucket):
     remotely = minio_bucket.below("new-etags")
     with running(tmp_path / "data", remotely.url, *remotely.sets, env=remotely.env) as daemon:
-        tiers.create(daemon, "t")
-        sent = tiers.fill(daemon, "t", 1)
-        tiers.copy(daemon, roll=True)
-        tiers.evict(daemon)
-        sent += tiers.fill(daemon, "t", 1, start=len(sent))
-        tiers.copy(daemon, roll=True)
+        daemon_ops.create(daemon, "t")
+        sent = daemon_ops.fill(daemon, "t", 1)
+        daemon_ops.copy(daemon, roll=True)
+        daemon_ops.evict(daemon)
+        sent += daemon_ops.fill(daemon, "t", 1, start=len(sent))
+        daemon_ops.copy(daemon, roll=True)
         for key in remotely.objects():
             if "/probe-" not in key:
                 upload_as_multipart(remotely.bucket.store, key)
-        tiers.evict(daemon)
-        tiers.read_back(daemon, "t", sent)
-        tiers.alter(daemon, "t", retention_ms="-1")  # rewrites the topic file
-        tiers.fill(daemon, "t", 1, start=len(sent))
-        tiers.copy(daemon, roll=True)  # rewrites the head
+        daemon_ops.evict(daemon)
+        daemon_ops.read_back(daemon, "t", sent)
+        daemon_ops.alter(daemon, "t", retention_ms="-1")  # rewrites the topic file
+        daemon_ops.fill(daemon, "t", 1, start=len(sent))
+        daemon_ops.copy(daemon, roll=True)  # rewrites the head
         assert json.loads(daemon.verb("verify", "--deep", "--json", *remotely.sets).stdout)["verdict"] == "OK"
 
 
@@ -73,10 +73,10 @@ def test_topic_names_are_accepted_up_to_the_limit(tmp_path, minio_bucket, capsys
         assert automatic.topics[0].error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
         assert client.create(longest, 4).error_code == client.create("other").error_code == 0
         assert client.produce(longest, batch()).error_code == 0
-        tiers.copy(daemon, roll=True)
+        daemon_ops.copy(daemon, roll=True)
         assert restored_partitions("before") == [longest] * 4 + ["other"]
-        tiers.delete(daemon, longest)
-        tiers.copy(daemon)
+        daemon_ops.delete(daemon, longest)
+        daemon_ops.copy(daemon)
         assert restored_partitions("after") == ["other"]
 
 
@@ -89,12 +89,12 @@ def test_adopted_topic_with_a_long_name_reports_the_limit(tmp_path, minio_bucket
         copied = daemon.verb("copy", "--wait", expect=None)
         assert copied.returncode != 0
         assert LIMIT in copied.stdout + copied.stderr
-        tiers.until("status names the limit", lambda: LIMIT in json.dumps(daemon.status()))
-        tiers.until("the other topic is archived", lambda: daemon.partition("short")["copied_to"])
+        daemon_ops.until("status names the limit", lambda: LIMIT in json.dumps(daemon.status()))
+        daemon_ops.until("the other topic is archived", lambda: daemon.partition("short")["copied_to"])
         daemon.kill()
         daemon.start()
-        tiers.until("status names the limit after a restart", lambda: LIMIT in json.dumps(daemon.status()))
-        tiers.delete(daemon, "n" * length)
-        tiers.until(
+        daemon_ops.until("status names the limit after a restart", lambda: LIMIT in json.dumps(daemon.status()))
+        daemon_ops.delete(daemon, "n" * length)
+        daemon_ops.until(
             "the deletion clears the failure", lambda: daemon.verb("copy", "--wait", expect=None).returncode == 0
         )

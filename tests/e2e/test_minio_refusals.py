@@ -8,11 +8,11 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from kit import tiers
-from kit.bucket import in_s3
-from kit.cli import tierd
-from kit.daemon import running
-from kit.weed import ACCESS_KEY, SECRET_KEY
+from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import in_s3
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
+from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3, pytest.mark.full]
 
@@ -34,7 +34,7 @@ def assert_shown(capsys, daemon, text):
     for command in (("status",), ("why", "orders-0"), ("copy", "--wait")):
         ended = tierd(capsys, *command, *daemon.place)
         assert text in ended.out + ended.err
-    health = json.loads(tiers.http(daemon, "/health"))
+    health = json.loads(daemon_ops.http(daemon, "/health"))
     assert (health["status"], health["claim"]) == ("degraded", "pending")
     assert any(text in reason for reason in health["reasons"])
 
@@ -43,7 +43,7 @@ def test_wrong_secret_is_shown(tmp_path, capsys, minio_bucket):
     bucket = minio_bucket.below("wrong-secret")
     env = bucket.env | {"AWS_SECRET_ACCESS_KEY": "wrong"}
     with running(tmp_path / "data", bucket.url, *bucket.sets, *HTTP, env=env) as daemon:
-        tiers.create(daemon, "orders")
+        daemon_ops.create(daemon, "orders")
         assert_shown(capsys, daemon, "SignatureDoesNotMatch")
 
 
@@ -52,25 +52,25 @@ def test_retention_frees_a_bucket_at_its_quota(tmp_path, capsys, minio_server):
     bucket = in_s3(minio_server, "quota")
     sets = ("--set", "log.retention.check.interval.ms=1s", "--set", "segment.bytes=1MiB")
     with running(tmp_path / "data", bucket.url, *bucket.sets, *HTTP, *sets, env=bucket.env) as daemon:
-        tiers.fill(daemon, "orders", 6)
-        tiers.copy(daemon, roll=True)
+        daemon_ops.fill(daemon, "orders", 6)
+        daemon_ops.copy(daemon, roll=True)
         set_quota(minio_server, "quota", 4 * MIB)
 
         def is_full():
-            tiers.alter(daemon, "orders", segment_ms=str(next(segment_ms)))
+            daemon_ops.alter(daemon, "orders", segment_ms=str(next(segment_ms)))
             return tierd(capsys, "copy", "--wait", *daemon.place).code == 5
 
         segment_ms = iter(range(10**9, 10**10))
-        tiers.until("the quota is enforced", is_full, timeout_s=SCANNER_S)
+        daemon_ops.until("the quota is enforced", is_full, timeout_s=SCANNER_S)
         daemon.stop()
         daemon.start()
         assert_shown(capsys, daemon, "XMinioAdminBucketQuotaExceeded")
         assert_shown(capsys, daemon, "to free space")
 
-        tiers.alter(daemon, "orders", retention_bytes=str(2 * MIB), tierd_delete_delay_ms="0")
-        tiers.until("retention has freed space", lambda: len(bucket.named("orders-*.log")) <= 3)
+        daemon_ops.alter(daemon, "orders", retention_bytes=str(2 * MIB), tierd_delete_delay_ms="0")
+        daemon_ops.until("retention has freed space", lambda: len(bucket.named("orders-*.log")) <= 3)
         set_quota(minio_server, "quota", 100 * MIB)  # the scanner can take 16 minutes to notice deletes
-        tiers.until("the claim is held", lambda: daemon.status()["claim"] == "held")
-        tiers.copy(daemon)
+        daemon_ops.until("the claim is held", lambda: daemon.status()["claim"] == "held")
+        daemon_ops.copy(daemon)
         assert daemon.status()["failures"] == []
         daemon.verb("verify", "--deep")

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from kit import traffic, weed
-from kit.daemon import running
-from kit.tiers import http
+from kit.clients import traffic
+from kit.harnesses.daemon_ops import http
+from kit.servers import seaweedfs
+from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
 
@@ -31,7 +32,7 @@ def test_health_and_metrics_cover_both_tiers(tmp_path: Path) -> None:
 
 
 @pytest.mark.s3
-def test_startup_logs_the_bucket_capabilities(tmp_path: Path, weed_server: weed.SeaweedServer) -> None:
+def test_startup_logs_the_bucket_capabilities(tmp_path: Path, weed_server: seaweedfs.SeaweedServer) -> None:
     remote = f"s3://{weed_server.bucket('probed')}/tier/"
     sets = ("--set", f"remote.s3.endpoint={weed_server.endpoint}", "--set", "remote.s3.region=us-east-1")
     with running(tmp_path / "data", remote, *sets, env=weed_server.env) as tierd:

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from kit import bucket, tiers
-from kit.daemon import running
-from kit.proxy import TcpProxy
-from kit.weed import SeaweedServer
+from kit.fault_injection.tcp_proxy import TcpProxy
+from kit.harnesses import bucket, daemon_ops
+from kit.servers.daemon import running
+from kit.servers.seaweedfs import SeaweedServer
 from tierd.config.topic_settings import MIB
 
 pytestmark = [pytest.mark.e2e, pytest.mark.s3]
@@ -26,31 +26,31 @@ def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServ
     remotely = bucket.in_weed(weed_server, "outage")
     sets = (*SETS, "--set", f"remote.s3.endpoint={line.endpoint}", "--set", "remote.s3.region=us-east-1")
     with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
-        sent = tiers.fill(tierd, "cut", 13)
-        first = tiers.until("one segment is copied", lambda: tierd.partition("cut")["copied_to"])
-        tiers.until("the segment is evicted", lambda: tierd.partition("cut")["local_start"] == first)
+        sent = daemon_ops.fill(tierd, "cut", 13)
+        first = daemon_ops.until("one segment is copied", lambda: tierd.partition("cut")["copied_to"])
+        daemon_ops.until("the segment is evicted", lambda: tierd.partition("cut")["local_start"] == first)
 
         line.cut_after(7 * MIB)  # inside the second part of the next segment
-        sent += tiers.fill(tierd, "cut", 12, start=len(sent))
-        tiers.until("the connection is cut", lambda: line.is_cut)
-        tiers.until("the copy is tried again", lambda: tiers.reason(tierd, "cut") == "retrying")
+        sent += daemon_ops.fill(tierd, "cut", 12, start=len(sent))
+        daemon_ops.until("the connection is cut", lambda: line.is_cut)
+        daemon_ops.until("the copy is tried again", lambda: daemon_ops.reason(tierd, "cut") == "retrying")
         assert tierd.verb("copy", "--wait", "--json", expect=5).stdout.startswith("{")
         assert "bucket" in tierd.verb("evict", expect=5).stderr
-        sent += tiers.fill(tierd, "cut", 1, start=len(sent))
+        sent += daemon_ops.fill(tierd, "cut", 1, start=len(sent))
         row = tierd.partition("cut")
         assert row["copied_to"] == row["local_start"] == first, "segments that are not uploaded must stay on disk"
         assert tierd.status()["claim"] == "held"
-        tiers.read_back(tierd, "cut", sent[first:])
+        daemon_ops.read_back(tierd, "cut", sent[first:])
 
         line.join()
-        tiers.until("uploads resume", lambda: tierd.partition("cut")["copied_to"] > first)
-        tiers.copy(tierd, roll=True)
-        tiers.evict(tierd)
+        daemon_ops.until("uploads resume", lambda: tierd.partition("cut")["copied_to"] > first)
+        daemon_ops.copy(tierd, roll=True)
+        daemon_ops.evict(tierd)
         row = tierd.partition("cut")
         assert row["copied_to"] == row["local_start"] == row["log_end"] == len(sent)
-        tiers.read_back(tierd, "cut", sent)
-        committed = bucket.ranges(tiers.state_of(tierd), "cut")
+        daemon_ops.read_back(tierd, "cut", sent)
+        committed = bucket.ranges(daemon_ops.state_of(tierd), "cut")
         assert [base for base, _ in committed] == [0, *(stop for _, stop in committed[:-1])]
         assert committed[-1][1] == len(sent)
-        assert bucket.find_orphans(remotely, tiers.state_of(tierd)) == []
+        assert bucket.find_orphans(remotely, daemon_ops.state_of(tierd)) == []
         assert tierd.stop() == 0

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from kit import cli, tiers
-from kit.bucket import BucketFixture
-from kit.daemon import running
+from kit.harnesses import cli, daemon_ops
+from kit.harnesses.bucket import BucketFixture
+from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
 
@@ -23,7 +23,7 @@ def test_reads_continue_while_paused_and_pause_survives_a_kill(
         return ended
 
     with running(tmp_path / "data", remotely.url, *remotely.sets, *SMALL) as tierd:
-        sent = tiers.fill(tierd, "t", 3)
+        sent = daemon_ops.fill(tierd, "t", 3)
         verb("copy", "--wait")
         verb("evict")
         copied = remotely.named("t-*.rsm-manifest")
@@ -31,10 +31,10 @@ def test_reads_continue_while_paused_and_pause_survives_a_kill(
         assert json.loads(verb("resume", "--json").out)["changed"] is False
         response = json.loads(verb("pause", "--why", "network maintenance", "--json").out)
         assert (response["paused"], response["changed"], response["why"]) == (True, True, "network maintenance")
-        more = tiers.fill(tierd, "t", 3, start=3 * tiers.PER_MIB)
+        more = daemon_ops.fill(tierd, "t", 3, start=3 * daemon_ops.PER_MIB)
         tierd.kill()
         tierd.start()
-        tiers.read_back(tierd, "t", [*sent, *more])
+        daemon_ops.read_back(tierd, "t", [*sent, *more])
         left = verb("copy", "--wait", code=3)
         assert "uploads are paused by `tierd pause`" in left.err
         assert remotely.named("t-*.rsm-manifest") == copied

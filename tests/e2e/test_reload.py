@@ -12,8 +12,8 @@ import pytest
 
 from broker.client import batch
 from e2e.disks import connect
-from kit.daemon import READY, Daemon
-from kit.tiers import until
+from kit.harnesses.daemon_ops import until
+from kit.servers.daemon import READY, Daemon
 
 pytestmark = pytest.mark.e2e
 

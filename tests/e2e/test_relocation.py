@@ -6,11 +6,12 @@ import shutil
 
 import pytest
 
-from kit import tiers, traffic
-from kit.bucket import in_s3
-from kit.cli import tierd
-from kit.daemon import running
-from kit.minio import S3Server
+from kit.clients import traffic
+from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import in_s3
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
+from kit.servers.minio import S3Server
 
 pytestmark = pytest.mark.e2e
 
@@ -18,8 +19,8 @@ pytestmark = pytest.mark.e2e
 def archive_records(daemon):
     sent = list(traffic.stream("orders", 0, 10, 100))
     traffic.produce_confluent(daemon.address, "orders", sent)
-    tiers.copy(daemon, roll=True)
-    tiers.evict(daemon)
+    daemon_ops.copy(daemon, roll=True)
+    daemon_ops.evict(daemon)
     return sent
 
 
@@ -50,17 +51,17 @@ def test_relocate_from_a_directory_to_s3(tmp_path, capsys, moto_endpoint, monkey
 
         new.mirror(old)
         daemon.remote = new.url
-        assert "tierd relocate" in tiers.refused(daemon)
+        assert "tierd relocate" in daemon_ops.refused(daemon)
         with new.only_read():
             moved = relocate("--remote", new.url, *new.sets, "--json")
         assert (moved.code, json.loads(moved.out)["segments"]) == (0, 1), moved
         shutil.rmtree(old)
 
         daemon.start()  # from here on, only the state directory knows the endpoint
-        tiers.read_back(daemon, "orders", sent)
+        daemon_ops.read_back(daemon, "orders", sent)
         assert "alice" in tierd(capsys, "users", "list", *daemon.place).out
         assert tierd(capsys, "config", "reload", *daemon.place, "--json").out.strip() == "[]"
-        tiers.copy(daemon)
+        daemon_ops.copy(daemon)
         daemon.stop()
         assert tierd(capsys, "rebuild", *daemon.place).code == 0
         assert tierd(capsys, "verify", "--deep", *daemon.place).code == 0
@@ -76,11 +77,11 @@ def test_mistyped_bucket_name_is_shown_and_can_be_corrected(tmp_path, capsys, mo
         for command in (("status",), ("why", "orders-0"), ("copy", "--wait")):
             ended = tierd(capsys, *command, *daemon.place)
             assert "the bucket does not exist" in ended.out + ended.err
-        assert "the bucket does not exist" in tiers.http(daemon, "/health")
+        assert "the bucket does not exist" in daemon_ops.http(daemon, "/health")
         daemon.stop()
 
         daemon.remote = bucket.url
         daemon.start()
-        tiers.copy(daemon, roll=True)
-        tiers.evict(daemon)
-        tiers.read_back(daemon, "orders", sent)
+        daemon_ops.copy(daemon, roll=True)
+        daemon_ops.evict(daemon)
+        daemon_ops.read_back(daemon, "orders", sent)

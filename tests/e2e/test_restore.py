@@ -12,12 +12,12 @@ import pytest
 from confluent_kafka import KafkaError, Message
 from confluent_kafka.admin import AdminClient, ConfigResource
 
-from kit import kafka
-from kit.answers import LATEST, KafkaConnection, check
-from kit.archived import aiven_bucket, tree
-from kit.daemon import running
+from kit.checkers.kafka_responses import LATEST, KafkaConnection, check
 from kit.golden import golden
-from kit.tiers import until
+from kit.harnesses.daemon_ops import until
+from kit.servers import kafka
+from kit.servers.archive_daemon import aiven_bucket, tree
+from kit.servers.daemon import running
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import iter_batches

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kit import tiers, traffic
-from kit.daemon import Daemon, running
+from kit.clients import traffic
+from kit.harnesses import daemon_ops
+from kit.servers.daemon import Daemon, running
 from tierd.config.topic_settings import MIB
 
 pytestmark = pytest.mark.e2e
@@ -44,7 +45,7 @@ class Tiered:
 def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tiered]:
     place = tmp_path_factory.mktemp("retention")
     with running(place / "data", f"file:{place / 'bucket'}", *QUICK) as daemon:
-        tiers.create(daemon, "quiet", tierd_archive_max_age_ms="1000")
+        daemon_ops.create(daemon, "quiet", tierd_archive_max_age_ms="1000")
         sent = list(traffic.stream("quiet", 0, 10, 100))
         traffic.produce_confluent(daemon.address, "quiet", sent)
         yield Tiered(daemon, place / "bucket", sent)
@@ -53,35 +54,36 @@ def tierd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tiered]:
 
 def test_segments_are_not_evicted_before_upload(tierd: Tiered) -> None:
     daemon, unmounted = tierd.daemon, tierd.bucket.with_name("away")
-    tiers.create(daemon, "local-bytes", local_retention_bytes=str(2 * MIB), local_retention_ms="-1")
-    tiers.create(daemon, "local-time", local_retention_ms="1000")
-    tiers.create(daemon, "local-ahead", local_retention_ms="1000")
+    daemon_ops.create(daemon, "local-bytes", local_retention_bytes=str(2 * MIB), local_retention_ms="-1")
+    daemon_ops.create(daemon, "local-time", local_retention_ms="1000")
+    daemon_ops.create(daemon, "local-ahead", local_retention_ms="1000")
     in_an_hour = int(time.time() * 1000) + AHEAD_MS
     names = ("local-bytes", "local-time", "local-ahead")
     tierd.bucket.rename(unmounted)
     sent = {
-        name: tiers.fill(daemon, name, 5, timestamp_ms=in_an_hour if name == "local-ahead" else None) for name in names
+        name: daemon_ops.fill(daemon, name, 5, timestamp_ms=in_an_hour if name == "local-ahead" else None)
+        for name in names
     }
     for name in names:
-        tiers.until(f"{name} was tried twice", lambda name=name: _attempts(tierd, name) >= 2)  # type: ignore[misc]
+        daemon_ops.until(f"{name} was tried twice", lambda name=name: _attempts(tierd, name) >= 2)  # type: ignore[misc]
         row = tierd.row(name)
         assert (row["local_start"], row["copied_to"]) == (0, None)
         assert row["local_bytes"] > 5 * MIB * 0.9
     unmounted.rename(tierd.bucket)
-    tiers.copy(daemon)
+    daemon_ops.copy(daemon)
     for name in names:
-        tiers.until(f"{name} is evicted", lambda name=name: tierd.row(name)["local_start"] > 0)  # type: ignore[misc]
+        daemon_ops.until(f"{name} is evicted", lambda name=name: tierd.row(name)["local_start"] > 0)  # type: ignore[misc]
     for name in ("local-time", "local-ahead"):
         end = len(sent[name])
-        tiers.until(f"all of {name} is evicted", lambda name=name, end=end: tierd.row(name)["local_start"] == end)
-        tiers.until(f"only the active segment of {name} stays", lambda name=name: tierd.segments(name) == 1)  # type: ignore[misc]
+        daemon_ops.until(f"all of {name} is evicted", lambda name=name, end=end: tierd.row(name)["local_start"] == end)
+        daemon_ops.until(f"only the active segment of {name} stays", lambda name=name: tierd.segments(name) == 1)  # type: ignore[misc]
     assert 2 * MIB <= tierd.row("local-bytes")["local_bytes"] < 3 * MIB
     for name in names:
         row = tierd.row(name)
         assert row["log_start"] == 0
         assert row["local_start"] <= row["copied_to"] <= row["log_end"]
         assert (row["copied_to"] == row["log_end"]) == (name != "local-bytes"), "only a time limit rolls the segment"
-        tiers.read_back(daemon, name, sent[name])
+        daemon_ops.read_back(daemon, name, sent[name])
 
 
 def _attempts(tierd: Tiered, topic: str) -> int:
@@ -93,15 +95,15 @@ def test_shorter_retention_advances_log_start_and_deletes_after_the_delay(tierd:
     daemon = tierd.daemon
     delays = {"total-soon": str(int(DELAY_S * 1000)), "total-late": "86400000"}
     for name, delay_ms in delays.items():
-        tiers.create(daemon, name, tierd_delete_delay_ms=delay_ms, local_retention_ms="-2")
-        tiers.fill(daemon, name, 6)
-    tiers.copy(daemon)
-    tiers.evict(daemon)
-    all_bases = {name: tiers.bases(tierd.bucket, name) for name in delays}
+        daemon_ops.create(daemon, name, tierd_delete_delay_ms=delay_ms, local_retention_ms="-2")
+        daemon_ops.fill(daemon, name, 6)
+    daemon_ops.copy(daemon)
+    daemon_ops.evict(daemon)
+    all_bases = {name: daemon_ops.bases(tierd.bucket, name) for name in delays}
     assert all(len(bases) >= 5 for bases in all_bases.values())
     before = time.monotonic()
     for name in delays:
-        tiers.alter(daemon, name, retention_bytes=str(2 * MIB))
+        daemon_ops.alter(daemon, name, retention_bytes=str(2 * MIB))
     starts = {name: _wait_for_log_start(tierd, name) for name in delays}
     for name, start in starts.items():
         row = tierd.row(name)
@@ -110,29 +112,35 @@ def test_shorter_retention_advances_log_start_and_deletes_after_the_delay(tierd:
         assert 2 * MIB <= row["remote_bytes"] + row["local_bytes"] < 3 * MIB
         assert traffic.offset_at_confluent(daemon.address, name, 0) == start
     kept = [base for base in all_bases["total-soon"] if base >= starts["total-soon"]]
-    tiers.until("objects are deleted after the delay", lambda: tiers.bases(tierd.bucket, "total-soon") == kept)
+    daemon_ops.until(
+        "objects are deleted after the delay", lambda: daemon_ops.bases(tierd.bucket, "total-soon") == kept
+    )
     assert time.monotonic() - before >= DELAY_S
-    tiers.until("each of their objects", lambda: tiers.bases(tierd.bucket, "total-soon", ".log") == kept)
-    assert tiers.head(tierd.bucket, "total-soon")["log_start"] == starts["total-soon"]
-    assert tiers.bases(tierd.bucket, "total-late") == all_bases["total-late"], "these have a deletion delay of one day"
-    rest = traffic.consume_confluent(daemon.address, "total-soon", starts["total-soon"], 6 * tiers.PER_MIB)
-    assert rest == list(traffic.stream("total-soon", starts["total-soon"], 6 * tiers.PER_MIB, tiers.RECORD_BYTES))
+    daemon_ops.until("each of their objects", lambda: daemon_ops.bases(tierd.bucket, "total-soon", ".log") == kept)
+    assert daemon_ops.head(tierd.bucket, "total-soon")["log_start"] == starts["total-soon"]
+    assert daemon_ops.bases(tierd.bucket, "total-late") == all_bases["total-late"], (
+        "these have a deletion delay of one day"
+    )
+    rest = traffic.consume_confluent(daemon.address, "total-soon", starts["total-soon"], 6 * daemon_ops.PER_MIB)
+    assert rest == list(
+        traffic.stream("total-soon", starts["total-soon"], 6 * daemon_ops.PER_MIB, daemon_ops.RECORD_BYTES)
+    )
 
 
 def _wait_for_log_start(tierd: Tiered, topic: str) -> int:
-    return tiers.until(f"log start of {topic} moves", lambda: tierd.row(topic)["log_start"] or None)
+    return daemon_ops.until(f"log start of {topic} moves", lambda: tierd.row(topic)["log_start"] or None)
 
 
 def test_future_timestamp_does_not_block_retention(tierd: Tiered) -> None:
     keep_s = 3.0
-    tiers.create(tierd.daemon, "total-time", retention_ms=str(int(keep_s * 1000)), tierd_delete_delay_ms="0")
+    daemon_ops.create(tierd.daemon, "total-time", retention_ms=str(int(keep_s * 1000)), tierd_delete_delay_ms="0")
     started = time.monotonic()
-    tiers.fill(tierd.daemon, "total-time", 3, timestamp_ms=int(time.time() * 1000) + AHEAD_MS)
+    daemon_ops.fill(tierd.daemon, "total-time", 3, timestamp_ms=int(time.time() * 1000) + AHEAD_MS)
     end = tierd.row("total-time")["log_end"]
-    tiers.until("the copies", lambda: len(tiers.bases(tierd.bucket, "total-time")) >= 2)
-    tiers.until("all records have expired", lambda: _only_active(tierd, "total-time") == end)
+    daemon_ops.until("the copies", lambda: len(daemon_ops.bases(tierd.bucket, "total-time")) >= 2)
+    daemon_ops.until("all records have expired", lambda: _only_active(tierd, "total-time") == end)
     assert time.monotonic() - started >= keep_s
-    tiers.until("the objects are deleted", lambda: not tiers.bases(tierd.bucket, "total-time", ".log"))
+    daemon_ops.until("the objects are deleted", lambda: not daemon_ops.bases(tierd.bucket, "total-time", ".log"))
 
 
 def _only_active(tierd: Tiered, topic: str) -> int | None:
@@ -141,9 +149,9 @@ def _only_active(tierd: Tiered, topic: str) -> int | None:
 
 
 def test_idle_partition_is_rolled_and_uploaded_by_age(tierd: Tiered) -> None:
-    tiers.until("quiet is in the bucket", lambda: tierd.row("quiet")["copied_to"] == len(tierd.begun))
-    assert tiers.bases(tierd.bucket, "quiet") == [0]
+    daemon_ops.until("quiet is in the bucket", lambda: tierd.row("quiet")["copied_to"] == len(tierd.begun))
+    assert daemon_ops.bases(tierd.bucket, "quiet") == [0]
     assert tierd.row("quiet")["waiting"] is None
-    tiers.evict(tierd.daemon)
-    tiers.until("quiet is evicted", lambda: tierd.row("quiet")["local_start"] == len(tierd.begun))
-    tiers.read_back(tierd.daemon, "quiet", tierd.begun)
+    daemon_ops.evict(tierd.daemon)
+    daemon_ops.until("quiet is evicted", lambda: tierd.row("quiet")["local_start"] == len(tierd.begun))
+    daemon_ops.read_back(tierd.daemon, "quiet", tierd.begun)

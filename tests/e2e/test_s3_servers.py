@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from kit import ceph, tiers, traffic
-from kit.bad_s3 import s3_fault_proxy
-from kit.bucket import BucketFixture, find_orphans, in_s3
-from kit.cli import tierd
-from kit.daemon import Daemon
-from kit.http_message import Message
-from kit.providers import PROVIDERS, BackblazeB2, ErrorResponse, Provider
+from kit.clients import traffic
+from kit.fault_injection.http_message import Message
+from kit.fault_injection.s3_providers import PROVIDERS, BackblazeB2, ErrorResponse, Provider
+from kit.fault_injection.s3_proxy import s3_fault_proxy
+from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import BucketFixture, find_orphans, in_s3
+from kit.harnesses.cli import tierd
+from kit.servers import ceph
+from kit.servers.daemon import Daemon
 from tierd.base.ids import Uuid
 from tierd.remote.object_keys import ObjectKind, SegmentName
 
@@ -61,7 +63,7 @@ def daemon_on(data: Path, remotely: BucketFixture, *flags: str) -> Iterator[Daem
 
 def missing_features(daemon: Daemon) -> set[str]:
     """From `status`, once the probe has finished."""
-    tiers.until("the probe's report", lambda: "bucket: multipart: yes" in daemon.log.read_text())
+    daemon_ops.until("the probe's report", lambda: "bucket: multipart: yes" in daemon.log.read_text())
     return {note.partition(": no: ")[0] for note in daemon.status()["bucket"]["notes"] if ": no: " in note}
 
 
@@ -88,7 +90,7 @@ def life_cycle(tmp_path, capsys, monkeypatch):
             proxy.provider = Backdated(provider)
             with daemon_on(tmp_path / "second", direct.through(proxy.endpoint), "--recover", *flags) as daemon:
                 sweep(daemon.start(), direct, capsys)
-                tiers.read_back(daemon, "kept", sent)
+                daemon_ops.read_back(daemon, "kept", sent)
                 assert daemon.stop() == 0
 
     return run
@@ -96,22 +98,22 @@ def life_cycle(tmp_path, capsys, monkeypatch):
 
 def copy_evict_and_expire(daemon: Daemon, remotely: BucketFixture) -> tuple[list[traffic.Message], dict[str, bytes]]:
     """Archive a multipart and a single-part segment, and let another topic expire. Returns records and files."""
-    sent = tiers.fill(daemon, "kept", 6)
-    tiers.fill(daemon, "expired", 1)
-    tiers.copy(daemon, roll=True)
-    sent += tiers.fill(daemon, "kept", 1, start=len(sent))
-    tiers.copy(daemon, roll=True)
+    sent = daemon_ops.fill(daemon, "kept", 6)
+    daemon_ops.fill(daemon, "expired", 1)
+    daemon_ops.copy(daemon, roll=True)
+    sent += daemon_ops.fill(daemon, "kept", 1, start=len(sent))
+    daemon_ops.copy(daemon, roll=True)
     originals = {file.name: file.read_bytes() for file in (daemon.data / "kept-0").glob("*.log") if file.stat().st_size}
     etags = [remotely.bucket.store.head(key).etag for key in remotely.named("kept-*.log")]
     assert ["-2" in etag for etag in etags] == [True, False], "the first one has two parts"
 
-    tiers.evict(daemon)
+    daemon_ops.evict(daemon)
     assert daemon.partition("kept")["local_start"] == len(sent)
-    tiers.read_back(daemon, "kept", sent)
+    daemon_ops.read_back(daemon, "kept", sent)
 
     assert len(remotely.named("expired-*")) == 3
-    tiers.alter(daemon, "expired", retention_ms="1")
-    tiers.until("the expired objects are deleted", lambda: not remotely.named("expired-*"))
+    daemon_ops.alter(daemon, "expired", retention_ms="1")
+    daemon_ops.until("the expired objects are deleted", lambda: not remotely.named("expired-*"))
     assert daemon.status()["claim"] == "held"
     return sent, originals
 
@@ -126,10 +128,10 @@ def sweep(daemon: Daemon, remotely: BucketFixture, capsys: pytest.CaptureFixture
     )
     remotely.put(orphan, b"never committed")
     remotely.bucket.store.begin_upload(abandoned)
-    assert len(find_orphans(remotely, tiers.state_of(daemon))) == 2
+    assert len(find_orphans(remotely, daemon_ops.state_of(daemon))) == 2
     swept = tierd(capsys, "sweep", *daemon.place)
     assert swept.code == 0, swept
-    assert find_orphans(remotely, tiers.state_of(daemon)) == []
+    assert find_orphans(remotely, daemon_ops.state_of(daemon)) == []
     assert remotely.named("kept-*") == segments
 
 
@@ -160,7 +162,7 @@ def test_startup_names_the_opt_in_when_conditional_writes_are_rejected(minio_buc
         s3_fault_proxy(minio_server.endpoint, provider=BackblazeB2()) as proxy,
         daemon_on(tmp_path / "data", remotely.through(proxy.endpoint)) as daemon,
     ):
-        assert OPT_IN in tiers.refused(daemon)
+        assert OPT_IN in daemon_ops.refused(daemon)
     assert remotely.objects() == []
 
 
@@ -179,15 +181,15 @@ def test_no_eviction_without_ranged_reads_and_the_probe_is_retried(minio_bucket,
         s3_fault_proxy(minio_server.endpoint, provider=provider) as proxy,
         daemon_on(tmp_path / "data", minio_bucket.below("no-ranges").through(proxy.endpoint)) as daemon,
     ):
-        sent = tiers.fill(daemon.start(), "t", 1)
-        tiers.copy(daemon, roll=True)
+        sent = daemon_ops.fill(daemon.start(), "t", 1)
+        daemon_ops.copy(daemon, roll=True)
         evicted = tierd(capsys, "evict", *daemon.place)
         assert evicted.code != 0
         assert "does not support ranged reads" in evicted.out + evicted.err
         assert daemon.partition("t")["local_start"] == 0
-        tiers.read_back(daemon, "t", sent)
+        daemon_ops.read_back(daemon, "t", sent)
 
-        tiers.until("status has the probe's error", lambda: "SlowDown" in json.dumps(daemon.status()["bucket"]))
+        daemon_ops.until("status has the probe's error", lambda: "SlowDown" in json.dumps(daemon.status()["bucket"]))
         provider.throttles = False
         assert missing_features(daemon) == {"ranges"}
         assert "SlowDown" not in json.dumps(daemon.status()["bucket"])

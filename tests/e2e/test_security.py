@@ -16,8 +16,9 @@ from confluent_kafka.admin import AdminClient
 from kafka import KafkaConsumer, KafkaProducer
 from kafka.net.sasl.oauth import AbstractTokenProvider
 
-from kit import tiers, tools
-from kit.secured import MECHANISMS, PASSWORD, USER, SecuredDaemon, running
+from kit.clients import kafka_tools
+from kit.harnesses import daemon_ops
+from kit.servers.secured_daemon import MECHANISMS, PASSWORD, USER, SecuredDaemon, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 WAYS = [
@@ -138,7 +139,7 @@ def test_aiokafka(tierd: SecuredDaemon, way: Way) -> None:
 def test_kafka_tools(tierd: SecuredDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     token = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{tierd.folder}/token"
     monkeypatch.setenv("JAVA_TOOL_OPTIONS", token)
-    with tools.running(tierd.daemon.address, tmp_path) as kafkas:
+    with kafka_tools.running(tierd.daemon.address, tmp_path) as kafkas:
         for listener, mechanism in WAYS:
             if listener == "SASL":
                 continue  # the same without TLS
@@ -157,7 +158,7 @@ def test_kafka_tools(tierd: SecuredDaemon, tmp_path: Path, monkeypatch: pytest.M
         manage_users(tierd, kafkas)
 
 
-def manage_users(tierd: SecuredDaemon, kafkas: tools.ToolRunner) -> None:
+def manage_users(tierd: SecuredDaemon, kafkas: kafka_tools.ToolRunner) -> None:
     """Create, describe and delete a user with kafka-configs over an authenticated listener."""
     file = str(tierd.java("BOTH", "SCRAM-SHA-512"))
     entity = ("--command-config", file, "--entity-type", "users", "--entity-name", "zoe")
@@ -206,7 +207,7 @@ def test_misconfigured_clients_get_clear_errors(tierd: SecuredDaemon) -> None:
         "the client sent no certificate",
     }
     for why in expected:  # the client may see the disconnect before the reason is logged
-        tiers.until(why, lambda why=why: why in tierd.daemon.log.read_text(), timeout_s=30)  # type: ignore[misc]
+        daemon_ops.until(why, lambda why=why: why in tierd.daemon.log.read_text(), timeout_s=30)  # type: ignore[misc]
 
 
 def test_clients_reauthenticate_before_the_session_expires(tierd: SecuredDaemon) -> None:
@@ -224,7 +225,7 @@ def test_clients_reauthenticate_before_the_session_expires(tierd: SecuredDaemon)
 def test_renewed_certificates_are_loaded(tierd: SecuredDaemon) -> None:
     tierd.authority.sign("renewed", file="server")
     renewed = "reloaded credentials or certificates"
-    tiers.until(renewed, lambda: renewed in tierd.daemon.log.read_text(), timeout_s=30)
+    daemon_ops.until(renewed, lambda: renewed in tierd.daemon.log.read_text(), timeout_s=30)
     assert AdminClient(tierd.librdkafka("TLS")).list_topics(timeout=20).brokers
 
 

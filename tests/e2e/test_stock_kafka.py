@@ -7,9 +7,10 @@ from pathlib import Path
 import confluent_kafka
 import pytest
 
-from kit import kafka, traffic
-from kit.daemon import running
-from kit.transactions import SMALL, WAIT_S, producer, write
+from kit.clients import traffic
+from kit.clients.transactions import SMALL, WAIT_S, producer, write
+from kit.servers import kafka
+from kit.servers.daemon import running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(240)]
 

@@ -7,10 +7,11 @@ from pathlib import Path
 import confluent_kafka
 import pytest
 
-from kit import bucket, tiers, traffic
-from kit.daemon import Daemon, StartupFailed, running
-from kit.proxy import TcpProxy
-from kit.weed import SeaweedServer
+from kit.clients import traffic
+from kit.fault_injection.tcp_proxy import TcpProxy
+from kit.harnesses import bucket, daemon_ops
+from kit.servers.daemon import Daemon, StartupFailed, running
+from kit.servers.seaweedfs import SeaweedServer
 
 pytestmark = pytest.mark.e2e
 
@@ -26,15 +27,15 @@ def with_take_over(daemon: Daemon) -> Daemon:
 def test_clone_takes_over_and_the_previous_owner_is_fenced(tmp_path: Path) -> None:
     remote = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "data", remote, *SMALL) as tierd:
-        sent = tiers.fill(tierd, "t", 2)
+        sent = daemon_ops.fill(tierd, "t", 2)
         tierd.stop()
         for name in ("data", "data.tierd"):
             shutil.copytree(tmp_path / name, tmp_path / "copy" / name)
         tierd.start()
-        sent += tiers.fill(tierd, "t", 2, start=len(sent))
-        tiers.copy(tierd, roll=True)
+        sent += daemon_ops.fill(tierd, "t", 2, start=len(sent))
+        daemon_ops.copy(tierd, roll=True)
         copy = Daemon(tmp_path / "copy" / "data", remote, None, SMALL)
-        assert "--take-over" in tiers.refused(copy)
+        assert "--take-over" in daemon_ops.refused(copy)
         taker = with_take_over(copy)
         try:
             taker.start()
@@ -45,17 +46,17 @@ def test_clone_takes_over_and_the_previous_owner_is_fenced(tmp_path: Path) -> No
             assert tierd.status()["claim"] == "lost"
             assert "fenced: another instance has claimed the bucket; rejecting Produce" in tierd.log.read_text()
             assert tierd.stop() == 0
-            tiers.read_back(taker, "t", sent)
-            sent += tiers.fill(taker, "t", 1, start=len(sent))
-            tiers.copy(taker, roll=True)
-            tiers.evict(taker)
-            tiers.read_back(taker, "t", sent)
+            daemon_ops.read_back(taker, "t", sent)
+            sent += daemon_ops.fill(taker, "t", 1, start=len(sent))
+            daemon_ops.copy(taker, roll=True)
+            daemon_ops.evict(taker)
+            daemon_ops.read_back(taker, "t", sent)
             assert taker.stop() == 0
         finally:
             taker.kill()
-        assert "claimed by another data directory" in tiers.refused(Daemon(tierd.data, remote, None, SMALL))
+        assert "claimed by another data directory" in daemon_ops.refused(Daemon(tierd.data, remote, None, SMALL))
         with running(copy.data, remote, *SMALL) as again:  # from now on it is the owner
-            tiers.read_back(again, "t", sent)
+            daemon_ops.read_back(again, "t", sent)
 
 
 @pytest.mark.full
@@ -63,7 +64,7 @@ def test_takeover_requires_a_reachable_bucket(tmp_path: Path) -> None:
     sets = ("--set", "remote.s3.endpoint=http://127.0.0.1:9")
     env = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "y"}
     daemon = Daemon(tmp_path / "data", "s3://nobody/tier/", None, sets, env)
-    assert "no partitions in" in tiers.refused(with_take_over(daemon))
+    assert "no partitions in" in daemon_ops.refused(with_take_over(daemon))
     try:
         daemon.start()
         assert traffic.error_of_one(daemon.address, "t") is None
@@ -91,12 +92,12 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
     remotely = bucket.in_weed(weed_server, f"fallen-behind-{catalog}")
     sets = (*SMALL, *HEALTH, "--set", f"remote.s3.endpoint={line.endpoint}")
     with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
-        sent = tiers.fill(tierd, "t", 2)
+        sent = daemon_ops.fill(tierd, "t", 2)
         tierd.stop()
         shutil.copytree(tmp_path / "data", tmp_path / "older")
         tierd.start()
-        sent += tiers.fill(tierd, "t", 2, start=len(sent))
-        tiers.copy(tierd, roll=True)
+        sent += daemon_ops.fill(tierd, "t", 2, start=len(sent))
+        daemon_ops.copy(tierd, roll=True)
         tierd.stop()
         _replace_contents(tmp_path / "data", tmp_path / "older")
         for stale in (tmp_path / "data.tierd").glob("catalog.sqlite*") if catalog == "lost" else ():
@@ -105,18 +106,18 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
         tierd.start()
         assert tierd.status()["claim"] == "pending"
         assert traffic.error_of_one(tierd.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
-        health = json.loads(tiers.http(tierd, "/health"))
+        health = json.loads(daemon_ops.http(tierd, "/health"))
         assert "t-0: rejects writes until the bucket is reachable" in health["reasons"]
-        tiers.read_back(tierd, "t", sent[: tierd.partition("t")["log_end"]])
+        daemon_ops.read_back(tierd, "t", sent[: tierd.partition("t")["log_end"]])
         assert traffic.error_of_one(tierd.address, "new") is None, "a new topic cannot be behind the bucket"
         line.join()
-        tiers.until("the claim is held", lambda: tierd.status()["claim"] == "held")
-        tiers.until("the log end matches the bucket", lambda: tierd.partition("t")["log_end"] == len(sent))
-        sent += tiers.fill(tierd, "t", 1, start=len(sent))
-        tiers.read_back(tierd, "t", sent)
-        tiers.copy(tierd, roll=True)
-        tiers.evict(tierd)
-        tiers.read_back(tierd, "t", sent)
+        daemon_ops.until("the claim is held", lambda: tierd.status()["claim"] == "held")
+        daemon_ops.until("the log end matches the bucket", lambda: tierd.partition("t")["log_end"] == len(sent))
+        sent += daemon_ops.fill(tierd, "t", 1, start=len(sent))
+        daemon_ops.read_back(tierd, "t", sent)
+        daemon_ops.copy(tierd, roll=True)
+        daemon_ops.evict(tierd)
+        daemon_ops.read_back(tierd, "t", sent)
         assert tierd.stop() == 0
 
 
@@ -127,15 +128,15 @@ def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
     remotely = bucket.in_weed(weed_server, "two-histories")
     sets = (*SMALL, "--set", f"remote.s3.endpoint={line.endpoint}")
     with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
-        sent = tiers.fill(tierd, "t", 2)
-        tiers.copy(tierd, roll=True)
+        sent = daemon_ops.fill(tierd, "t", 2)
+        daemon_ops.copy(tierd, roll=True)
         tierd.stop()
         for name in ("data", "data.tierd"):
             shutil.copytree(tmp_path / name, tmp_path / "older" / name)
         tierd.start()
         first = len(sent)
-        sent += tiers.fill(tierd, "t", 2, start=len(sent))
-        tiers.copy(tierd, roll=True)
+        sent += daemon_ops.fill(tierd, "t", 2, start=len(sent))
+        daemon_ops.copy(tierd, roll=True)
         tierd.stop()
         for name in ("data", "data.tierd"):  # restore both from a backup during an outage
             _replace_contents(tmp_path / name, tmp_path / "older" / name)
@@ -143,23 +144,23 @@ def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
         tierd.start()
         traffic.produce_confluent(tierd.address, "t", traffic.stream("strange", first, first + 20, 100))
         line.join()
-        tiers.until("the claim is lost", lambda: tierd.status()["claim"] == "lost")
+        daemon_ops.until("the claim is lost", lambda: tierd.status()["claim"] == "lost")
         tierd.stop()
         for _ in range(2):
-            output = tiers.refused(tierd)
+            output = daemon_ops.refused(tierd)
             assert f"t-0 from offset {first}" in output
             assert "--take-over" in output
         taker = with_take_over(tierd)
         try:
             taker.start()
             assert taker.partition("t")["log_end"] == len(sent)
-            tiers.read_back(taker, "t", sent)
+            daemon_ops.read_back(taker, "t", sent)
             assert list((tmp_path / "data.tierd" / "set-aside" / "t-0").glob("*.log"))
-            sent += tiers.fill(taker, "t", 1, start=len(sent))
-            tiers.copy(taker, roll=True)
+            sent += daemon_ops.fill(taker, "t", 1, start=len(sent))
+            daemon_ops.copy(taker, roll=True)
             taker.stop()
         finally:
             taker.kill()
         tierd.start()
-        tiers.read_back(tierd, "t", sent)
+        daemon_ops.read_back(tierd, "t", sent)
         assert tierd.stop() == 0

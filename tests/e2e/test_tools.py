@@ -1,14 +1,14 @@
-"""Kafka's unmodified command-line tools, run through the cases in `kit.tool_uses`."""
+"""Kafka's unmodified command-line tools, run through the cases in `kit.workloads.admin_tool_commands`."""
 
 from collections.abc import Callable, Iterator
 
 import confluent_kafka
 import pytest
 
-from kit import tools
-from kit.daemon import running
-from kit.tool_uses import ALL, DELETE_RECORDS
-from kit.tools import ToolCommand, ToolRunner
+from kit.clients import kafka_tools
+from kit.clients.kafka_tools import ToolCommand, ToolRunner
+from kit.servers.daemon import running
+from kit.workloads.admin_tool_commands import ALL, DELETE_RECORDS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(600)]
 
@@ -19,7 +19,7 @@ GROUPS = "consumer.group.ConsumerGroupCommand"
 def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ToolRunner]:
     folder = tmp_path_factory.mktemp("tools")
     (folder / "delete-records.json").write_text(DELETE_RECORDS)
-    with running(folder / "data") as daemon, tools.running(daemon.address, folder) as kafka:
+    with running(folder / "data") as daemon, kafka_tools.running(daemon.address, folder) as kafka:
         yield kafka
         assert daemon.stop() == 0
 

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from kit import bucket, tiers, traffic
-from kit.daemon import running
+from kit.clients import traffic
+from kit.harnesses import bucket, daemon_ops
+from kit.servers.daemon import running
 from tierd.remote.metadata.topic_files import list_topic_keys, read_topic
 
 pytestmark = pytest.mark.e2e
@@ -23,40 +24,43 @@ def test_topic_deleted_during_an_outage_is_removed_from_the_bucket_later(tmp_pat
     folder, unmounted = tmp_path / "bucket", tmp_path / "away"
     remotely = bucket.in_folder(folder)
     with running(tmp_path / "data", remotely.url, *SETS) as tierd:
-        state = tiers.state_of(tierd)
+        state = daemon_ops.state_of(tierd)
         for name, delay_ms in (("soon", "1000"), ("late", "3600000"), ("stays", "0")):
-            tiers.create(tierd, name, tierd_delete_delay_ms=delay_ms)
-            tiers.fill(tierd, name, 2)
-        tiers.copy(tierd, roll=True)
-        tiers.evict(tierd)
-        uploaded = {name: tiers.bases(folder, name) for name in ("soon", "late", "stays")}
+            daemon_ops.create(tierd, name, tierd_delete_delay_ms=delay_ms)
+            daemon_ops.fill(tierd, name, 2)
+        daemon_ops.copy(tierd, roll=True)
+        daemon_ops.evict(tierd)
+        uploaded = {name: daemon_ops.bases(folder, name) for name in ("soon", "late", "stays")}
         (deleted,) = folder.glob("soon-*")  # the recreated topic has its own prefix, so it can be uploaded meanwhile
         folder.rename(unmounted)
 
         for name in ("soon", "late"):
-            tiers.delete(tierd, name)
-        assert {"soon", "late"}.isdisjoint(tiers.topics(tierd))
-        tiers.until("the local files are deleted", lambda: not list(tierd.data.glob("soon*")))
-        tiers.create(tierd, "soon")
+            daemon_ops.delete(tierd, name)
+        assert {"soon", "late"}.isdisjoint(daemon_ops.topics(tierd))
+        daemon_ops.until("the local files are deleted", lambda: not list(tierd.data.glob("soon*")))
+        daemon_ops.create(tierd, "soon")
         again = list(traffic.stream("again", 0, 10, 100))
         traffic.produce_confluent(tierd.address, "soon", again)
         assert tierd.stop(timeout_s=20) == 0
-        assert {name: tiers.bases(unmounted, name) for name in uploaded} == uploaded
+        assert {name: daemon_ops.bases(unmounted, name) for name in uploaded} == uploaded
 
         unmounted.rename(folder)
         tierd.start()
-        assert "late" not in tiers.topics(tierd)
-        tiers.until("the tombstones", lambda: _tombstones(remotely) == {"soon", "late"})
+        assert "late" not in daemon_ops.topics(tierd)
+        daemon_ops.until("the tombstones", lambda: _tombstones(remotely) == {"soon", "late"})
         tierd.kill()
-        assert tiers.bases(folder, "late") == uploaded["late"]
+        assert daemon_ops.bases(folder, "late") == uploaded["late"]
         tierd.start()
-        tiers.until("its objects are deleted after the delay", lambda: not list(deleted.glob("0/*.log")))
-        tiers.copy(tierd, roll=True)
-        tiers.until("only the recreated topic remains", lambda: _heads(folder, "soon") == 1)
-        assert tiers.bases(folder, "soon") == [0]
-        tiers.read_back(tierd, "soon", again)
-        assert (tiers.bases(folder, "late"), tiers.bases(folder, "stays")) == (uploaded["late"], uploaded["stays"])
-        assert tierd.partition("stays")["copied_to"] == 2 * tiers.PER_MIB
+        daemon_ops.until("its objects are deleted after the delay", lambda: not list(deleted.glob("0/*.log")))
+        daemon_ops.copy(tierd, roll=True)
+        daemon_ops.until("only the recreated topic remains", lambda: _heads(folder, "soon") == 1)
+        assert daemon_ops.bases(folder, "soon") == [0]
+        daemon_ops.read_back(tierd, "soon", again)
+        assert (daemon_ops.bases(folder, "late"), daemon_ops.bases(folder, "stays")) == (
+            uploaded["late"],
+            uploaded["stays"],
+        )
+        assert tierd.partition("stays")["copied_to"] == 2 * daemon_ops.PER_MIB
         assert bucket.find_orphans(remotely, state) == []
         assert tierd.stop() == 0
 

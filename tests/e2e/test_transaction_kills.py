@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
-from kit.daemon import Daemon
-from kit.mined import BROKER, KILL_POINT_ENV, MODULE, KillPoint, hit_file
-from kit.transactions import SMALL, values
+from kit.clients.transactions import SMALL, values
+from kit.fault_injection.kill_point import BROKER, KILL_POINT_ENV, MODULE, KillPoint, hit_file
+from kit.servers.daemon import Daemon
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 

@@ -12,8 +12,8 @@ import confluent_kafka
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from kit.daemon import Daemon, running
-from kit.transactions import SMALL, WAIT_S, producer, read
+from kit.clients.transactions import SMALL, WAIT_S, producer, read
+from kit.servers.daemon import Daemon, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.chaos, pytest.mark.timeout(0)]
 

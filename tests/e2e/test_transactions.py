@@ -11,10 +11,13 @@ from kafka import KafkaConsumer, KafkaProducer
 from kafka import TopicPartition as KafkaPythonPartition
 from kafka.structs import OffsetAndMetadata
 
-from kit import kafka, tiers, tools, traffic
-from kit.daemon import Daemon, running
+from kit.clients import kafka_tools as tools
+from kit.clients import traffic
+from kit.clients.transactions import SMALL, TransactionalCopier, committed_offset, producer, read, values, write
 from kit.golden import golden
-from kit.transactions import SMALL, TransactionalCopier, committed_offset, producer, read, values, write
+from kit.harnesses import daemon_ops
+from kit.servers import kafka
+from kit.servers.daemon import Daemon, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -101,7 +104,7 @@ def upload_and_evict(tierd: Daemon, topic: str, *, pinned: str = "") -> dict[str
     """Upload and evict as much as possible. *pinned* is the expected reason why some segments stay."""
     done = tierd.verb("copy", "--wait", "--roll", expect=3 if pinned else 0)
     assert pinned in done.stderr
-    tiers.evict(tierd)
+    daemon_ops.evict(tierd)
     return tierd.partition(topic)
 
 
@@ -116,8 +119,8 @@ def test_read_committed_is_the_same_in_both_tiers(tierd: Daemon) -> None:
     before = read(tierd.address, "tiers")
     assert [value for _, _, value in before] == seen
     everything = read(tierd.address, "tiers", committed=False)
-    tiers.copy(tierd)
-    tiers.evict(tierd)
+    daemon_ops.copy(tierd)
+    daemon_ops.evict(tierd)
     row = tierd.partition("tiers")
     assert 97 < row["local_start"] < row["log_end"], row
     assert read(tierd.address, "tiers") == before

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from broker.client import Client
-from kit import tiers
-from kit.daemon import running
-from kit.logs import batch
+from kit.builders.logs import batch
+from kit.harnesses import daemon_ops
+from kit.servers.daemon import running
 
 pytestmark = pytest.mark.e2e
 
@@ -29,15 +29,15 @@ def test_deleted_segment_fails_and_formerly_compacted_topic_does_not(tmp_path):
             assert client.create("compacted", cleanup_policy="compact", **size).error_code == 0
             for topic in ("plain", "compacted") * 4:  # one segment for each batch of two records with the same key
                 assert client.produce(topic, bytes(batch(2, size=300_000))).error_code == 0
-        tiers.until("the topic is compacted", lambda: "partition compacted" in daemon.log.read_text())
-        tiers.alter(daemon, "compacted", cleanup_policy="delete")
+        daemon_ops.until("the topic is compacted", lambda: "partition compacted" in daemon.log.read_text())
+        daemon_ops.alter(daemon, "compacted", cleanup_policy="delete")
         assert daemon.stop() == 0
         for path in (daemon.data / "plain-0").glob(f"{2:020}.*"):
             path.unlink()
         daemon.start()
         for topic in ("plain", "compacted"):
-            tiers.alter(daemon, topic, remote_log_copy_disable="false")
-        tiers.copy(daemon, roll=True)
+            daemon_ops.alter(daemon, topic, remote_log_copy_disable="false")
+        daemon_ops.copy(daemon, roll=True)
         metadata, deep = verdicts(daemon), verdicts(daemon, "--deep")
         assert metadata["plain"] == [("FAILURE", 0, 4), ("OK", 4, 8)]
         assert deep["plain"] == [("OK", 0, 2), ("FAILURE", 2, 4), ("OK", 4, 8)]

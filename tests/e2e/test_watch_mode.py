@@ -11,14 +11,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from kit import fleet, proxy, trial
-from kit.bucket import in_weed
-from kit.storm import ClusterFaults
-from kit.tiers import until
-from kit.trial import WAIT_S, ClusterWorkload
+from kit.fault_injection import tcp_proxy
+from kit.harnesses.bucket import in_weed
+from kit.harnesses.daemon_ops import until
+from kit.servers import watch_fleet
+from kit.workloads import cluster_workload
+from kit.workloads.cluster_faults import ClusterFaults
+from kit.workloads.cluster_workload import WAIT_S, ClusterWorkload
 
 if TYPE_CHECKING:
-    from kit.weed import SeaweedServer
+    from kit.servers.seaweedfs import SeaweedServer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3]
 
@@ -29,10 +31,10 @@ SEED = int(os.environ.get("STORM_SEED", "1"))
 @pytest.fixture
 def storm(tmp_path: Path, weed_server: "SeaweedServer") -> Iterator[ClusterFaults]:
     direct = in_weed(weed_server, f"watched-{os.urandom(4).hex()}")
-    with proxy.tcp_proxy_to(weed_server.endpoint) as line:
+    with tcp_proxy.tcp_proxy_to(weed_server.endpoint) as line:
         remotely = replace(direct, settings=direct.settings | {"remote.s3.endpoint": line.endpoint})
         with (
-            fleet.running(tmp_path, remotely, {"remote.retry.max.ms": "3s"}) as running,
+            watch_fleet.running(tmp_path, remotely, {"remote.retry.max.ms": "3s"}) as running,
             ClusterWorkload(running) as clients,
         ):
             clients.more(1_000)
@@ -52,10 +54,10 @@ def check_archive(storm: ClusterFaults, place: Path) -> int:
         assert tierd.stop() == 0
         assert not re.findall(r".*(?:Traceback| critical ).*", tierd.log.read_text())
     running.kafka.kill()
-    trial.verify(running.remotely)
-    with trial.archive(place, running.remotely) as alone:
+    cluster_workload.verify(running.remotely)
+    with cluster_workload.archive(place, running.remotely) as alone:
         clients.compare(alone.address)
-    with trial.restored(place, running.remotely) as restored:
+    with cluster_workload.restored(place, running.remotely) as restored:
         return clients.compare(restored.address)
 
 

@@ -5,10 +5,11 @@ import shutil
 
 import pytest
 
-from kit import tiers, traffic
-from kit.cli import tierd
-from kit.kafka import running
-from kit.watching import watching
+from kit.clients import traffic
+from kit.harnesses import daemon_ops
+from kit.harnesses.cli import tierd
+from kit.servers.kafka import running
+from kit.servers.watch_daemon import watching
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full]
 
@@ -28,7 +29,7 @@ def test_watcher_reports_failures_and_follows_its_archive(tmp_path, capsys, moto
         shutil.rmtree(watcher.state)
         watcher.remote = "s3://mistyped/k/"
         watcher.start()
-        assert "the bucket does not exist" in tiers.http(watcher, "/health")
+        assert "the bucket does not exist" in daemon_ops.http(watcher, "/health")
         assert "the bucket does not exist" in tierd(capsys, "status", *watcher.place).out
         copied = tierd(capsys, "copy", "--wait", *watcher.place)
         assert (copied.code, "the bucket does not exist" in copied.err) == (5, True)
@@ -38,20 +39,20 @@ def test_watcher_reports_failures_and_follows_its_archive(tmp_path, capsys, moto
         watcher.start()
         obstacle = old / "tierd" / "topics"
         obstacle.write_text("a file where the bucket needs a directory")
-        tiers.create(kafka, "orders", internal_segment_bytes="40000")
+        daemon_ops.create(kafka, "orders", internal_segment_bytes="40000")
         sent = list(traffic.stream("orders", 0, 200, 1000))
         traffic.produce_confluent(kafka.address, "orders", sent, **{"batch.size": 8000})
-        tiers.until("the topic file fails", lambda: is_failing(watcher, "topic_file"))
+        daemon_ops.until("the topic file fails", lambda: is_failing(watcher, "topic_file"))
         assert tierd(capsys, "copy", "--wait", *watcher.place).code != 0
         assert "tierd/topics/" in tierd(capsys, "why", "orders-0", *watcher.place).out
-        assert json.loads(tiers.http(watcher, "/health"))["status"] == "degraded"
+        assert json.loads(daemon_ops.http(watcher, "/health"))["status"] == "degraded"
         obstacle.unlink()
         assert tierd(capsys, "copy", "--wait", *watcher.place).code == 0
         watcher.stop()
 
         shutil.copytree(old, new)
         watcher.remote = f"file:{new}"
-        assert "tierd relocate" in tiers.refused(watcher)
+        assert "tierd relocate" in daemon_ops.refused(watcher)
         last = max(new.glob("orders-*/0/*.log"))
         last.unlink()
         assert tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.place).code == 1
@@ -62,4 +63,4 @@ def test_watcher_reports_failures_and_follows_its_archive(tmp_path, capsys, moto
         watcher.start()
         assert tierd(capsys, "copy", "--wait", *watcher.place).code == 0
         assert tierd(capsys, "verify", "--deep", *watcher.place).code == 0
-        tiers.read_back(watcher, "orders", sent)
+        daemon_ops.read_back(watcher, "orders", sent)

@@ -7,10 +7,11 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from kit import kafka, trial
-from kit.bucket import in_folder
-from kit.tiers import delete, http, until
-from kit.watch_kafka import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
+from kit.clients.topic_writer import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.daemon_ops import delete, http, until
+from kit.servers import kafka
+from kit.workloads import cluster_workload
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.storage.format.batch_header import MAGIC_AT
@@ -69,7 +70,7 @@ def test_history_of_a_topic_name(broker, remotely, tmp_path):
     writer = TopicWriter(broker.address, "t", 2)
     fill(writer, "imported")
     broker.stop()
-    trial.run_command(remotely, "import", "--from", str(broker.data), "--state", str(tmp_path / "import"))
+    cluster_workload.run_command(remotely, "import", "--from", str(broker.data), "--state", str(tmp_path / "import"))
     broker.start()
     (imported_id,) = list_ids(remotely)
 
@@ -101,9 +102,9 @@ def test_history_of_a_topic_name(broker, remotely, tmp_path):
         assert (list_ids(remotely), list_ids(remotely, "modern")) == (ids, [])
         assert read_to_end(watcher.address, "t", 2) == third
 
-    trial.verify(remotely)
+    cluster_workload.verify(remotely)
     assert {path.name for path in remotely.folder.glob("t-*")} == {f"t-{topic_id}" for topic_id in ids}
-    with trial.archive(tmp_path, remotely) as archive:
+    with cluster_workload.archive(tmp_path, remotely) as archive:
         for name, records in zip((f"t.{ids[0]}", f"t.{ids[1]}", "t"), (first, second, third), strict=True):
             assert read_to_end(archive.address, name, 2) == without_last_offset(records), name
 
@@ -138,7 +139,7 @@ def test_unarchived_partitions_are_reported_until_they_are_archived(broker, remo
         assert 'tierd_archiving_failures{operation="archive"} 2' in http(watcher, "/metrics")
         until("it is served", lambda: read_to_end(watcher.address, "old", 2) == old_records, timeout_s=WAIT_S)
 
-    with trial.archive(tmp_path, remotely) as archive:
+    with cluster_workload.archive(tmp_path, remotely) as archive:
         assert read_to_end(archive.address, "t", 2) == without_active(records)
 
 
@@ -173,8 +174,8 @@ def test_two_brokers_agree_on_ids(broker, remotely, tmp_path):
 
     ids = list_ids(remotely)
     assert (len(ids), len(list_ids(remotely, "replicated"))) == (2, 1)
-    trial.verify(remotely)
-    with trial.archive(tmp_path, remotely) as archive:
+    cluster_workload.verify(remotely)
+    with cluster_workload.archive(tmp_path, remotely) as archive:
         for name, written in {f"t.{ids[0]}": first, "t": second, "replicated": records}.items():
             assert read_to_end(archive.address, name, 2) == without_last_offset(written), name
 
@@ -219,7 +220,7 @@ def test_unusual_closed_segments(broker, remotely, tmp_path):
             return "truncated-0: FAILURE: offsets 20 to 39" in watcher.verb("verify", expect=None).stdout
 
         until("verify reports the loss", is_loss_verified, timeout_s=WAIT_S)
-    with trial.archive(tmp_path, remotely) as archive:
+    with cluster_workload.archive(tmp_path, remotely) as archive:
         assert read_to_end(archive.address, "preallocated", 2) == without_active(records["preallocated"])
 
 

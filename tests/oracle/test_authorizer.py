@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kit import kafka
+from kit.servers import kafka
 from tierd.broker.common.acl_operations import Operation
 from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
 from tierd.broker.security.acl_index import AccessRequest, AclIndex

@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
-from kit.compaction import COMPACTED, batches, clean, markers, records, shapes
-from kit.kafka import opened
-from kit.keyed import KeyedWorkload
-from kit.logs import TOPIC_ID, DataDirectory
+from kit.builders.logs import TOPIC_ID, DataDirectory
+from kit.harnesses.compaction import COMPACTED, batches, clean, markers, records, shapes
+from kit.servers.kafka import opened
+from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import HOUR_MS, MIB
 from tierd.storage.format import file_names

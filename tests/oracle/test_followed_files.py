@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from kit.answers import KafkaConnection
-from kit.followed import Replica
-from kit.kafka import Kafka, running
-from kit.logs import DataDirectory, run_search, slice_bytes
-from kit.transactions import producer, write
+from kit.builders.followed_log import Replica
+from kit.builders.logs import DataDirectory, run_search, slice_bytes
+from kit.checkers.kafka_responses import KafkaConnection
+from kit.clients.transactions import producer, write
+from kit.servers.kafka import Kafka, running
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool

@@ -3,7 +3,8 @@
 import confluent_kafka
 import pytest
 
-from kit import daemon, kafka, traffic
+from kit.clients import traffic
+from kit.servers import daemon, kafka
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.timeout(600)]
 

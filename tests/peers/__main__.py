@@ -10,10 +10,10 @@ from pathlib import Path
 
 import click
 
-from kit import daemon, kafka
-from kit import secured as kit_secured
-from kit.franz import go
-from kit.secured import SecuredDaemon
+from kit.clients.franz_go import go
+from kit.servers import daemon, kafka
+from kit.servers import secured_daemon as kit_secured
+from kit.servers.secured_daemon import SecuredDaemon
 from peers import outcome
 from peers.environment import version
 from peers.outcome import Report, explained

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from kit.franz import go
-from kit.secured import PASSWORD, USER, SecuredDaemon
+from kit.clients.franz_go import go
+from kit.servers.secured_daemon import PASSWORD, USER, SecuredDaemon
 from peers.environment import HERE, python
 from peers.outcome import Outcome, Reasons, of_go, of_junit
 

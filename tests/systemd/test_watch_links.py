@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kit import systemd
-from kit.systemd import Systemd
+from kit.servers import systemd
+from kit.servers.systemd import Systemd
 
 UNITS = Path(__file__).resolve().parents[2] / "systemd"
 TRY = """

@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
-from kit.compaction import COMPACTED, plan, records
-from kit.keyed import KeyedWorkload
-from kit.logs import DataDirectory
+from kit.builders.logs import DataDirectory
+from kit.harnesses.compaction import COMPACTED, plan, records
+from kit.workloads.keyed_records import KeyedWorkload
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, DiskFull, WorkerGone
 from tierd.ipc.codec import decode, encode

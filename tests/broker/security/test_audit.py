@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
+from broker.network.tls.harness import serving, tls_client, tls_config
 from broker.running import Running, running, settings
 from broker.serving import answer_of, echo, framed, run, until
-from broker.tls.secure import serving, tls_client, tls_config
-from kit.certificates import CertificateAuthority
-from kit.clock import FakeClock
+from kit.builders.certificates import CertificateAuthority
+from kit.fakes.clock import FakeClock
 from tierd.base.errors import StartRefused
 from tierd.base.session import Session
 from tierd.broker.common.acl_operations import Operation

@@ -11,7 +11,7 @@ from tierd.broker.transactions.ports import VerificationQuery
 from tierd.broker.transactions.state_machine import TV2, Producer
 from tierd.wire.errors import ErrorCode
 
-from .rig import PARTITIONS, TIMEOUT_MS, A, B, Crash, Rig, S, Steps, begin, error_code_of, run
+from .harness import PARTITIONS, TIMEOUT_MS, A, B, Crash, Rig, S, Steps, begin, error_code_of, run
 
 
 @pytest.mark.parametrize("commit", [True, False])

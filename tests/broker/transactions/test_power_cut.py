@@ -13,8 +13,8 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import Running, settings
-from kit.machine import hang_up
-from kit.model_disk import PowerCut, PowerCutDisk
+from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
+from kit.harnesses.power_cut_machine import hang_up
 from tierd.base.clock import SystemClock
 from tierd.config.coordinators import TransactionSettings
 from tierd.storage.format.batch import ControlType, parse_control

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kit import compaction
-from kit.legacy import GZIP, LZ4, NONE, SNAPPY, message, message_set, numbered, write_partition
-from kit.logs import T0, TOPIC_ID, TP, DataDirectory, batch
+from kit.builders.legacy import GZIP, LZ4, NONE, SNAPPY, message, message_set, numbered, write_partition
+from kit.builders.logs import T0, TOPIC_ID, TP, DataDirectory, batch
+from kit.harnesses import compaction
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import DAY_MS
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from kit.compaction import COMPACTED, clean, flush
-from kit.keyed import KeyedWorkload
-from kit.logs import TP, DataDirectory, by_time
-from kit.model_disk import PowerCut, PowerCutDisk
+from kit.builders.logs import TP, DataDirectory, by_time
+from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
+from kit.harnesses.compaction import COMPACTED, clean, flush
+from kit.workloads.keyed_records import KeyedWorkload
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.offset_index import parse_index
 from tierd.storage.format.records import iter_records

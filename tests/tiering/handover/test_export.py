@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from kit.archived import aiven_bucket
+from kit.servers.archive_daemon import aiven_bucket
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.config.load import CommandLineOptions, load
 from tierd.storage.format.batch import iter_batches

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kit.remote_log import FAR, PART, SMALL, content, reader_of, run, synthetic
+from kit.builders.remote_log import FAR, PART, SMALL, content, reader_of, run, synthetic
 from tierd.remote.crc import crc32c
 
 SIZE_LIMITS = pytest.mark.parametrize("whole_bytes", [0, 1 << 20], ids=["large", "small"])

@@ -9,12 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-from kit import legacy
-from kit.cli import tierd
-from kit.folder_tier import view_of
-from kit.remote_log import content
-from kit.tierer_bench import KEYS, SETTINGS, run_identity, run_with_tierer
-from kit.verifying import DEEP, FRESH, VerifyHarness, reasons, topic_of, verdicts
+from kit.builders import legacy
+from kit.builders.remote_log import content
+from kit.fakes.local_tier import view_of
+from kit.harnesses.cli import tierd
+from kit.harnesses.own_tierer import KEYS, SETTINGS, run_identity, run_with_tierer
+from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, reasons, topic_of, verdicts
 from tierd.base.errors import UsageError
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from broker.groups.consumer.member import BEAT, DESCRIBE, Consumer, describe_group
-from broker.groups.rig import Rig, commit, error_of_commit, ms, run
-from broker.groups.test_admin import deleted, listed, response_to
+from broker.groups.consumer.fake_consumer import BEAT, DESCRIBE, Consumer, describe_group
+from broker.groups.harness import Rig, commit, error_of_commit, ms, run
+from broker.groups.test_admin_handlers import deleted, listed, response_to
 from tierd.base.ids import Uuid
 from tierd.broker.groups.classic.model import GroupLimits
 from tierd.wire.errors import ErrorCode

@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 
-from broker.groups.rig import Rig, commit, error_of_commit, fetched, join, run
-from kit.mixed_group import subscription
+from broker.groups.harness import Rig, commit, error_of_commit, fetched, join, run
+from kit.workloads.mixed_group import subscription
 from tierd.broker.groups.classic.consumer_protocol import encode_assignment
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
-from .classic import ClassicConsumer
-from .member import Consumer, describe_group
+from .fake_classic_consumer import ClassicConsumer
+from .fake_consumer import Consumer, describe_group
 
 REBALANCING = ErrorCode.REBALANCE_IN_PROGRESS
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kit import kafka
+from kit.servers import kafka
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.broker.groups.consumer.model import ConsumerMember, ConsumerState, MemberState

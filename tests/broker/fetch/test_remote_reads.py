@@ -1,0 +1,130 @@
+"""Remote reads: throttled logging of failures, and the file descriptor budget."""
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from tierd.base import fd_limits
+from tierd.base.errors import Archived, CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.common.counters import Counters
+from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest
+from tierd.storage.view import EMPTY_SLICE, FileSpan, LogSlice
+
+PART = PartitionId(Uuid(b"t" * 16), 0)
+
+
+class FailingTier:
+    """A tier whose reads below *good_from* fail."""
+
+    def __init__(self, error: TierdError, good_from: int) -> None:
+        self.error, self.good_from = error, good_from
+
+    async def read(self, part: PartitionId, offset: int, **_: object) -> LogSlice:
+        if offset < self.good_from:
+            raise self.error
+        return EMPTY_SLICE
+
+
+@pytest.mark.parametrize(
+    "error", [RemoteUnavailable("unavailable"), CorruptFile("object", 0, "gone"), Archived("frozen")]
+)
+def test_repeated_failures_are_logged_at_powers_of_two(error: TierdError, caplog: pytest.LogCaptureFixture) -> None:
+    partition: Any = SimpleNamespace(id=PART, remote_pending_since_ms=None, remote_attempt_ms=0, unreadable=None)
+    counters, tier = Counters(), FailingTier(error, good_from=100)
+
+    async def run() -> None:
+        reads = RemoteReadManager(tier, FakeClock(), counters)  # type: ignore[arg-type]
+
+        async def ask(offset: int) -> None:
+            await reads.begin(RemoteReadRequest(partition, offset, 1000, 200, False))
+
+        for _ in range(9):
+            with pytest.raises(type(error)):
+                await ask(5)
+            await ask(150)  # Other reads succeed meanwhile.
+        assert [record.__dict__["times"] for record in caplog.records] == [1, 2, 4, 8]
+        tier.good_from = 0
+        await ask(5)
+        tier.good_from = 100
+        with pytest.raises(type(error)):
+            await ask(5)
+        assert caplog.records[-1].__dict__["times"] == 1
+
+    asyncio.run(run())
+    assert counters.remote_reads_failed == 10
+    assert partition.unreadable == (None if isinstance(error, RemoteUnavailable) else (5, str(error)))
+
+
+class FakePartition:
+    """The partition attributes that a remote read uses."""
+
+    id = PART
+    remote_pending_since_ms: int | None = None
+    unreadable: tuple[int, str] | None = None
+    remote_attempt_ms = 0
+
+
+class GatedTier:
+    """A tier whose reads wait for an event and then each return one file descriptor."""
+
+    def __init__(self) -> None:
+        self.gate = asyncio.Event()
+        self.out = self.peak = 0
+
+    async def read(self, part: PartitionId, offset: int, **_: object) -> LogSlice:
+        await self.gate.wait()
+        self.out += 1
+        self.peak = max(self.peak, self.out)
+        return LogSlice((FileSpan(0, 0, 10),), 10, (), offset + 1, self._release)
+
+    def _release(self) -> None:
+        self.out -= 1
+
+
+def test_unclaimed_results_are_released_when_descriptors_are_scarce(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fd_limits, "max_remote_read_files", lambda: 64)
+    partition: Any = FakePartition()
+
+    async def run() -> None:
+        tier = GatedTier()
+        reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
+        wants = [RemoteReadRequest(partition, offset, 1000, 700, False) for offset in range(600)]
+        tasks = [reads.begin(want) for want in wants]
+        for want, task in zip(wants, tasks, strict=True):
+            reads.detach(want, task)  # All these clients have disconnected.
+        tier.gate.set()
+        await asyncio.wait(tasks)
+        assert tier.peak <= 64
+        assert reads.descriptor_budget.used == tier.out
+        wanted = await reads.begin(RemoteReadRequest(partition, 650, 1000, 700, False))
+        assert wanted.length == 10
+        wanted.release()
+        await reads.close()
+        await asyncio.sleep(0)
+        assert (tier.out, reads.descriptor_budget.used) == (0, 0)
+
+    asyncio.run(run())
+
+
+def test_cancelled_waiter_passes_its_wakeup_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fd_limits, "max_remote_read_files", lambda: 1)
+    partition: Any = FakePartition()
+
+    async def run() -> None:
+        tier = GatedTier()
+        tier.gate.set()
+        reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
+        first, second, third = (reads.begin(RemoteReadRequest(partition, at, 1000, 700, False)) for at in range(3))
+        held = await first
+        await asyncio.sleep(0)
+        assert not second.done()
+        held.release()
+        second.cancel()  # Just after it was woken.
+        (await asyncio.wait_for(third, 60)).release()
+        assert reads.descriptor_budget.used == 0
+
+    asyncio.run(run())

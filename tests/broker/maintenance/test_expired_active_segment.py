@@ -1,0 +1,79 @@
+"""Time retention rolls an active segment whose records have expired."""
+
+import pytest
+
+from broker.client import T0, Client, batch
+from broker.file_tier import FileTier
+from broker.running import running
+from kit.builders.legacy import with_max_timestamp
+from kit.fakes.clock import FakeClock
+from tierd.broker.maintenance import housekeeping
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.status.views import RemotePartition
+
+MINUTE_MS = 60_000
+
+
+@pytest.fixture(autouse=True)
+def manual_housekeeping(monkeypatch):
+    monkeypatch.setattr(housekeeping, "BUSY_TICK_S", 3600.0)
+    monkeypatch.setattr(housekeeping, "IDLE_TICK_S", 3600.0)
+
+
+def produce(broker, records, **config):
+    with Client(broker.address) as client:
+        client.create("t", **config)
+        assert client.produce("t", records).error_code == 0
+
+
+def after(broker, wait_ms):
+    """Run housekeeping *wait_ms* later. Return the log start and the base of the active segment."""
+    broker.clock.advance(wait_ms)
+    broker.run(broker.broker.housekeeping.step())
+    view = broker.call(broker.log("t").view)
+    return view.log_start, view.active_base
+
+
+def test_quiet_topic_is_emptied_and_keeps_its_offsets(tmp_path):
+    with running(tmp_path, clock=FakeClock()) as broker:
+        produce(broker, batch(), retention_ms=str(MINUTE_MS))
+        assert after(broker, MINUTE_MS) == (0, 0)
+        assert after(broker, MINUTE_MS) == (3, 3)
+        assert after(broker, DAY_MS) == (3, 3)
+    with running(tmp_path, clock=FakeClock()) as broker, Client(broker.address) as client:
+        assert client.produce("t", batch()).base_offset == 3
+
+
+def test_old_records_without_a_max_timestamp_expire(tmp_path):
+    with running(tmp_path, clock=FakeClock()) as broker:
+        produce(broker, with_max_timestamp(batch(t0=T0 - 2 * DAY_MS)), retention_ms=str(DAY_MS))
+        assert after(broker, MINUTE_MS) == (3, 3)
+
+
+@pytest.mark.parametrize("config", [{"retention_ms": "1000", "cleanup_policy": "compact"}, {"local_retention_ms": "1"}])
+def test_limit_that_does_not_apply_rolls_nothing(tmp_path, config):
+    with running(tmp_path, clock=FakeClock()) as broker:
+        produce(broker, batch(), **config)
+        assert after(broker, MINUTE_MS) == (0, 0)
+
+
+@pytest.mark.parametrize("setting", ["retention_ms", "local_retention_ms"])
+def test_tiered_partition_rolls_unless_a_copy_is_pending(tmp_path, setting):
+    tier = FileTier(tmp_path / "held")
+    with running(tmp_path, tier, clock=FakeClock()) as broker:
+        produce(broker, batch(), **{setting: "2000"})
+        assert after(broker, MINUTE_MS) == (0, 3)
+        view = tier.views[-1]
+        assert (view.recovery_point, [segment.next_base for segment in view.closed]) == (3, [3])
+        produce(broker, batch())
+        assert after(broker, MINUTE_MS) == (0, 3)
+        copied = RemotePartition(id=view.id, start=0, copied_to=3, log_start=None, size_bytes=1, leader_epoch=0)
+        broker.call(lambda: broker.local.remote_changed(copied))
+        assert after(broker, MINUTE_MS) == (0, 6)
+
+
+def test_backfill_does_not_roll_for_local_retention_until_it_stops(tmp_path):
+    with running(tmp_path, FileTier(tmp_path / "held"), clock=FakeClock()) as broker:
+        produce(broker, batch(t0=T0 - 100 * DAY_MS), local_retention_ms=str(2 * MINUTE_MS))
+        assert after(broker, MINUTE_MS) == (0, 0)
+        assert after(broker, 2 * MINUTE_MS) == (0, 3)

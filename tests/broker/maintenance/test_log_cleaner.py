@@ -1,0 +1,259 @@
+"""Scheduling of log compaction, with a worker that runs in a thread."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from kit.builders.logs import DataDirectory
+from kit.fakes.clock import FakeClock
+from kit.harnesses.compaction import COMPACTED, flush, records
+from kit.workloads.keyed_records import KeyedWorkload
+from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.broker.common.counters import Counters
+from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
+from tierd.broker.partitions.partition import Partition
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition
+from tierd.storage.compaction.cleaner import Cleaner
+from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
+from tierd.storage.format.file_names import Suffix
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.view import PartitionView
+
+TOPIC = Uuid(bytes(range(16)))
+
+
+class ThreadWorker:
+    """Cleans in a thread. `before` is called with each job first."""
+
+    def __init__(self) -> None:
+        self.jobs: list[CleanJob] = []
+        self.before: Callable[[CleanJob], None] = lambda _: None
+        self.closed = False
+
+    async def clean(self, job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:
+        self.jobs.append(job)
+        self.before(job)
+        groups: list[CleanedGroup] = []
+        report = await asyncio.to_thread(Cleaner(job, PosixDisk(), groups.append, lambda: False).run)
+        for group in groups:
+            if not take(group):
+                break
+        return report
+
+    async def close(self) -> None:
+        self.closed = True
+
+
+class Tier:
+    """The part of RemoteTier that the cleaner uses."""
+
+    def __init__(self) -> None:
+        self.claim = Claim(state=ClaimState.HELD, epoch=1)
+        self.notifications: list[tuple[bool, int | None]] = []
+        self.remote: RemotePartition | None = None
+        self.unavailable = False
+
+    async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
+        assert self.notifications[-1][0], "the tierer must be notified first"
+        if self.unavailable:
+            raise RemoteUnavailable("S3 503")
+        return self.remote
+
+    def partition_changed(self, view: PartitionView) -> None:
+        self.notifications.append((view.cleaning, view.cleaned_to))
+
+
+class Bench:
+    """Partitions filled with random histories, and a LogCleaner for them."""
+
+    def __init__(self, root: Path, *settings: TopicSettings, tier: Tier | None = None) -> None:
+        place = DataDirectory(root)
+        self.clock = FakeClock()
+        self.directory: LogDirectory = place.open()
+        self.partitions: list[Partition] = []
+        self.waiting: set[PartitionId] = set()
+        self.histories: list[KeyedWorkload] = []
+        for number, topic_settings in enumerate(settings):
+            log = self.directory.create(TopicPartition("t", number), TOPIC, topic_settings)
+            log.begin(0, 0)
+            history = KeyedWorkload(Random(number), clock_ms=self.clock.now_ms())
+            history.write(log, 30 + 10 * number)
+            history.settle(log)
+            flush(log)
+            self.partitions.append(Partition(log, PartitionId(TOPIC, number), internal=False))
+            self.histories.append(history)
+        self.worker, self.counters, self.tier = ThreadWorker(), Counters(), tier
+        self.changed: list[Partition] = []
+        self._until: Callable[[], bool] = lambda: False
+        self.cleaning = LogCleaner(
+            self,  # type: ignore[arg-type]
+            self.worker,
+            tier,  # type: ignore[arg-type]
+            self.clock,
+            self.counters,
+            CleanerLimits(memory_bytes=1 << 20, reserve_bytes=0, backoff_ms=10),
+            changed=self.changed.append,
+        )
+
+    def __iter__(self) -> Any:
+        """The cleaner iterates over this whenever it looks for work."""
+        if not self._until():
+            return iter(self.partitions)
+        self.cleaning.stop()
+        return iter(())
+
+    def note(self, partition: Partition, error: BaseException) -> None:
+        raise AssertionError(error)
+
+    def drive(self, until: Callable[[], bool] = lambda: False) -> None:
+        """Run the cleaner until *until* holds at the start of a scan, or until it is stopped."""
+        self._until = until
+
+        async def run() -> None:
+            async with asyncio.timeout(30):
+                await self.cleaning.run()
+
+        asyncio.run(run())
+        assert self.worker.closed
+        assert not any(partition.log.compaction.running for partition in self.partitions)
+        self.directory.close(clean=True)
+
+
+def cleaned(partition: Partition) -> bool:
+    return partition.log.compaction.cleaned_to == partition.log.view().active_base
+
+
+def test_missing_transaction_index_does_not_block_compaction(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, COMPACTED)
+    [partition] = bench.partitions
+    log, indexes = partition.log, sorted(partition.log.directory.glob("*.txnindex"))
+    assert indexes
+    for segment, path in ((closed, closed.path(Suffix.TXN_INDEX)) for closed in log._segments.closed):
+        path.unlink(missing_ok=True)
+        segment.has_txn_index = False  # As after a startup without the list of transaction indexes.
+        log._context.indexes.forget(segment)
+    bench.drive(lambda: cleaned(partition))
+    assert bench.counters.cleanings_failed == 0
+    assert len(bench.worker.jobs) > 1
+    left = {record.key: record.value for record in records(log.directory)}
+    assert {key: value for key, value in left.items() if value is not None} == bench.histories[0].known()
+
+
+def test_only_compacted_partitions_are_cleaned(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, COMPACTED, replace(COMPACTED, cleanup_policy=frozenset({"delete"})), COMPACTED)
+    first, plain, last = bench.partitions
+    bench.drive(lambda: cleaned(first) and cleaned(last))
+    assert plain.log.compaction.cleaned_to is None
+    assert bench.counters.cleanings == 2
+    assert bench.counters.kept_bytes < bench.counters.cleaned_bytes
+    assert sorted(map(str, bench.changed)) == ["t-0", "t-2"]
+
+
+def test_failing_partition_backs_off_and_does_not_block_others(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, COMPACTED, COMPACTED)
+    bad, good = bench.partitions
+
+    def before(job: CleanJob) -> None:
+        if job.directory == bad.log.directory:
+            raise CorruptFile("a segment", 7, "the CRC does not match")
+
+    bench.worker.before = before
+    bench.drive(lambda: cleaned(good) and bench.counters.cleanings_failed > 0)
+    assert bench.counters.cleanings_failed == 1
+    assert bad.log.compaction.cleaned_to is None
+
+
+def test_partition_deleted_during_cleaning_is_not_swapped(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, COMPACTED)
+    [partition] = bench.partitions
+
+    def before(job: CleanJob) -> None:
+        partition.deleted = True
+
+    bench.worker.before = before
+    bench.drive(lambda: bool(bench.worker.jobs) and not partition.log.compaction.running)
+    assert partition.log.compaction.cleaned_to is None
+    assert bench.counters.cleanings == 0
+
+
+TIERED = replace(COMPACTED, remote_storage_enable=True)
+
+
+def remote(start: int | None, copied_to: int | None) -> RemotePartition:
+    return RemotePartition(
+        id=PartitionId(TOPIC, 0), start=start, copied_to=copied_to, log_start=None, size_bytes=1, leader_epoch=0
+    )
+
+
+def with_tier(root: Path, known: RemotePartition | None) -> Bench:
+    bench = Bench(root, TIERED, tier=Tier())
+    assert bench.tier is not None
+    bench.partitions[0].remote = bench.tier.remote = known
+    return bench
+
+
+def test_tierer_is_notified_before_and_after_cleaning(tmp_path: Path) -> None:
+    bench = with_tier(tmp_path, remote(None, None))
+    bench.drive(lambda: cleaned(bench.partitions[0]))
+    assert bench.tier is not None
+    end = bench.partitions[0].log.compaction.cleaned_to
+    assert bench.tier.notifications == [(True, None), (False, end)]
+    assert not bench.worker.jobs[0].keep_deletes
+
+
+def test_partition_without_remote_state_is_cleaned(tmp_path: Path) -> None:
+    bench = with_tier(tmp_path, remote(None, None))
+    bench.partitions[0].remote = None
+    bench.drive(lambda: cleaned(bench.partitions[0]))
+    assert len(bench.worker.jobs) == 1
+
+
+def test_uploaded_range_is_not_cleaned_and_tombstones_are_kept(tmp_path: Path) -> None:
+    bench = with_tier(tmp_path, remote(0, 0))
+    copied_to = bench.partitions[0].log.closed()[1].base
+    assert bench.tier is not None
+    bench.tier.remote = remote(0, copied_to)  # An upload finished during the wait.
+    bench.drive(lambda: cleaned(bench.partitions[0]))
+    [job] = bench.worker.jobs
+    assert job.sources[0].base == copied_to
+    assert job.keep_deletes
+
+
+def test_nothing_is_cleaned_while_the_remote_state_is_unknown(tmp_path: Path) -> None:
+    for number, prepare in enumerate((_pending, _unavailable)):
+        bench = with_tier(tmp_path / str(number), remote(0, 0))
+        prepare(bench)
+        scans = iter(range(20))
+        bench.drive(lambda scans=scans: next(scans, None) is None)  # type: ignore[misc]
+        assert not bench.worker.jobs
+        assert bench.counters.cleanings_failed == 0
+
+
+def _pending(bench: Bench) -> None:
+    assert bench.tier is not None
+    bench.tier.claim = Claim(state=ClaimState.PENDING, epoch=1)
+
+
+def _unavailable(bench: Bench) -> None:
+    assert bench.tier is not None
+    bench.tier.unavailable = True
+
+
+def test_stop_aborts_the_cleaning_in_progress(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, COMPACTED)
+
+    async def forever(job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:
+        bench.cleaning.stop()
+        waiting: Awaitable[Any] = asyncio.Event().wait()
+        await waiting
+        raise AssertionError
+
+    bench.worker.clean = forever  # type: ignore[method-assign]
+    bench.drive()
+    assert bench.partitions[0].log.compaction.cleaned_to is None

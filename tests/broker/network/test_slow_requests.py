@@ -1,0 +1,103 @@
+"""Slow requests are logged with the place where they wait, except for those that wait by design."""
+
+import logging
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.client import Client, batch
+from broker.running import Running, settings
+from kit.fakes.clock import FakeClock
+from kit.fakes.slow_disk import SlowDisk
+from tierd.broker.network.slow_requests import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
+from tierd.wire.api_versions import ApiKey
+from tierd.wire.errors import ErrorCode
+
+MESSAGE = "requests are slow to complete"
+
+
+def logged_lines(caplog: pytest.LogCaptureFixture) -> list[tuple[str, int, int]]:
+    """Return the API, request count and seconds of each log line."""
+    records = [vars(record) for record in caplog.records if record.getMessage() == MESSAGE]
+    return [(record["api"], record["requests"], record["longest_s"]) for record in records]
+
+
+@pytest.fixture
+def disk() -> SlowDisk:
+    return SlowDisk("commit")
+
+
+@pytest.fixture
+def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
+    started = Running(settings(tmp_path), None, FakeClock())
+    started.disk = disk
+    started.start()
+    yield started
+    disk.go.set()
+    started.stop()
+
+
+def sweep(broker: Running, *, after_s: float) -> None:
+    assert isinstance(broker.clock, FakeClock)
+    broker.clock.advance(round(after_s * 1000))
+    broker.call(broker.broker.server._sweep)
+
+
+def test_produce_blocked_on_the_disk_is_logged_at_doubling_intervals(
+    broker: Running, disk: SlowDisk, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as reader:
+        first.create("t", tierd_acks_durability="disk")
+        reader.send_fetch([("t", 0, 0, 1 << 20)], max_wait=3_600_000)
+        disk.stands.clear()
+        disk.go.clear()
+        for client in (first, second):
+            rows = [{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}]
+            client.send(0, 9, transactional_id=None, acks=-1, timeout=5000, topic_data=rows)
+        assert disk.stands.wait(60)
+        sleeper = threading.Event()
+        while sum(c.request_task is not None for c in broker.call(lambda: list(broker.broker.server._connections))) < 3:
+            sleeper.wait(0.01)
+        sweep(broker, after_s=0)
+        sweep(broker, after_s=SLOW_REQUEST_S - 1)
+        assert logged_lines(caplog) == []
+        sweep(broker, after_s=1)
+        sweep(broker, after_s=1)
+        assert logged_lines(caplog) == [("PRODUCE", 2, 10)]
+        assert "ProduceContext.respond_when_done" in vars(caplog.records[-1])["at"]
+        sweep(broker, after_s=SLOW_REQUEST_S)
+        assert logged_lines(caplog)[1:] == [("PRODUCE", 2, 21)]
+        disk.go.set()
+        assert first.answer(0, 9).responses[0].partition_responses[0].error_code == ErrorCode.NONE
+        assert second.answer(0, 9).responses[0].partition_responses[0].error_code == ErrorCode.NONE
+
+
+def test_waits_at_different_places_are_logged_separately(caplog: pytest.LogCaptureFixture) -> None:
+    async def innermost() -> None:
+        """Never started."""
+
+    async def outer() -> None:
+        await innermost()
+
+    caplog.set_level(logging.WARNING)
+    first, second = outer(), innermost()
+    slow_log = SlowRequestLog()
+    for _ in range(2):
+        slow_log.report(
+            [
+                PendingRequest(ApiKey.END_TXN, SLOW_REQUEST_S, first),
+                PendingRequest(ApiKey.END_TXN, SLOW_REQUEST_S, second),
+                PendingRequest(None, 99, second),
+            ]
+        )
+    assert logged_lines(caplog) == [("END_TXN", 1, 10), ("END_TXN", 1, 10), ("?", 1, 99)]
+    slow_log.report([])
+    slow_log.report(
+        [PendingRequest(ApiKey.END_TXN, SLOW_REQUEST_S, first), PendingRequest(ApiKey.JOIN_GROUP, 300, first)]
+    )
+    assert logged_lines(caplog)[3:] == [("END_TXN", 1, 10)]
+    assert describe_await_chain(first).endswith("outer")
+    first.close()
+    second.close()

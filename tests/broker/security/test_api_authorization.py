@@ -1,0 +1,49 @@
+"""Every API responds like Kafka with and without permission. `kit.checkers.acl_responses` records kafka-access.json."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from broker.running import Running, running
+from kit.checkers import acl_responses
+from tierd.broker.handler_table import build_guards
+from tierd.config.authorization import AccessSettings
+from tierd.wire.api_versions import API, ApiKey
+
+CHECKED_IN_HANDLER = {ApiKey.PRODUCE, ApiKey.FETCH}
+"""These APIs are authorized inside their handlers."""
+OPEN = {"API_VERSIONS", "SASL_HANDSHAKE", "SASL_AUTHENTICATE"}
+UNTRIED = OPEN | {"WRITE_TXN_MARKERS"}
+"""WriteTxnMarkers is not recorded, because Kafka itself needs that permission during the recording."""
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    held = AccessSettings(authorizer=True, allow_without_acl=True)
+    with running(tmp_path_factory.mktemp("access"), access=held, offsets_topic_partitions=1) as broker:
+        yield broker
+
+
+@pytest.fixture(scope="module")
+def responses(broker: Running) -> dict[str, dict[str, Any]]:
+    return acl_responses.collect_responses(broker.address)
+
+
+RECORDED: dict[str, dict[str, Any]] = json.loads(acl_responses.RECORDING.read_text())
+
+
+@pytest.mark.parametrize("case", RECORDED)
+def test_authorization_matches_kafka_recording(responses: dict[str, dict[str, Any]], case: str) -> None:
+    assert responses[case] == RECORDED[case]
+
+
+def test_all_cases_are_recorded() -> None:
+    assert RECORDED.keys() == {case.name for case in acl_responses.cases()}
+
+
+def test_every_api_has_a_check_and_a_test_case(broker: Running) -> None:
+    kept = broker.call(lambda: build_guards(broker.broker.components).keys())
+    assert {key.name for key in map(ApiKey, API.keys() - kept - CHECKED_IN_HANDLER)} <= OPEN
+    assert {key.name for key in map(ApiKey, API.keys() - {case.key for case in acl_responses.cases()})} <= UNTRIED

@@ -1,0 +1,101 @@
+"""`tierd copy` and `tierd evict`: requests, output and exit codes."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kit.harnesses.cli import fake_daemon, tierd
+
+PROGRESS = {"progress": {"segments_done": 1, "segments": 2, "bytes_done": 5, "bytes": 10, "detail": "t-0"}}
+LEFT = [{"topic": "t", "partition": 0, "reason": "pinned", "detail": "by producer 7's transaction"}]
+
+
+def response(code: int, left: list[dict[str, Any]]) -> dict[str, Any]:
+    fields = {"outcome": "done", "detail": "", "segments": 2, "bytes": 3 << 20, "left": left, "planned": []}
+    return {"result": fields, "exit": code}
+
+
+def test_copy_sends_its_options_and_prints_the_totals(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", PROGRESS, response(0, [])) as requests:
+        result = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait", "--roll", "--timeout", "1.5")
+    assert requests == [{"do": "copy", "wait": True, "roll": True, "timeout_ms": 1500, "dry_run": False}]
+    assert result.code == 0
+    assert result.out == "copied: 2 segments, 3.0 MiB\n"
+    assert result.err == ""
+
+
+def test_blocked_segments_are_listed_and_exit_3(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", response(3, LEFT)):
+        result = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait")
+    assert result.code == 3
+    assert result.err == "left: t-0: pinned: by producer 7's transaction\n"
+
+
+def test_failure_prints_its_outcome(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    reply = response(1, [])
+    reply["result"] |= {"outcome": "timeout", "detail": "after 5 s"}
+    with fake_daemon(tmp_path / "s", reply):
+        result = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait", "--timeout", "5")
+    assert result.code == 1
+    assert result.err == "timeout: after 5 s\n"
+
+
+def test_json_output_has_no_progress_or_diagnostics(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", PROGRESS, response(0, LEFT)) as requests:
+        result = tierd(capsys, "evict", "--state", tmp_path / "s", "--json")
+    assert requests == [{"do": "evict", "dry_run": False}]
+    assert json.loads(result.out)["left"] == LEFT
+    assert result.err == ""
+
+
+@pytest.mark.parametrize(("command", "done"), [("copy", "copied"), ("evict", "evicted")])
+def test_dry_run_prints_the_planned_ranges(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, command: str, done: str
+) -> None:
+    reply = response(0, [])
+    row = {"topic": "t", "partition": 0, "start": 5, "stop": 9, "segments": 2, "bytes": 3 << 20}
+    reply["result"]["planned"] = [row]
+    with fake_daemon(tmp_path / "s", reply) as requests:
+        result = tierd(capsys, command, "--state", tmp_path / "s", "--dry-run")
+    assert requests[0]["dry_run"] is True
+    assert result.out == f"t-0: offsets 5 to 8: 2 segments, 3.0 MiB\nwould be {done}: 2 segments, 3.0 MiB\n"
+    with fake_daemon(tmp_path / "again", reply):
+        result = tierd(capsys, command, "--state", tmp_path / "again", "--dry-run", "--json")
+    assert json.loads(result.out)["planned"] == [row]
+
+
+def test_dry_run_accepts_the_other_copy_options(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", response(0, [])) as requests:
+        result = tierd(capsys, "copy", "--state", tmp_path / "s", "--dry-run", "--roll", "--wait", "--timeout", "9")
+    assert (requests[0]["dry_run"], requests[0]["roll"], result.code) == (True, True, 0)
+
+
+def test_daemon_error_keeps_its_exit_code(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", {"error": "the bucket has been down for 40 s", "exit": 5}):
+        result = tierd(capsys, "evict", "--state", tmp_path / "s")
+    assert result.code == 5
+    assert result.err == "tierd: the bucket has been down for 40 s\n"
+
+
+def test_daemon_that_exits_before_responding_exits_1(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", PROGRESS):
+        result = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait")
+    assert result.code == 1
+    assert "exited before it responded" in result.err
+
+
+def test_stale_socket_exits_1(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", response(0, [])):
+        tierd(capsys, "evict", "--state", tmp_path / "s")
+    result = tierd(capsys, "evict", "--state", tmp_path / "s")
+    assert result.code == 1
+    assert "no daemon is running" in result.err
+
+
+def test_state_directory_longer_than_a_socket_address_works(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    short, long = tmp_path / "s", tmp_path / ("long" * 40)
+    long.symlink_to(short)
+    with fake_daemon(short, response(0, [])):
+        assert tierd(capsys, "evict", "--state", long).code == 0

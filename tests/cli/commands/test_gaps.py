@@ -1,0 +1,61 @@
+"""`tierd gaps`: requests and output."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from kit.harnesses.cli import fake_daemon, tierd
+
+OPEN = {
+    "topic": "my-topic", "partition": 3, "start": 100, "stop": 200, "accepted": False, "why": "x.log is not there",
+    "who": "", "accepted_ms": None,
+}  # fmt: skip
+ACCEPTED = {**OPEN, "accepted": True, "why": "the disk burnt", "who": "ada@host", "accepted_ms": 1_700_000_000_000}
+
+
+def test_list_prints_open_and_accepted_gaps(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    response = {"result": [OPEN, ACCEPTED], "exit": 0}
+    with fake_daemon(tmp_path / "s", response) as requests:
+        result = tierd(capsys, "gaps", "list", "--state", tmp_path / "s")
+    assert requests == [{"do": "gaps"}]
+    assert (result.code, result.err) == (0, "")
+    assert result.out.splitlines() == [
+        "my-topic-3: offsets 100 to 199: x.log is not there",
+        "my-topic-3: offsets 100 to 199: accepted by ada@host, 2023-11-14 22:13 UTC: the disk burnt",
+    ]
+    with fake_daemon(tmp_path / "again", response):
+        result = tierd(capsys, "gaps", "list", "--state", tmp_path / "again", "--json")
+    assert json.loads(result.out) == response["result"]
+
+
+def test_accept_sends_the_range_reason_and_user(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    words = ["gaps", "accept", "my-topic-3", "--why", "the disk burnt", "--who", "ada@host", "--offsets", "100-199"]
+    with fake_daemon(tmp_path / "s", {"result": [ACCEPTED], "exit": 0}) as requests:
+        result = tierd(capsys, *words, "--state", tmp_path / "s")
+    (request,) = requests
+    assert request == {
+        "do": "accept_gap", "topic": "my-topic", "partition": 3, "start": 100, "stop": 200, "why": "the disk burnt",
+        "who": "ada@host", "dry_run": False,
+    }  # fmt: skip
+    assert result.code == 0
+    with fake_daemon(tmp_path / "again", {"result": [ACCEPTED], "exit": 0}) as requests:
+        tierd(capsys, "gaps", "accept", "t-0", "--why", "w", "--state", tmp_path / "again", "--dry-run")
+    (request,) = requests
+    assert (request["start"], request["stop"], request["dry_run"]) == (None, None, True)
+    assert "@" in request["who"]
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        (["accept", "orders", "--why", "w"], "is not TOPIC-PARTITION"),
+        (["accept", "orders-0"], "Missing option '--why'"),
+        (["accept", "orders-0", "--why", "w", "--offsets", "9-3"], "is not FIRST-LAST"),
+        (["accept", "orders-0", "--why", "w", "--offsets", "x"], "is not FIRST-LAST"),
+    ],
+)
+def test_invalid_arguments_exit_2(capsys: pytest.CaptureFixture[str], words: list[str], line: str) -> None:
+    result = tierd(capsys, "gaps", *words, "--state", "s")
+    assert result.code == 2
+    assert line in result.err

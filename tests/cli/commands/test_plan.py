@@ -1,0 +1,50 @@
+"""`tierd plan` estimates costs from a Kafka log directory without changing it."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kit.golden import golden
+from kit.harnesses.cli import tierd
+from kit.servers.archive_daemon import tree
+
+
+def test_plan_counts_the_closed_segments_of_a_kafka_directory(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    data = tmp_path / "data"
+    shutil.copytree(golden("kafka") / "clean", data)
+    before = tree(data)
+    result = tierd(capsys, "plan", "--data", data, "--per-day", "1GiB", "--json")
+    assert result.code == 0, result.err
+    document = json.loads(result.out)
+    topics = {topic["topic"]: topic for topic in document["topics"]}
+    assert not [name for name in topics if name.startswith("__")], "internal topics are not tiered"
+    folder = data / "codec-none-0"
+    closed = sorted(folder.glob("*.log"))[:-1]
+    assert topics["codec-none"]["segments"] == len(closed)
+    assert topics["codec-none"]["bytes"] == sum(path.stat().st_size for path in closed)
+    assert topics["codec-none"]["upload"]["requests"] == {
+        "ListObjectsV2": len(closed),
+        "PutObject": 3 * len(closed) + 2,
+    }
+    assert document["upload"]["segments"] == sum(topic["segments"] for topic in topics.values())
+    assert sum(topic["bytes_per_day"] for topic in topics.values()) == pytest.approx(2**30, rel=0.001)
+    lines = tierd(capsys, "plan", "--data", data, "--set", "prices.currency=EUR").out.splitlines()
+    assert lines[0] == "costs in EUR, storage class STANDARD, without compression"
+    assert any(line.startswith("first upload: ") for line in lines)
+    assert lines[-1].startswith("month 12: ")
+    assert tree(data) == before
+    assert not (tmp_path / "data.tierd").exists(), "no state directory is created"
+
+
+def test_missing_directory_and_invalid_sizes_exit_2(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    result = tierd(capsys, "plan", "--data", tmp_path / "nowhere")
+    assert (result.code, "nowhere: no such directory" in result.err) == (2, True)
+    assert tierd(capsys, "plan", "--data", tmp_path, "--rate", "fast").code == 2
+    for wrong in (("--rate", "0"), ("--per-day", "-5"), ("--read-per-day", "-1")):
+        result = tierd(capsys, "plan", "--data", tmp_path, *wrong)
+        assert (result.code, result.out) == (2, "")
+        assert "is less than" in result.err, wrong

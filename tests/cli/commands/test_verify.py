@@ -1,0 +1,162 @@
+"""`tierd verify`: output, exit codes, and saved progress."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kit.golden import golden
+from kit.harnesses.cli import fake_daemon, tierd
+from kit.ports import free_ports
+from tierd.base.ids import Uuid
+from tierd.broker.partitions.registry import Registry
+
+
+@pytest.fixture
+def bucket(tmp_path: Path) -> Path:
+    shutil.copytree(golden("aiven") / "bucket-plain" / "tier", tmp_path / "bucket")
+    return tmp_path / "bucket"
+
+
+def logs(bucket: Path) -> list[Path]:
+    return sorted(bucket.rglob("*.log"))
+
+
+def test_url_alone_is_enough(capsys: pytest.CaptureFixture[str], bucket: Path) -> None:
+    result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--deep")
+    assert result.code == 0, result
+    *ranges, summary = result.out.splitlines()
+    assert ranges == ["plain-0: OK: offsets 0 to 239"]
+    assert summary.startswith("OK: 1 partitions, 4 of 4 segments checked with their records, ")
+    assert result.err == ""
+
+
+def test_topics_with_the_same_name_are_distinguished_by_id(capsys: pytest.CaptureFixture[str], bucket: Path) -> None:
+    (topic,) = {path.parent.parent for path in logs(bucket)}
+    first, second = topic.name.removeprefix("plain-"), str(Uuid(bytes(15) + b"\x07"))
+    shutil.copytree(topic, topic.with_name(f"plain-{second}"))
+    result = tierd(capsys, "verify", "--remote", f"file:{bucket}")
+    *ranges, _ = result.out.splitlines()
+    assert f"plain-0 (topic id {first}): OK: offsets 0 to 239" in ranges
+    assert any(line.startswith(f"plain-0 (topic id {second}): FAILURE: ") for line in ranges), ranges
+
+
+def test_failure_is_reported_as_a_range_and_exits_1(capsys: pytest.CaptureFixture[str], bucket: Path) -> None:
+    lost = logs(bucket)[1]
+    lost.unlink()
+    result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--json")
+    assert result.code == 1
+    document = json.loads(result.out)
+    assert (document["verdict"], document["complete"], document["archive_id"]) == ("FAILURE", True, None)
+    (partition,) = document["partitions"]
+    assert [checked["verdict"] for checked in partition["ranges"]] == ["OK", "FAILURE", "OK"]
+    assert partition["ranges"][1]["start"] == int(lost.name[:20])
+    assert partition.keys() == {
+        "topic", "topic_id", "partition", "log_start", "copied_to", "segments", "looked_into", "verdict", "ranges",
+    }  # fmt: skip
+
+
+def test_run_resumes_after_its_budget_ran_out(capsys: pytest.CaptureFixture[str], bucket: Path, tmp_path: Path) -> None:
+    words: list[str | Path] = ["verify", "--remote", f"file:{bucket}", "--deep", "--resume", tmp_path / "how-far"]
+    result = tierd(capsys, *words, "--budget-bytes", "9KiB")
+    assert result.code == 0
+    assert "incomplete: the budget ran out at plain-0, offset " in result.err
+    assert "repeat the command to continue" in result.err
+    result = tierd(capsys, *words)
+    assert (result.code, result.err) == (0, "")
+    assert "4 of 4 segments" in result.out
+    result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--budget-requests", "1")
+    assert "use --resume FILE to be able to continue" in result.err
+
+
+def test_bucket_url_is_read_from_the_state_directory(
+    capsys: pytest.CaptureFixture[str], bucket: Path, tmp_path: Path
+) -> None:
+    state = tmp_path / "data.tierd"
+    state.mkdir()
+    result = tierd(capsys, "verify", "--data", tmp_path / "data")
+    assert (result.code, result.out) == (2, "")
+    assert "no bucket given" in result.err
+    registry = Registry.open(state / "registry.sqlite")
+    registry.put("remote.url", f"file:{bucket}")
+    registry.close()
+    result = tierd(capsys, "verify", "--data", tmp_path / "data")
+    assert result.code == 0
+    assert json.loads((state / "verify.json").read_bytes())["url"] == f"file:{bucket}"
+
+
+def test_empty_bucket_exits_4(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    location = ("--remote", f"file:{tmp_path / 'none'}")
+    result = tierd(capsys, "verify", *location)
+    assert result.code == 4
+    assert "contains no tierd archive and no segments" in result.err
+    for command in ("export-metadata", "restore"):
+        result = tierd(capsys, command, *location, "--to", tmp_path / "to")
+        assert (result.code, result.out) == (4, ""), "every command reports a wrong bucket this way"
+    assert not (tmp_path / "none").exists()
+
+
+def test_unreachable_bucket_exits_5(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    endpoint = f"remote.s3.endpoint=http://127.0.0.1:{free_ports(1)[0]}"
+    settings = tmp_path / "tierd.toml"
+    settings.write_text('[remote.s3]\naccess.key.id = "a"\nsecret.access.key = "b"\nregion = "r"\n')
+    words: list[str | Path] = [
+        "-c",
+        settings,
+        "--state",
+        tmp_path / "s",
+        "--set",
+        endpoint,
+        "--set",
+        "remote.request.timeout.ms=200",
+    ]
+    result = tierd(capsys, "verify", "--remote", "s3://b/p/", *words)
+    assert result.code == 5, result
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        (["--sample", "0%"], "is not a percentage from 0.01% to 100%"),
+        (["--sample", "all"], "is not a percentage"),
+        (["--budget-bytes", "5GB"], "sizes use binary units"),
+        (["--budget-requests", "0"], "0 is not in the range"),
+        ([], "no data directory given"),
+    ],
+)
+def test_invalid_arguments_exit_2(capsys: pytest.CaptureFixture[str], words: list[str], line: str) -> None:
+    result = tierd(capsys, "verify", *words)
+    assert result.code == 2
+    assert line in result.err
+
+
+def test_heal_sends_the_failed_ranges_to_the_daemon(
+    capsys: pytest.CaptureFixture[str], bucket: Path, tmp_path: Path
+) -> None:
+    lost = logs(bucket)[1]
+    lost.unlink()
+    with fake_daemon(tmp_path / "s", {"result": {"segments": 1}, "exit": 0}) as requests:
+        result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--state", tmp_path / "s", "--heal")
+    (request,) = requests
+    assert (request["do"], request["partition"]) == ("look_into", 0)
+    assert request["ranges"][0][0] == int(lost.name[:20])
+    assert result.code == 1
+    assert "the daemon is rechecking 1 segments" in result.err
+    result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--heal")
+    assert (result.code, "--heal requires a running tierd" in result.err) == (2, True)
+
+
+def test_json_output_is_one_document_when_heal_fails(
+    capsys: pytest.CaptureFixture[str], bucket: Path, tmp_path: Path
+) -> None:
+    logs(bucket)[1].unlink()
+    (tmp_path / "s").mkdir()
+    words: list[str | Path] = ["verify", "--remote", f"file:{bucket}", "--state", tmp_path / "s", "--heal", "--json"]
+    result = tierd(capsys, *words)
+    assert (result.code, json.loads(result.out)["verdict"]) == (1, "FAILURE")
+    assert "no daemon is running" in result.err
+    with fake_daemon(tmp_path / "s", {"error": "no claim", "exit": 5}):
+        result = tierd(capsys, *words)
+    assert (result.code, json.loads(result.out)["verdict"]) == (5, "FAILURE")
+    assert "no claim" in result.err

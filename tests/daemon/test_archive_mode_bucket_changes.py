@@ -1,0 +1,270 @@
+"""Archive mode while its bucket changes, disappears, or is the wrong one."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from broker.client import Client
+from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
+from kit.golden import golden
+from kit.harnesses.bucket import in_folder, in_weed
+from kit.harnesses.daemon_ops import until
+from kit.harnesses.restore import RestoreHarness
+from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetched, local, read_on, serving
+from kit.servers.daemon import running
+from kit.servers.seaweedfs import SeaweedServer
+from tierd.base.errors import StartRefused
+from tierd.base.ids import Uuid
+from tierd.broker.broker import Broker
+from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.daemon.startup.assembly import LocalStorage
+from tierd.remote import crc
+from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.storage.format.batch import iter_batches
+from tierd.wire.errors import ErrorCode
+
+pytestmark = pytest.mark.slow
+
+PLAIN_END, TXN_END = 240, 216
+FAST_REFRESH = {"remote__refresh__interval__ms": 100}
+
+
+def moved(bucket: Path, elsewhere: Path, *patterns: str) -> list[tuple[Path, Path]]:
+    """Move files out of the bucket, and return their old and new paths."""
+    elsewhere.mkdir(exist_ok=True)
+    found = [(path, elsewhere / path.name) for pattern in patterns for path in bucket.rglob(pattern)]
+    for path, to in found:
+        path.rename(to)
+    assert found
+    return found
+
+
+def test_new_segments_wake_a_waiting_fetch(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    taken = moved(bucket, tmp_path / "later", "*180-*")
+    with (
+        serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive,
+        Client(archive.address) as client,
+        Client(archive.address) as other,
+    ):
+        assert other.list_offsets("plain", -1).offset == 180
+        client.send_fetch([("plain", 0, 180, 1 << 20)], max_wait=60_000)
+        for where, path in sorted(taken, key=lambda item: item[0].suffix == ".rsm-manifest"):
+            path.rename(where)
+        assert client.fetched()[0].error_code == 0
+        assert fetched(client, "plain", 180).high_watermark == PLAIN_END
+        assert read_on(other, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
+        moved(bucket, tmp_path / "gone", f"{0:020d}-*")
+        until("log start", lambda: other.list_offsets("plain", -2).offset == 60)
+        assert other.fetch("plain", 0).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
+
+
+def with_an_abort_at_2(tmp_path: Path, *ranges: tuple[int, int]) -> PartitionBuilder:
+    partition = PartitionBuilder("orders")
+    partition.data(1_000)
+    partition.data(1_001, producer=(7, 0))
+    partition.marker(1_002, (7, 0), abort=True)
+    partition.data(1_003)
+    copied, folder = bucket_of([(partition, list(ranges))]), in_folder(tmp_path / "bucket").bucket.store
+    for info in copied.store.list(copied.keys.prefix):
+        raw = copied.store.get(info.key)
+        folder.put(info.key.removeprefix(copied.keys.prefix), raw, crc32c=crc.crc32c(raw))
+    return partition
+
+
+def test_transaction_with_a_lost_marker_is_aborted_when_served_and_restored(tmp_path: Path) -> None:
+    with_an_abort_at_2(tmp_path, (0, 2), (3, 4))
+    with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
+        got = fetched(client, "orders", 0, isolation_level=1)
+        assert [(item.producer_id, item.first_offset) for item in got.aborted_transactions] == [(7, 1)]
+        assert not fetched(client, "orders", 3, isolation_level=1).aborted_transactions
+    restoring = RestoreHarness(in_folder(tmp_path / "bucket").bucket, tmp_path)
+    restoring()
+    with running(restoring.to) as own:
+        host, _, port = own.address.rpartition(":")
+        with Client((host, int(port))) as client:
+            assert fetched(client, "orders", 0, isolation_level=1).aborted_transactions == got.aborted_transactions
+
+
+def test_a_transaction_whose_abort_was_not_copied_is_not_shown_as_committed(tmp_path: Path) -> None:
+    partition = with_an_abort_at_2(tmp_path, (0, 2))
+    with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
+        got = fetched(client, "orders", 0, isolation_level=1)
+        assert (bytes(got.records), got.last_stable_offset, got.high_watermark) == (partition.log(0, 1), 1, 2)
+        assert read_on(client, "orders", 2) == partition.log(0, 2)
+
+
+def test_objects_with_new_etags_remain_readable(tmp_path: Path) -> None:
+    """A copied bucket has other ETags than those that the conditional reads expect."""
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+        assert fetched(client, "plain", 0)
+        for path in (*bucket.rglob("*.log"), *bucket.rglob("*.indexes")):
+            os.utime(path, (1, 1))
+        assert read_on(client, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
+
+
+def test_newer_topic_takes_over_the_name_while_it_is_served(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    (old,) = bucket.iterdir()
+    other = Uuid(bytes(15) + b"\x07")
+    newer = tmp_path / f"plain-{other}"
+    shutil.copytree(old, newer)
+    for path in newer.rglob("*.rsm-manifest"):
+        document = json.loads(path.read_bytes())
+        metadata = document["remoteLogSegmentMetadata"]
+        metadata["remoteLogSegmentId"]["topicIdPartition"]["topicId"] = str(other)
+        metadata["eventTimestampMs"] = 1 << 45
+        path.write_text(json.dumps(document))
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+        assert fetched(client, "plain", 0)
+        newer.rename(bucket / newer.name)
+        renamed = f"plain.{old.name[-22:]}"
+        until("the name", lambda: client.list_offsets(renamed, -1).offset == PLAIN_END)
+        ids = {item.name: item.topic_id.bytes for item in client.call(3, 12, topics=None).topics}
+        assert ids["plain"] == other.raw
+        assert read_on(client, renamed, PLAIN_END) == read_on(client, "plain", PLAIN_END)
+        (bucket / newer.name).rename(newer)
+        until("it is back", lambda: client.list_offsets(renamed, -1).error_code != 0)
+        assert archive.row("plain")["topic_id"] == old.name[-22:]
+
+
+def test_partitions_appear_and_disappear_with_their_objects(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    (topic,) = bucket.iterdir()
+    shutil.copytree(topic / "0", tmp_path / "2")
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+
+        def ends() -> list[int]:
+            return [row["log_end"] for row in archive.status()["partitions"] if row["topic"] == "plain"]
+
+        assert ends() == [PLAIN_END]
+        (tmp_path / "2").rename(topic / "2")
+        until("three", lambda: ends() == [PLAIN_END, 0, PLAIN_END])
+        assert client.fetch("plain", 0, 1).high_watermark == 0
+        (topic / "2").rename(tmp_path / "2")
+        until("one again", lambda: ends() == [PLAIN_END])
+        assert fetched(client, "plain", 0)
+
+
+def test_gap_is_skipped_and_reported(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "txn")
+    moved(bucket, tmp_path / "lost", f"{72:020d}-*.log")
+    with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
+        for isolation in (0, 1):
+            for offset in (72, 100, 143):
+                records = bytes(fetched(client, "txn", offset, isolation_level=isolation).records)
+                assert next(iter(iter_batches(records)))[1].base_offset == 144
+        assert archive.row("txn")["gaps"] == [[72, 144]]
+        (problem,) = archive.status()["problems"]
+        assert (problem["where"], problem["kind"]) == ("txn-0", "lost in bucket")
+        assert client.list_offsets("txn", -3).error_code == 0
+
+
+def test_tierer_is_restarted_after_it_exits(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+        assert fetched(client, "plain", 0)
+        taken = moved(bucket, tmp_path / "later", "*180-*")
+        until("the end", lambda: client.list_offsets("plain", -1).offset == 180)
+        archive.run(_kill(archive))
+        for where, path in sorted(taken, key=lambda item: item[0].suffix == ".rsm-manifest"):
+            path.rename(where)
+        until("another", lambda: archive.link.restarts and archive.link.ready)
+        until("the end", lambda: client.list_offsets("plain", -1).offset == PLAIN_END)
+        assert fetched(client, "plain", 180)
+
+
+async def _kill(archive: InProcessArchive) -> None:
+    archive.link._child.kill()
+
+
+def test_missing_bucket_is_reported_and_cached_data_is_served(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
+        assert fetched(client, "plain", 0)
+        bucket.rename(tmp_path / "elsewhere")
+        until("trouble", lambda: archive.link.problem)
+        assert client.list_offsets("plain", -1).offset == PLAIN_END
+        assert fetched(client, "plain", 0), "it is in the cache"
+        (tmp_path / "elsewhere").rename(bucket)
+        until("no trouble", lambda: archive.link.problem is None)
+
+
+@pytest.mark.parametrize("variant", ["zstd", "enc", "txn-enc"])
+def test_compressed_and_encrypted_buckets_are_served(variant: str, tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", variant)
+    (folder,) = bucket.iterdir()
+    topic = folder.name[:-23]
+    stop = max(parse_manifest(path.read_bytes(), "").next_base for path in bucket.rglob("*.rsm-manifest"))
+    key = tmp_path / "key1.pem"
+    key.write_bytes((golden("aiven") / "keys" / "private.pem").read_bytes())
+    sets = {"remote__encryption__key__files": str(key)}
+    with serving(bucket, tmp_path / "state", **sets) as archive, Client(archive.address) as client:
+        assert read_on(client, topic, stop, isolation_level=1) == local(variant, topic, stop)
+        assert client.list_offsets(topic, -2).leader_epoch == 0
+
+
+def test_missing_key_is_reported(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "enc", "plain")
+    with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
+        assert "encrypted with key1" in until("trouble", lambda: archive.link.problem)
+        assert fetched(client, "plain", 0)
+
+
+@pytest.mark.s3
+def test_s3_bucket_is_served(weed_server: SeaweedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    remotely = in_weed(weed_server, "archive")
+    root = golden("aiven") / "bucket-txn"
+    for path in root.rglob("*.*"):
+        data = path.read_bytes()
+        remotely.bucket.store.put(path.relative_to(root).as_posix(), data, crc32c=crc.crc32c(data))
+    for name, value in remotely.env.items():
+        monkeypatch.setenv(name, value)
+    before = sorted(remotely.objects())
+    sets = {key.replace(".", "__"): value for key, value in remotely.settings.items()}
+    with serving(remotely.url, tmp_path / "state", **sets) as archive, Client(archive.address) as client:
+        assert read_on(client, "txn", TXN_END, isolation_level=1) == local("txn", "txn", TXN_END)
+    assert sorted(remotely.objects()) == before
+
+
+def test_empty_prefix_is_rejected(tmp_path: Path) -> None:
+    """A mistyped URL would otherwise look like an empty archive."""
+    with pytest.raises(StartRefused, match="check --remote"), serving(tmp_path / "misspelt", tmp_path / "state"):
+        raise AssertionError("it has started")
+    assert not (tmp_path / "misspelt").exists()
+    bucket = in_folder(tmp_path / "bucket").bucket
+    create_archive(bucket.store, bucket.keys, Archive(archive_id=Uuid(bytes(16)), created_ms=0))
+    with serving(tmp_path / "bucket", tmp_path / "other") as archive:
+        assert archive.status()["partitions"] == []
+
+
+def test_state_directory_is_bound_to_one_mode(tmp_path: Path) -> None:
+    bucket = aiven_bucket(tmp_path / "bucket", "plain")
+    with serving(bucket, tmp_path / "state") as archive:
+        assert isinstance(archive.broker, Broker)
+    options = CommandLineOptions(data=(tmp_path / "data",), state=tmp_path / "state", listen="127.0.0.1:0")
+    opened = LocalStorage(load(options, need_data=True))
+    try:
+        with pytest.raises(StartRefused, match="used in archive mode"):
+            opened.open()
+    finally:
+        opened.close(clean=False)
+
+
+@pytest.mark.parametrize(
+    ("given", "path"),
+    [
+        (CommandLineOptions(mode="archive", remote="file:/b"), "state"),
+        (CommandLineOptions(mode="archive", state=Path("/s")), "remote.url"),
+        (CommandLineOptions(mode="archive", state=Path("/s"), remote="file:/b", data=(Path("/d"),)), "data"),
+    ],
+)
+def test_archive_mode_needs_state_and_remote_but_no_data(given: CommandLineOptions, path: str) -> None:
+    with pytest.raises(SettingsError) as caught:
+        load(given, need_data=True)
+    assert [problem.path for problem in caught.value.problems] == [path]

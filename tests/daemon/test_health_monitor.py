@@ -1,0 +1,163 @@
+"""status, /health and /metrics report the same problems."""
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.client import Client, batch
+from broker.file_tier import FileTier
+from broker.running import Running, settings
+from kit.builders.certificates import CertificateAuthority
+from kit.fakes.clock import FakeClock
+from tierd.base.clock import SystemClock
+from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.config.listeners import Endpoint, Tls
+from tierd.config.location_types import HostPort
+from tierd.daemon.health_monitor import HealthMonitor
+from tierd.web.http_server import Health, HealthState
+
+
+@pytest.fixture
+def tier(tmp_path: Path) -> FileTier:
+    return FileTier(tmp_path / "bucket-file")
+
+
+@pytest.fixture
+def clock() -> FakeClock:
+    return FakeClock()
+
+
+@pytest.fixture
+def broker(tmp_path: Path, tier: FileTier, clock: FakeClock) -> Iterator[Running]:
+    started = Running(settings(tmp_path, remote=True), tier, clock)
+    started.start()
+    yield started
+    started.stop()
+
+
+@pytest.fixture
+def client(broker: Running) -> Iterator[Client]:
+    with Client(broker.address) as connected:
+        yield connected
+
+
+def reports(broker: Running) -> tuple[list[dict[str, str]], Health, dict[str, float | None]]:
+    """Return the problems in status, the health, and the `tierd_problems` values."""
+    monitor = HealthMonitor(broker.broker, None)
+    document = broker.run(broker.broker.status())
+    samples = broker.run(asyncio.wait_for(monitor.samples(), 60))
+    counted = {sample.labels[0]: sample.value for sample in samples if sample.name == "tierd_problems"}
+    problems: list[dict[str, str]] = document["problems"]  # type: ignore[assignment]
+    return problems, broker.call(monitor.health), counted
+
+
+def test_healthy_broker_reports_no_problems(broker: Running, client: Client) -> None:
+    client.create("t")
+    problems, health, counted = reports(broker)
+    assert problems == []
+    assert (health.state, health.reasons) == (HealthState.OK, ())
+    assert counted
+    assert not any(counted.values())
+
+
+def test_problems_appear_in_status_health_and_metrics(broker: Running, client: Client) -> None:
+    client.create("t", 8)
+    for number in range(7):
+        broker.log("t", number).failed = "an fsync failed"
+    broker.log("t", 7).compaction.problem = "the CRC does not match"
+    problems, health, counted = reports(broker)
+    assert [row["where"] for row in problems] == [f"t-{number}" for number in range(8)]
+    assert problems[0]["detail"] == "rejects writes: an fsync failed; restart tierd to recover the log"
+    assert (counted["failed"], counted["uncleanable"]) == (7, 1)
+    assert health.state is HealthState.DEGRADED
+    assert "t-7: compaction failed: the CRC does not match" in health.reasons
+    assert "2 more problems of kind 'failed'" in health.reasons
+    for number in range(7):
+        broker.log("t", number).failed = None
+
+
+def tiered_log(broker: Running, client: Client) -> None:
+    """Create topic `t`, whose first offsets are only in the bucket."""
+    assert client.create("t").error_code == 0
+    for _ in range(3):
+        assert client.produce("t", batch(3)).error_code == 0
+        broker.call(broker.log("t").roll)
+    end = broker.log("t").log_end
+    broker.give_to_tier("t", end)
+    assert broker.log("t").local_start == end
+
+
+def test_problem_is_reported_as_soon_as_remote_reads_are_rejected(
+    broker: Running, client: Client, tier: FileTier, clock: FakeClock
+) -> None:
+    tiered_log(broker, client)
+    tier.fails = RemoteUnavailable
+    assert client.fetch("t", 0).error_code == 0
+    assert reports(broker)[0] == []
+    clock.advance(29_000)
+    assert client.fetch("t", 0).error_code == 0
+    clock.advance(2_000)
+    assert client.fetch("t", 0).error_code == 56
+    problems, health, counted = reports(broker)
+    assert [row["kind"] for row in problems] == ["refused"]
+    assert health.state is HealthState.DEGRADED
+    assert counted["refused"] == 1
+    clock.advance(31_000)  # the problem expires when no client fetches any more
+    assert reports(broker)[0] == []
+
+
+def test_hanging_remote_read_is_rejected_like_a_failing_one(
+    broker: Running, client: Client, tier: FileTier, clock: FakeClock
+) -> None:
+    tiered_log(broker, client)
+    tier.gate = asyncio.Event()
+    for _ in range(4):
+        assert client.fetch("t", 0, max_wait=10).error_code == 0
+        clock.advance(10_000)
+    assert client.fetch("t", 0, max_wait=10).error_code == 56
+    assert [row["kind"] for row in reports(broker)[0]] == ["refused"]
+    broker.call(tier.gate.set)
+    assert client.fetch("t", 0).records
+
+
+def test_corrupt_remote_data_is_reported_until_a_read_succeeds(broker: Running, client: Client, tier: FileTier) -> None:
+    tiered_log(broker, client)
+    tier.fails = lambda text: CorruptFile("an object", 7, text)  # type: ignore[assignment]
+    assert client.fetch("t", 0).error_code == 56
+    tier.fails = None
+    problems, _, counted = reports(broker)
+    assert [(row["kind"], row["where"]) for row in problems] == [("unreadable", "t-0")]
+    assert problems[0]["detail"].startswith("offset 0: an object: byte 7")
+    assert counted["unreadable"] == 1
+    assert client.fetch("t", 0).records
+    assert reports(broker)[0] == []
+
+
+def test_expired_certificate_is_reported(tmp_path: Path) -> None:
+    authority = CertificateAuthority(tmp_path / "tls")
+    old, good = authority.sign("old", days=-1), authority.sign("good")
+    listeners = {
+        name: Endpoint(
+            address=HostPort("127.0.0.1", 0),
+            security_protocol="SSL",
+            tls=Tls(certificate=item.certificate, key=item.key),
+        )
+        for name, item in (("OLD", old), ("GOOD", good))
+    }
+    broker = Running(settings(tmp_path, listeners=listeners), None, SystemClock())
+    broker.start()
+    try:
+        monitor = HealthMonitor(broker.broker, None)
+        health = broker.call(monitor.health)
+        assert (health.state, health.reasons) == (
+            HealthState.DEGRADED,
+            ("the certificate of listener OLD has expired",),
+        )
+        name = "tierd_tls_certificate_expiry_timestamp_seconds"
+        found = {item.labels[0]: item.value for item in broker.run(monitor.samples()) if item.name == name}
+        assert found["OLD"] is not None
+        assert found["GOOD"] == pytest.approx(found["OLD"] + 3 * 86_400, abs=60)
+    finally:
+        broker.stop()

@@ -1,0 +1,105 @@
+"""Early eviction and emergency drops on a real, small file system that runs low on space."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from broker.client import Client, batch, offsets_of
+from e2e.disks import connect, read_all, sets, tierd
+from kit.fault_injection import mounts
+from kit.fault_injection.tcp_proxy import TcpProxy
+from kit.harnesses.bucket import META, BucketFixture
+from kit.harnesses.daemon_ops import until
+from tierd.config.topic_settings import MIB
+
+pytestmark = pytest.mark.e2e
+
+
+def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remotely: BucketFixture) -> None:
+    options = sets(
+        segment_bytes="1MiB", local_retention_ms="-1", file_delete_delay_ms="0", tierd_disk_evict_bytes="23MiB"
+    )
+    options += ["--remote", remotely.url, *remotely.sets]
+    with (
+        mounts.small_disk(tmp_path / "disk", 24 * MIB) as disk,
+        tierd(disk / "data", state=tmp_path / "state", extra=options) as daemon,
+        connect(daemon) as client,
+    ):
+        client.create("t")
+        end = 0
+        while end * 2000 < 4 * MIB:
+            answer = client.produce("t", batch(50, size=2000))
+            assert answer.error_code == 0
+            end = answer.base_offset + 50
+        until("an early eviction", lambda: daemon.partition("t")["local_start"] or None)
+        assert read_all(client, "t", 0, end) == list(range(end))
+        (note,) = [note for note in daemon.status()["bucket"]["notes"] if str(disk) in note]
+        assert "evicting uploaded segments early" in note
+
+
+def breakable(
+    remotely: BucketFixture, request: pytest.FixtureRequest
+) -> tuple[BucketFixture, Callable[[], object], Callable[[], object]]:
+    """Return a bucket, a function that starts an outage, and one that ends it."""
+    if remotely.folder is not None:  # a directory without tierd's metadata looks unmounted
+        notes, aside = remotely.folder / META, remotely.folder.with_name("meta")
+        return remotely, lambda: notes.rename(aside), lambda: aside.rename(notes)
+    line: TcpProxy = request.getfixturevalue("line")
+    return remotely.through(line.endpoint), line.cut, line.join
+
+
+def test_outage_drops_the_oldest_records_only_if_configured(
+    tmp_path: Path, remotely: BucketFixture, request: pytest.FixtureRequest
+) -> None:
+    options = sets(
+        segment_bytes="1MiB",
+        local_retention_ms="-1",
+        file_delete_delay_ms="0",
+        remote_retry_max_ms="1000",
+        tierd_disk_evict_bytes="20MiB",
+        tierd_disk_drop_bytes="20MiB",
+    )
+    bucket, start_outage, end_outage = breakable(remotely, request)
+    options += ["--remote", bucket.url, *bucket.sets]
+    with (
+        mounts.small_disk(tmp_path / "disk", 32 * MIB) as disk,
+        tierd(disk / "data", state=tmp_path / "state", extra=options) as daemon,
+        connect(daemon) as client,
+    ):
+        client.create("t")
+
+        def produce(size_bytes: int) -> int:
+            end = 0
+            for _ in range(size_bytes // 100_000):
+                answer = client.produce("t", batch(50, size=2000))
+                assert answer.error_code == 0
+                end = answer.base_offset + 50
+            return end
+
+        produce(3 * MIB)
+        first = until("a copy", lambda: daemon.partition("t")["copied_to"])
+        start_outage()
+        end = produce(14 * MIB)
+        until("free space", lambda: daemon.partition("t")["local_start"] > first or None)
+        (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
+        assert (gap["accepted"], gap["who"]) == (True, "tierd.disk.drop.bytes")
+        assert any("dropped before upload" in note for note in daemon.status()["bucket"]["notes"])
+        assert "dropped" in daemon.verb("why", "t-0").stdout
+        assert read_from(client, gap["start"], end) == list(range(daemon.partition("t")["local_start"], end))
+
+        end_outage()
+        daemon.verb("copy", "--wait", "--roll")
+        (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
+        daemon.verb("evict")
+        daemon.verb("verify", "--deep", *bucket.sets)
+        assert read_from(client, 0, end) == [*range(gap["start"]), *range(gap["stop"], end)]
+
+
+def read_from(client: Client, start: int, end: int) -> list[int]:
+    found: list[int] = []
+    while not found or found[-1] < end - 1:
+        answer = client.fetch("t", found[-1] + 1 if found else start, 0, max_wait=2000)
+        found += offsets_of(answer.records) if answer.error_code == 0 else []
+    return found

@@ -1,0 +1,81 @@
+"""A long log recovery reports its progress, extends the systemd timeout and can be interrupted."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from kit.builders.logs import batch
+from kit.clients import traffic
+from kit.servers.daemon import Daemon
+from tierd.storage.format.batch import assign_offset_and_epoch
+from tierd.storage.format.file_names import Suffix, segment_file
+
+pytestmark = pytest.mark.e2e
+
+BATCHES = 1_500_000
+
+
+@contextmanager
+def notify_socket(path: Path) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
+        listening.bind(str(path))
+        listening.settimeout(60)
+        yield listening
+
+
+def killed_with_unflushed_log(tmp_path: Path) -> Daemon:
+    """Return a killed daemon with one partition of BATCHES small, unflushed batches."""
+    daemon = Daemon(tmp_path / "data", env={"NOTIFY_SOCKET": str(tmp_path / "notify")})
+    daemon.start()
+    traffic.produce_confluent(daemon.address, "much", traffic.stream("much", 0, 1, 100))
+    daemon.kill()
+    raw, segment = batch(1, size=10), bytearray()
+    for offset in range(BATCHES):
+        assign_offset_and_epoch(raw, 0, offset, 0)
+        segment += raw
+    (daemon.data / "much-0" / segment_file(0, Suffix.LOG)).write_bytes(segment)
+    return daemon
+
+
+def test_long_startup_reports_progress_and_can_be_interrupted(tmp_path: Path) -> None:
+    with notify_socket(tmp_path / "notify") as notifications:
+        daemon = killed_with_unflushed_log(tmp_path)
+        while _has_pending(notifications):
+            notifications.recv(1000)
+        with subprocess.Popen(daemon.command(), stderr=subprocess.PIPE, text=True, env=_env(daemon)) as process:
+            try:
+                status = notifications.recv(1000).decode()
+                assert re.fullmatch(r"STATUS=opening logs: 0 of 1 done, 1 segments and \d+ MiB left to recover", status)
+                assert notifications.recv(1000) == b"EXTEND_TIMEOUT_USEC=90000000"
+                process.send_signal(signal.SIGTERM)
+                _, output = process.communicate(timeout=30)
+            finally:
+                process.kill()
+        assert process.returncode == 0, output
+        assert "startup was interrupted while opening logs" in output
+        daemon.start()
+        assert daemon.partition("much")["log_end"] == BATCHES
+        assert daemon.stop() == 0
+
+
+def _has_pending(notifications: socket.socket) -> bool:
+    """Whether notifications from the first run are still queued."""
+    notifications.setblocking(False)
+    try:
+        notifications.recv(1, socket.MSG_PEEK)
+    except BlockingIOError:
+        return False
+    finally:
+        notifications.settimeout(60)
+    return True
+
+
+def _env(daemon: Daemon) -> dict[str, str]:
+    return {**os.environ, **daemon.env}

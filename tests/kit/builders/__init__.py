@@ -1,0 +1,1 @@
+"""Builds test data: batches, logs, log directories, buckets and certificates."""

@@ -1,0 +1,87 @@
+"""A simulated Kafka log directory: a real log, and the file operations of Kafka's retention."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kit.builders.logs import SMALL, TOPIC_ID, TP, DataDirectory, fill
+from tierd.base.disk import Disk
+from tierd.base.ids import PartitionId
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.format.file_names import parse_segment_file
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch.log_dir_scanner import ScanResult, scan_log_dirs
+from tierd.tiering.watch.pin_directory import HardLinkHolder, PinHolder
+from tierd.tiering.watch.pin_store import PinStore
+from tierd.tiering.watch.replicas import PinnedSegments, Replica
+
+FAR_MS = 2**45
+
+
+@dataclass
+class WatchedLogDir:
+    """Use `write` to append, `look` to scan, and `pins` to pin segments."""
+
+    root: Path
+    settings: TopicSettings = SMALL
+    last: ScanResult = field(default_factory=ScanResult)
+
+    @property
+    def log_dir(self) -> Path:
+        return self.root / "data"
+
+    @property
+    def directory(self) -> Path:
+        return self.log_dir / f"{TP}"
+
+    @property
+    def pin_dir(self) -> Path:
+        return self.root / "data.tierd-pins"
+
+    def write(self, batches: int, *, size: int = 100) -> None:
+        """Append to the log, creating it if necessary."""
+        place = DataDirectory(self.root, self.settings)
+        directory = place.open()
+        log = directory.logs.get(TP) or directory.create(TP, TOPIC_ID, self.settings)
+        log.begin(log.leader_epoch + 1, 0)
+        fill(log, batches, size=size)
+        directory.close(clean=True)
+
+    def look(self) -> Replica:
+        self.last = scan_log_dirs(self.last, [self.log_dir], wanted=lambda _: True, now_ms=FAR_MS)
+        (replica,) = self.last.replicas.by_id.values()
+        return replica
+
+    def pins(self, disk: Disk | None = None, holder: PinHolder | None = None) -> PinStore:
+        """Return a pin store as loaded at startup."""
+        disk = disk or PosixDisk()
+        pins = PinStore(disk, holder or HardLinkHolder(disk))
+        pins.load(self.log_dir, self.pin_dir)
+        return pins
+
+    def rename(self, *bases: int) -> None:
+        """Rename the segments' files to `.deleted`, the first step of Kafka's retention."""
+        for path in self._files(*bases):
+            path.rename(f"{path}.deleted")
+
+    def delete(self, *bases: int) -> None:
+        """Rename the segments' files and then delete them."""
+        self.rename(*bases)
+        for path in self.directory.glob("*.deleted"):
+            path.unlink()
+
+    def _files(self, *bases: int) -> list[Path]:
+        files = [(path, parse_segment_file(path.name)) for path in self.directory.iterdir()]
+        return [path for path, file in files if file and file.offset in bases and not file.mark]
+
+
+PART = PartitionId(TOPIC_ID, 0)
+
+
+def pinned_segments(pins: PinStore) -> PinnedSegments:
+    stock = pins.segments(PART)
+    assert stock is not None
+    return stock
+
+
+def bases_of(pins: PinStore) -> list[int]:
+    return [one.base for one in pinned_segments(pins).closed]

@@ -1,0 +1,1 @@
+"""Reference models, invariants, and comparisons with the recorded behavior of Kafka."""

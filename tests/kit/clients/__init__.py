@@ -1,0 +1,1 @@
+"""Wrappers for real Kafka clients and command-line tools."""

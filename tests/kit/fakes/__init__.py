@@ -1,0 +1,1 @@
+"""In-process stand-ins for clocks, disks, the broker and cloud services."""

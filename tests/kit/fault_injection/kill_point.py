@@ -1,0 +1,211 @@
+"""Runs tierd with a kill point: at one chosen durable step, the broker, the tierer or both receive SIGKILL.
+
+Run this module instead of `tierd`, with the same arguments; the tierer that it starts is instrumented too. Arm a
+KillPoint by writing its JSON to $TIERD_MINE. Each process checks that file at every Disk and DiskFile operation,
+registry or catalog commit, and bucket write. The process that hits it writes the step to `<file>.hit`.
+"""
+
+import functools
+import json
+import os
+import re
+import runpy
+import signal
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from kit.servers import fork_server
+
+MODULE = __spec__.name
+"""The name to pass to `python -m`."""
+KILL_POINT_ENV = "TIERD_MINE"
+BROKER, TIERER = "broker", "tierer"
+_DISK = ("open", "write_new", "fsync_file", "fsync_dir", "replace", "link_new", "unlink", "mkdir", "rmdir", "set_mtime")
+_FILE = ("pwrite", "truncate", "fsync")
+_STORE, _UPLOAD = ("put", "begin_upload", "delete", "abort_upload"), ("put_part", "complete", "abort")
+_REGISTRY = ("add", "mark_deleted", "forget", "put")
+_CATALOG = (
+    "put", "mark_copy_started", "mark_copy_finished", "mark_delete_started", "mark_delete_finished", "release",
+    "ensure_partition", "ensure_partitions", "set_log_start", "set_copied_to", "mark_head_clean", "mark_head_dirty",
+    "mark_all_heads_dirty", "drop_partition", "reset_partition", "set_topic", "load_topic_file", "mark_topic_clean",
+    "mark_topic_dirty", "record_rewrap", "discard_unsent",
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KillPoint:
+    """Kills *victims* before or after the *nth* step of process *role* that matches *step*."""
+
+    role: str
+    step: str
+    """A regular expression over steps such as `replace /b/t.tmp /b/t`, `catalog.release`, `bucket.put KEY`."""
+    nth: int
+    after: bool
+    victims: tuple[str, ...]
+
+    def lay(self, file: Path) -> None:
+        hit_file(file).unlink(missing_ok=True)
+        fresh = file.with_suffix(".new")
+        fresh.write_text(json.dumps(asdict(self)))
+        fresh.replace(file)
+
+
+def hit_file(file: Path) -> Path:
+    return file.with_name(file.name + ".hit")
+
+
+class StepInterceptor:
+    """Intercepts the durable steps of this process. Thread-safe."""
+
+    def __init__(self, role: str, file: Path) -> None:
+        self._role = role
+        self._file = file
+        self._parent = os.getppid()
+        self._lock = threading.Lock()
+        self._seen = 0
+        self._kill_point: KillPoint | None = None
+        self._file_version: tuple[int, int] | None = None
+        self.nursery: int | None = None
+        """The pid of the fork server, a child that does nothing durable and must not be killed."""
+
+    def step(self, what: str, work: Callable[[], Any]) -> Any:
+        """Run *work*, the step named *what*, unless the kill point comes first. A failed step does not count as
+        completed."""
+        mine = self._matching_kill_point(what)
+        if mine is None:
+            return work()
+        if not mine.after:
+            self._count(mine, what)
+        result = work()
+        if mine.after:
+            self._count(mine, what)
+        return result
+
+    def _matching_kill_point(self, what: str) -> KillPoint | None:
+        try:
+            with self._lock:
+                mine = self._load()
+        except FileNotFoundError:
+            return None
+        return mine if mine.role == self._role and re.search(mine.step, what) is not None else None
+
+    def _load(self) -> KillPoint:
+        """Return the currently armed kill point. Raises FileNotFoundError."""
+        facts = self._file.stat()
+        if self._kill_point is None or self._file_version != (facts.st_ino, facts.st_mtime_ns):
+            raw = json.loads(self._file.read_text())
+            self._kill_point = KillPoint(**{**raw, "victims": tuple(raw["victims"])})
+            self._file_version = facts.st_ino, facts.st_mtime_ns
+            self._seen = 0
+        return self._kill_point
+
+    def _count(self, mine: KillPoint, what: str) -> None:
+        with self._lock:
+            self._seen += 1
+            if self._seen != mine.nth:
+                return
+        self._kill(mine, what)
+
+    def _kill(self, mine: KillPoint, what: str) -> None:
+        fresh = self._file.with_suffix(".done")
+        fresh.write_text(f"{self._role} {'after' if mine.after else 'before'} {what}")
+        fresh.replace(hit_file(self._file))
+        self._file.unlink(missing_ok=True)
+        for role in sorted(mine.victims, key=lambda role: role == self._role):  # this process last
+            for pid in self._pids(role):
+                os.kill(pid, signal.SIGKILL)
+
+    def _pids(self, role: str) -> list[int]:
+        if role == self._role:
+            return [os.getpid()]
+        if role == BROKER:
+            return [self._parent] if os.getppid() == self._parent else []  # else it is dead already
+        return sorted(children() - {self.nursery})
+
+
+def children() -> set[int]:
+    """Return the pids of this process's children that have not been reaped."""
+    tasks = Path("/proc/self/task").iterdir()
+    return {int(pid) for task in tasks for pid in (task / "children").read_text().split()}
+
+
+def _instrument(sapper: StepInterceptor, owner: type, name: str, say: Callable[[Sequence[Any]], str]) -> None:
+    real = getattr(owner, name)
+
+    @functools.wraps(real)
+    def step(*args: Any, **kwargs: Any) -> Any:
+        return sapper.step(say(args), lambda: real(*args, **kwargs))
+
+    setattr(owner, name, step)
+
+
+def _paths(name: str) -> Callable[[Sequence[Any]], str]:
+    return lambda args: " ".join([name, *(str(arg) for arg in args if isinstance(arg, Path))])
+
+
+def _file(name: str) -> Callable[[Sequence[Any]], str]:
+    return lambda args: f"{name} {args[0]._path}"
+
+
+def _key(name: str) -> Callable[[Sequence[Any]], str]:
+    """Describe a store operation by its key or keys."""
+    return lambda args: " ".join([f"bucket.{name}", *([args[1]] if isinstance(args[1], str) else args[1])])
+
+
+def _upload_key(name: str) -> Callable[[Sequence[Any]], str]:
+    return lambda args: f"bucket.{name} {args[0].key}"
+
+
+def _named(text: str) -> Callable[[Sequence[Any]], str]:
+    return lambda _: text
+
+
+def instrument_durable_steps(sapper: StepInterceptor) -> None:
+    """Route every durable step of this process through *sapper*."""
+    from tierd.broker.partitions.registry import Registry
+    from tierd.remote.file.multipart import FileUpload
+    from tierd.remote.file.store import FileStore
+    from tierd.remote.s3.store import S3Store, S3Upload
+    from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
+    from tierd.tiering.catalog.catalog import Catalog
+
+    for name in _DISK:
+        _instrument(sapper, PosixDisk, name, _paths(name))
+    for name in _FILE:
+        _instrument(sapper, PosixFile, name, _file(name))
+    for name in _REGISTRY:
+        _instrument(sapper, Registry, name, _named(f"registry.{name}"))
+    for name in _CATALOG:
+        _instrument(sapper, Catalog, name, _named(f"catalog.{name}"))
+    for store in (FileStore, S3Store):
+        for name in _STORE:
+            _instrument(sapper, store, name, _key(name))
+    for upload in (FileUpload, S3Upload):
+        for name in _UPLOAD:
+            _instrument(sapper, upload, name, _upload_key(name))
+
+
+def main() -> None:
+    """Run the broker, or the tierer that an instrumented broker starts."""
+    file = Path(os.environ[KILL_POINT_ENV])
+    if sys.argv[1] == TIERER:
+        instrument_durable_steps(StepInterceptor(TIERER, file))
+        del sys.argv[1]
+        runpy.run_module("tierd.tiering", run_name="__main__", alter_sys=True)
+        return
+    from tierd.__main__ import main as tierd
+
+    tierers = fork_server.forked()
+    sapper = StepInterceptor(BROKER, file)
+    sapper.nursery = tierers.pid
+    instrument_durable_steps(sapper)
+    fork_server.patch_subprocess_exec({"tierd.tiering": (MODULE, TIERER)}, lambda: tierers)
+    tierd()
+
+
+if __name__ == "__main__":
+    main()

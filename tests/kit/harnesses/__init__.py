@@ -1,0 +1,1 @@
+"""Sets up one part of tierd for a test and gives convenient access to it."""

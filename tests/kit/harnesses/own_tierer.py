@@ -1,0 +1,126 @@
+"""An own mode tierer without its process, with an in-memory store, a fake broker and a fake clock."""
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from kit.fakes.clock import FakeClock
+from kit.fakes.local_tier import FakeLocalTier
+from kit.golden import golden
+from tierd.base.ids import Uuid
+from tierd.config.model import RemoteSettings
+from tierd.config.topic_settings import DAY_MS, TopicSettings
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.claims import ClaimHolder
+from tierd.remote.object_keys import Keys
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
+from tierd.remote.status.views import Claim
+from tierd.remote.store_factory import Bucket
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.model.command_results import CommandProgress, CommandResult
+from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
+
+SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
+KEYS = Keys("p/")
+REMOTE = RemoteSettings(url="file:/memory")
+
+
+def run_identity(directory_id: str = "d", incarnation: bytes = b"") -> RunIdentity:
+    holder = ClaimHolder(directory_id=directory_id, machine_id="m", inode=1)
+    return RunIdentity(holder=holder, host="host-a", incarnation=Uuid(incarnation or os.urandom(16)))
+
+
+def no_report(progress: CommandProgress) -> None:
+    """Ignore the progress."""
+
+
+class TiererHarness:
+    """A tierer with its catalog and its fake broker."""
+
+    def __init__(
+        self,
+        root: Path,
+        store: MemoryStore,
+        clock: FakeClock,
+        state: str = "state",
+        remote: RemoteSettings = REMOTE,
+        ring: KeyRing = NO_KEYS,
+        keys: Keys = KEYS,
+    ) -> None:
+        self.root, self.store, self.clock, self.keys = root, store, clock, keys
+        self.local = FakeLocalTier()
+        (root / state).mkdir(exist_ok=True)
+        self.catalog = Catalog.open(root / state / "catalog.sqlite")
+        self.options = TiererOptions(remote=remote, state_dir=root / state, retry_ms=1, startup_timeout_ms=50)
+        self.tierer = OwnTierer(self.options, clock, Bucket(store, keys, "memory:", ring), self.catalog, self.local)
+        self.local.changed = self.tierer.partition_changed
+
+    def adopt(self, name: str, settings: TopicSettings = SETTINGS) -> PartitionView:
+        return self.local.adopt(golden("kafka") / "clean" / name, self.root / "data", settings)
+
+    async def open(
+        self,
+        identity: RunIdentity,
+        *,
+        recover: bool = False,
+        topics: tuple[TopicState, ...] = (),
+        claimed: Claim | None = None,
+        local_epoch: int = 4,
+        lost_host: bool = False,
+        if_silent: bool = False,
+    ) -> OpenReport:
+        return await self.tierer.open(
+            OpenRequest(
+                views=tuple(self.local.views.values()),
+                topics=topics,
+                local_epoch=local_epoch,
+                identity=identity,
+                recover=recover,
+                claimed=claimed,
+                lost_host=lost_host,
+                only_if_owner_idle=if_silent,
+            )
+        )
+
+    async def copy(self) -> CommandResult:
+        return await self.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
+
+    async def copy_only(self) -> None:
+        """Upload the segments, without writing heads or topic files."""
+        self.tierer.scheduler.retry_now()
+        await self.local.until(lambda: not any(self.tierer.scheduler.uncopied(part) for part in self.local.views))
+
+    def objects(self) -> set[str]:
+        return {info.key for info in self.store.list(self.keys.prefix) if "/tierd/" not in f"/{info.key}"}
+
+    async def close(self) -> None:
+        await self.tierer.close()
+
+
+async def copied(root: Path, store: MemoryStore, clock: FakeClock) -> tuple[TiererHarness, PartitionView]:
+    """Return a tierer that holds the claim and has uploaded a recorded partition, but has not written its head."""
+    bench = TiererHarness(root, store, clock)
+    view = bench.adopt("codec-none-0")
+    await bench.open(run_identity())
+    await bench.copy_only()
+    return bench, view
+
+
+def run_with_tierer(
+    tmp_path: Path,
+    work: Callable[[TiererHarness], Awaitable[None]],
+    remote: RemoteSettings = REMOTE,
+    ring: KeyRing = NO_KEYS,
+) -> None:
+    async def run() -> None:
+        clock = FakeClock()
+        bench = TiererHarness(tmp_path, MemoryStore(clock), clock, remote=remote, ring=ring)
+        try:
+            await work(bench)
+        finally:
+            await bench.close()
+
+    asyncio.run(run())

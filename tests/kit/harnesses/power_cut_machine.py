@@ -1,0 +1,337 @@
+"""A simulated machine that runs a complete tierd and can lose power. Its bucket is a directory that stays available.
+
+The broker runs in the test process on a PowerCutDisk, and the tierer is a child process. The SQLite databases are
+outside the model, so their commits survive every power cut. Other unsynced data under the machine's root does not.
+"""
+
+import asyncio
+import os
+import shutil
+import signal
+import socket
+import sqlite3
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any, TypeVar
+
+from kit.fakes.clock import FakeClock
+from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
+from kit.fault_injection import crashing_tierer
+from kit.servers import fork_server
+from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.base.exit_codes import Exit
+from tierd.broker.broker import Broker
+from tierd.config.listeners import Listener
+from tierd.config.location_types import HostPort
+from tierd.config.model import RemoteSettings, Settings
+from tierd.config.state_files import CACHE, CATALOG, SET_ASIDE
+from tierd.daemon.commands.status_copy_evict import ControlCommands
+from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode
+from tierd.storage.log.log import Log
+from tierd.tiering.service.client import TiererClient
+
+Result = TypeVar("Result")
+
+_TIERER = crashing_tierer.__name__
+HANG_S = 600
+"""A timeout that indicates a hang even on a very busy machine."""
+fork_server.patch_subprocess_exec({_TIERER: (_TIERER,)}, fork_server.shared_server)
+
+
+@dataclass
+class Machine:
+    """The state that persists across boots."""
+
+    place: Path
+    topics: dict[str, str]
+    """Topic settings, as with --set."""
+    clock: FakeClock = field(default_factory=FakeClock)
+
+    def __post_init__(self) -> None:
+        self.root = self.place / "machine"
+        self.root.mkdir()
+        self.bucket = self.place / "bucket"
+        self.data, self.state = self.root / "data", self.root / "data.tierd"
+        self.dark = self.place / "dark"
+        """This file exists while the power is off."""
+
+    @property
+    def settings(self) -> Settings:
+        return Settings(
+            data_dirs=(self.data,),
+            state_dir=self.state,
+            listener=Listener(address=HostPort("127.0.0.1", 0)),
+            remote=RemoteSettings(url=f"file:{self.bucket}", head_interval_ms=200, groups_interval_ms=200),
+            set_overrides=self.topics,
+            retention_check_ms=200,
+            disk_reserve_bytes=0,
+        )
+
+    def not_ours(self, path: Path) -> bool:
+        """Whether *path* is a database or cache file. Those are not written through the broker's disk."""
+        return self.state in path.parents and self.state / SET_ASIDE not in path.parents
+
+    @property
+    def catalog(self) -> Path:
+        return self.state / CATALOG
+
+    def spoil_cache(self, dice: Random) -> None:
+        """Simulate the loss of unsynced data in the read cache: files keep their size but are partly zeroed."""
+        for path in sorted((self.state / CACHE).rglob("*")):
+            if path.is_file() and dice.random() < 0.5:
+                size = path.stat().st_size
+                with path.open("r+b") as file:
+                    file.truncate(dice.randint(0, size))
+                    file.truncate(size)
+
+    def save_catalog(self, copy: Path) -> bool:
+        """Take a consistent backup, even while the tierer runs. Return False if there is no catalog yet."""
+        if not self.catalog.exists():
+            return False
+        copy.unlink(missing_ok=True)
+        with sqlite3.connect(f"file:{self.catalog}?mode=ro", uri=True) as source, sqlite3.connect(copy) as target:
+            source.backup(target)
+        source.close()
+        target.close()
+        return True
+
+    def save_data(self, copy: Path) -> None:
+        """Back up the data directory. The machine must be off."""
+        shutil.rmtree(copy, ignore_errors=True)
+        shutil.copytree(self.data, copy)
+
+    def restore_data(self, copy: Path) -> None:
+        """Restore a backup into the same data directory. The machine must be off."""
+        for stale in self.data.iterdir():
+            shutil.rmtree(stale) if stale.is_dir() else stale.unlink()
+        shutil.copytree(copy, self.data, dirs_exist_ok=True)
+
+    def restore_catalog(self, copy: Path | None) -> None:
+        """Restore an older catalog, or delete the catalog if *copy* is None. The machine must be off."""
+        for stale in self.state.glob(f"{CATALOG}*"):
+            stale.unlink()
+        if copy is not None:
+            shutil.copy(copy, self.catalog)
+
+
+class MachineRun:
+    """One run of tierd, from boot to power cut. After the cut, calls raise PowerCut. Always call `end`."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        *,
+        dies_after: int | None = None,
+        tierer_dies: str | None = None,
+        disk: PowerCutDisk | None = None,
+        recover: bool = False,
+    ) -> None:
+        """Cut the power after *dies_after* disk steps, or at *tierer_dies* (`before:N` or `after:N` bucket writes).
+
+        *disk* is that of the previous run, if only the process was killed. *recover* starts a new machine that replaces
+        a lost one.
+        """
+        self.machine = machine
+        self.disk = disk or PowerCutDisk(machine.root, foreign=machine.not_ours)
+        self.disk.power_on(dies_after, self._cut)
+        self.recover = recover
+        self.broker: Broker | None = None
+        self.link: TiererClient | None = None
+        self.on_cut: list[Callable[[], None]] = []
+        self._tierer_dies = tierer_dies is not None
+        self._off: Future[None] = Future()
+        self._going = threading.Event()
+        """Set before the first process dies. Responses received after that may come from a partly dead machine."""
+        self._problems: list[BaseException | str] = []
+        command = [sys.executable, "-m", _TIERER, "--unless", str(machine.dark)]
+        command += ["--dies", tierer_dies] if tierer_dies else []
+        self._opened = LocalStorage(machine.settings, machine.clock, self.disk, tierer_command=command)
+        self._watched: int | None = None
+        self._starting: asyncio.Task[Any] | None = None
+        self._loop = asyncio.new_event_loop()
+        self._loop.set_exception_handler(self._note)
+        self._thread = threading.Thread(target=self._loop.run_forever, name="broker", daemon=True)
+
+    # -- the power --
+
+    def cut(self) -> None:
+        """Cut the power now."""
+        self.disk.cut()
+
+    @property
+    def off(self) -> bool:
+        """Whether the power is off. Waits for a cut in progress to finish. Do not call it on the event loop."""
+        if self._going.is_set() or self._has_lost_its_tierer():
+            self._off.result(HANG_S)
+        return self._off.done()
+
+    def _has_lost_its_tierer(self) -> bool:
+        """The broker sees the tierer's socket close before the kernel reports the process as dead."""
+        return self._tierer_dies and self.link is not None and not self.link.ready
+
+    def _cut(self) -> None:
+        """Stop everything on the machine. Runs in the thread that performed the last step."""
+        self._going.set()
+        self.machine.dark.touch()
+        for pid in _tierers():
+            os.kill(pid, signal.SIGKILL)
+        self._off.set_result(None)
+        for callback in self.on_cut:
+            callback()
+
+    def _note(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        self._problems.append(context.get("exception") or context["message"])
+
+    # -- from boot to the end --
+
+    def start(self) -> tuple[str, int]:
+        """Boot until tierd is ready. Raises PowerCut; any other exception is a bug."""
+        self.machine.dark.unlink(missing_ok=True)
+        self._thread.start()
+        self._opened.open()
+        try:
+            return self.run(self._start())
+        except (StartRefused, ProcessLookupError):
+            if self._tierer_dies:
+                self.cut()
+            if self.off:
+                raise PowerCut("while tierd started") from None
+            raise
+
+    async def _start(self) -> tuple[str, int]:
+        self._starting = asyncio.current_task()
+        self.broker, self.link = await assemble_own_mode(self._opened, take_over=self.recover, recover=self.recover)
+        assert self.link is not None
+        assert self.link.pid is not None
+        self._watched = os.pidfd_open(self.link.pid)
+        self._loop.add_reader(self._watched, self._tierer_gone)
+        return await self.broker.start()
+
+    def _tierer_gone(self) -> None:
+        assert self._watched is not None
+        self._loop.remove_reader(self._watched)
+        if not self._tierer_dies and not self._going.is_set():
+            self._problems.append("the tierer exited unexpectedly")
+        self.cut()
+
+    def run(self, work: Awaitable[Result]) -> Result:
+        """Run *work* on the event loop. Raises PowerCut if the power is cut first, or TimeoutError."""
+
+        async def done() -> Result:
+            return await work
+
+        future = asyncio.run_coroutine_threadsafe(done(), self._loop)
+        wait(_any(future, self._off), HANG_S, FIRST_COMPLETED)
+        if self.off or (self._tierer_dies and future.done() and isinstance(future.exception(), RemoteUnavailable)):
+            self._off.result(HANG_S)
+            raise PowerCut("meanwhile")
+        return future.result(0)
+
+    def call(self, work: Callable[[], Result]) -> Result:
+        async def called() -> Result:
+            return work()
+
+        return self.run(called())
+
+    def verb(self, name: str, **request: Any) -> None:
+        """`tierd copy` or `tierd evict`, which must succeed."""
+        assert self.broker is not None
+        handler = ControlCommands(self.broker, self.link, self.machine.state).handlers()[name]
+        answer = self.run(handler({"do": name, **request}, lambda _: None))
+        if answer.exit != Exit.DONE and self.off:
+            raise PowerCut(f"during {name}")
+        assert answer.exit == Exit.DONE, answer.result
+
+    def end(self, *, clean: bool = False) -> None:
+        """Release all resources in this process. With *clean*, shut down as on SIGTERM, with the power on."""
+        try:
+            if self._thread.is_alive():
+                self._stopped_in_time(asyncio.run_coroutine_threadsafe(self._stop(), self._loop))
+                self._loop.call_soon_threadsafe(self._loop.stop)
+                self._thread.join()
+            self._loop.close()
+        finally:
+            self._opened.close(clean=clean)
+            if self._watched is not None:
+                os.close(self._watched)
+            self._loop.set_exception_handler(None)  # tasks left on the loop must not keep this object alive
+            self.on_cut.clear()
+        unexpected = [problem for problem in self._problems if not _is_cut(problem)]
+        assert not unexpected, unexpected
+
+    def _stopped_in_time(self, stopping: Future[None]) -> None:
+        try:
+            stopping.result(HANG_S)
+        except TimeoutError as error:
+            for task in asyncio.all_tasks(self._loop):
+                error.add_note(f"{task}")
+            raise
+
+    async def _stop(self) -> None:
+        if self._starting is not None:
+            await asyncio.wait({self._starting})  # it soon notices that the tierer has exited
+        if self._watched is not None:
+            self._loop.remove_reader(self._watched)
+        if self.broker is not None:
+            with suppress(PowerCut):  # housekeeping may have found out first
+                await self.broker.stop(quick=True)
+        if self.link is not None:
+            await self.link.close()
+        left = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
+        for task in left:
+            task.cancel()
+        await asyncio.gather(*left, return_exceptions=True)
+
+    # -- inspection, also after the run has ended --
+
+    @property
+    def epoch(self) -> int:
+        assert self.broker is not None
+        return self.broker.partitions.epoch
+
+    def logs(self) -> dict[tuple[str, int], Log]:
+        if self.broker is None:
+            return {}
+        return {
+            (partition.name.topic, partition.name.partition): partition.log
+            for partition in self.broker.partitions
+            if not partition.internal
+        }
+
+
+def _any(*futures: Future[Any]) -> set[Future[Any]]:
+    return set(futures)
+
+
+def _is_cut(problem: BaseException | str) -> bool:
+    while isinstance(problem, BaseException):
+        if isinstance(problem, PowerCut):
+            return True
+        problem = problem.__cause__ or problem.__context__ or ""
+    return False
+
+
+def _tierers() -> list[int]:
+    """Our own children that run a tierer."""
+    found = []
+    for task in Path("/proc/self/task").iterdir():
+        # the thread has exited, and another thread has inherited its children
+        with suppress(FileNotFoundError, ProcessLookupError):
+            for pid in (task / "children").read_text().split():
+                if _TIERER.encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
+                    found.append(int(pid))
+    return found
+
+
+def hang_up(sock: socket.socket) -> None:
+    """Shut *sock* down, so that a thread blocked in a read on it gets end of file."""
+    try:
+        sock.shutdown(socket.SHUT_RDWR)
+    except OSError:
+        return

@@ -1,0 +1,1 @@
+"""Longer scenarios that drive clients and faults against a running system."""

@@ -1,0 +1,150 @@
+"""A workload on a Kafka cluster with watch mode tierds, and checks that the archive has every record once, in order."""
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Self
+
+import confluent_kafka
+
+from kit.harnesses.bucket import BucketFixture
+from kit.harnesses.daemon_ops import until
+from kit.servers import kafka
+from kit.servers.archive_daemon import ArchiveDaemon
+from kit.servers.daemon import Daemon
+from kit.servers.kafka import Kafka
+from kit.servers.watch_fleet import Fleet
+from kit.workloads.cluster_clients import (
+    IdempotentProducerThread,
+    Ledger,
+    LiveConsumer,
+    Part,
+    Row,
+    TransactionalProducerThread,
+    compare,
+    offsets,
+    read_all,
+)
+
+STEADY, PAID = "steady", "paid"
+KEPT_MS = 300_000
+SMALL = {"internal_segment_bytes": 100_000, "file_delete_delay_ms": 3_000, "retention_ms": KEPT_MS}
+WAIT_S = 300
+_AGAIN_S = 3
+"""The retry interval, because brokers take a moment to apply the shorter `segment.ms`."""
+
+
+class ClusterWorkload:
+    """An idempotent and a transactional producer, each with a topic, and live consumers on Kafka and on one tierd."""
+
+    def __init__(self, fleet: Fleet, partitions: int = 2, **config: object) -> None:
+        self._fleet = fleet
+        self.ids = {topic: fleet.kafka.create(topic, partitions, **(SMALL | config)) for topic in (STEADY, PAID)}
+        self.parts: list[Part] = [(topic, number) for topic in self.ids for number in range(partitions)]
+        self.ledger = Ledger()
+        bootstrap = fleet.kafka.bootstrap
+        self._writers = [
+            IdempotentProducerThread(bootstrap, self.ledger, [part for part in self.parts if part[0] == STEADY]),
+            TransactionalProducerThread(bootstrap, self.ledger, [part for part in self.parts if part[0] == PAID]),
+        ]
+        self._along = LiveConsumer(bootstrap, self.parts)
+        tierd = fleet.tierds[1]
+        until("tierd has the topics", lambda: len(tierd.status()["partitions"]) >= len(self.parts), timeout_s=WAIT_S)
+        self._at_tierd = LiveConsumer(tierd.address, self.parts)
+        self.ends: dict[Part, int] = {}
+        self.seen: dict[Part, list[Row]] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for thread in (*self._writers, self._along, self._at_tierd):
+            thread.enough.set()
+
+    def read_along_to(self, ends: Mapping[Part, int]) -> None:
+        """Wait until the live consumer on Kafka has reached *ends*."""
+        at = self._along.reader.next
+        until("it is read", lambda: all(at[part] >= end for part, end in ends.items()), timeout_s=WAIT_S)
+
+    def more(self, records: int) -> None:
+        """Wait until this many more records are acknowledged, spread evenly over the partitions."""
+        self._along.check()
+        self._at_tierd.check()
+        acknowledged = self.ledger.acknowledged
+        wanted = {part: len(acknowledged[part]) + records // len(self.parts) for part in self.parts}
+        until(
+            f"{records} more records",
+            lambda: all(len(acknowledged[one]) >= wanted[one] for one in wanted),
+            timeout_s=WAIT_S,
+        )
+
+    def finish(self) -> None:
+        """End the producers, and wait until the bucket has all that was written."""
+        for writer in self._writers:
+            writer.finish()
+        self.ends = {part: end for part, (_, end) in offsets(self._fleet.kafka.bootstrap, self.parts).items()}
+        for part in self.parts:  # the last transaction's marker is written after the commit is acknowledged
+            self.ends[part] = max(self.ends[part], self.ledger.end(part) + (part[0] == PAID))
+        self.seen = self._along.finish(self.ends)
+        compare(self._at_tierd.finish(self.ends), self.seen, self.ledger)
+        self._close_segments()
+
+    def _close_segments(self) -> None:
+        """Produce further records until the segments with the workload's records have been rolled and uploaded."""
+        for topic in {topic for topic, _ in self.ends}:
+            self._fleet.kafka.alter(topic, segment_ms=100)
+        producer = confluent_kafka.Producer({"bootstrap.servers": self._fleet.kafka.bootstrap, "log_level": 0})
+        due_s = 0.0
+
+        def archived() -> bool:
+            nonlocal due_s
+            missing = [part for part, end in self.ends.items() if self._fleet.copied_to(self.ids, part) < end]
+            if missing and time.monotonic() > due_s:
+                for topic, partition in missing:
+                    producer.produce(topic, b"behind", b"behind", partition=partition)
+                producer.flush(WAIT_S)
+                due_s = time.monotonic() + _AGAIN_S
+            return not missing
+
+        until("the bucket has all", archived, timeout_s=WAIT_S)
+
+    def compare(self, address: str) -> int:
+        """Read everything from *address*, compare it with what was acknowledged and consumed, and return the count."""
+        return compare(read_all(address, self.ends), self.seen, self.ledger)
+
+
+@contextmanager
+def archive(place: Path, remotely: BucketFixture) -> Iterator[ArchiveDaemon]:
+    """Run an archive mode tierd on the bucket."""
+    daemon = ArchiveDaemon(place / "archive", remotely.url, place / "archive.state", remotely.sets, remotely.env)
+    try:
+        yield daemon.start(timeout_s=WAIT_S)
+    finally:
+        daemon.kill()
+
+
+@contextmanager
+def restored(place: Path, remotely: BucketFixture) -> Iterator[Kafka]:
+    """Run a new Kafka on a full restore of the bucket."""
+    with kafka.formatted(place / "restored") as broker:
+        run_command(remotely, "restore", "--to", str(broker.data), "--kafka")
+        yield broker.start()
+
+
+def verify(remotely: BucketFixture) -> dict[str, Any]:
+    """Run `tierd verify --deep`, assert success, and return its report."""
+    report: dict[str, Any] = json.loads(run_command(remotely, "verify", "--deep", "--json"))
+    return report
+
+
+def run_command(remotely: BucketFixture, *words: str) -> str:
+    """Run a command that needs no daemon, and return its output."""
+    command = [sys.executable, "-m", "tierd", *words, "--remote", remotely.url, *remotely.sets]
+    env = Daemon(Path(), env=remotely.env).environment
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False, env=env)
+    assert done.returncode == 0, (words, done.stdout[-4000:], done.stderr[-4000:])
+    return done.stdout

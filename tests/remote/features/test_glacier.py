@@ -1,0 +1,170 @@
+"""Objects in archive storage classes: read errors and restores, against moto."""
+
+import json
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from botocore.exceptions import ClientError
+
+from kit.harnesses.cli import tierd
+from tierd.base.clock import SystemClock
+from tierd.base.errors import Archived, RemoteUnavailable, UsageError
+from tierd.config.model import RemoteSettings
+from tierd.ipc.rpc import ErrorReply
+from tierd.remote import crc
+from tierd.remote.errors import ObjectArchived
+from tierd.remote.object_keys import Keys
+from tierd.remote.s3.retry import RetryPolicy
+from tierd.remote.s3.store import S3Options, S3Store
+from tierd.remote.store_factory import Bucket, open_store
+from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.restore.glacier_thaw import thaw
+
+QUICK = RetryPolicy(tries=2, first_ms=1, longest_ms=2)
+_NUMBER = count(1)
+CLASSES = {"log": "GLACIER"}
+ONE = "one-AAAAAAAAAAAAAAAAAAAAAA/0/00000000000000000000-BBBBBBBBBBBBBBBBBBBBBA"
+TWO = "two-AAAAAAAAAAAAAAAAAAAAAQ/0/00000000000000000000-BBBBBBBBBBBBBBBBBBBBBA"
+
+
+def put(store: S3Store, key: str) -> None:
+    store.put(key, b"0123456789", crc32c=crc.crc32c(b"0123456789"))
+
+
+@pytest.fixture
+def store(moto_endpoint: str) -> Iterator[S3Store]:
+    """Two segments whose `.log` is in Glacier, and one foreign object in Deep Archive."""
+    options = S3Options(
+        endpoint=moto_endpoint,
+        region="us-east-1",
+        path_style=True,
+        access_key_id="a",
+        secret_access_key="s",
+        classes=CLASSES,
+    )
+    s3_store = S3Store(f"frozen-{next(_NUMBER)}", options, clock=SystemClock(), policy=QUICK)
+    s3_store.client.create_bucket(Bucket=s3_store.bucket)
+    for stem in (ONE, TWO):
+        for kind in (".log", ".indexes", ".rsm-manifest"):
+            put(s3_store, stem + kind)
+    s3_store.client.put_object(Bucket=s3_store.bucket, Key="foreign", Body=b"x", StorageClass="DEEP_ARCHIVE")
+    yield s3_store
+    s3_store.close()
+
+
+def bucket_of(store: S3Store) -> Bucket:
+    return Bucket(MonitoredStore(store, SystemClock()), Keys(""), "s3://b/")
+
+
+def test_reading_an_archived_object_fails_without_marking_the_bucket_unavailable(store: S3Store) -> None:
+    watched = MonitoredStore(store, SystemClock())
+    with pytest.raises(ObjectArchived, match=r"one-.*InvalidObjectState.*restore --thaw") as caught:
+        watched.get(ONE + ".log", 2, 4)
+    assert store.requests["get_object"] == 1, "not retried"
+    assert not isinstance(caught.value, RemoteUnavailable)
+    assert watched.calls.silent_ms == 0
+    assert watched.head(ONE + ".log").size == 10
+    assert watched.get(ONE + ".indexes") == b"0123456789"
+    assert isinstance(ErrorReply.from_error(caught.value).to_error(), Archived), "the error class survives IPC"
+
+
+def test_restore_is_requested_once_and_makes_objects_readable(store: S3Store) -> None:
+    bucket = bucket_of(store)
+    (dry,) = thaw(bucket, (), days=3, tier="Bulk", dry=True)
+    assert (dry.storage_class, dry.objects, dry.bytes, dry.asked, dry.ready) == ("GLACIER", 2, 20, 2, False)
+    assert dry.takes == "5 to 12 hours"
+    assert store.requests["restore_object"] == 0
+    (first,) = thaw(bucket, ["one"], days=3, tier="Bulk", dry=False)
+    assert (first.objects, first.asked) == (1, 1)
+    (both,) = thaw(bucket, (), days=3, tier="Standard", dry=False)
+    assert (both.objects, both.readable, both.asked) == (2, 1, 1)
+    assert store.requests["restore_object"] == 2
+    (again,) = thaw(bucket, (), days=3, tier="Standard", dry=False)
+    assert again.ready
+    assert store.get(ONE + ".log", 2, 4) == b"23"
+
+
+def test_restore_already_in_progress_is_not_an_error(store: S3Store) -> None:
+    def mark_in_progress(http_response: object, parsed: dict[str, Any], model: object, **_: object) -> None:
+        parsed["Restore"] = 'ongoing-request="true"'
+
+    store.client.meta.events.register("after-call.s3.HeadObject", mark_in_progress)
+    (found,) = thaw(bucket_of(store), (), days=1, tier="Standard", dry=False)
+    assert (found.objects, found.under_way, found.asked, found.ready) == (2, 2, 0, False)
+
+    def already(**_: object) -> None:
+        error: Any = {"Error": {"Code": "RestoreAlreadyInProgress", "Message": "m"}}
+        error["ResponseMetadata"] = {"HTTPStatusCode": 409}
+        raise ClientError(error, "RestoreObject")
+
+    store.client.meta.events.register("before-call.s3.RestoreObject", already)
+    store.thaw(ONE + ".log", "GLACIER", 1, "Standard")
+
+
+def test_intelligent_tiering_restore_has_no_expiry(store: S3Store) -> None:
+    requests: list[dict[str, Any]] = []
+
+    def archived(http_response: object, parsed: dict[str, Any], model: object, **_: object) -> None:
+        parsed |= {"StorageClass": "INTELLIGENT_TIERING", "ArchiveStatus": "ARCHIVE_ACCESS"}
+
+    def note(params: dict[str, Any], **_: object) -> None:
+        requests.append(params["RestoreRequest"])
+
+    store.client.meta.events.register("after-call.s3.HeadObject", archived)
+    store.client.meta.events.register("provide-client-params.s3.RestoreObject", note)
+    thaw(bucket_of(store), ["two"], days=9, tier="Standard", dry=False)
+    assert requests == [{"GlacierJobParameters": {"Tier": "Standard"}}], "Intelligent-Tiering takes no Days"
+
+
+@pytest.mark.parametrize(
+    ("head", "tier"),
+    [
+        ({"StorageClass": "GLACIER"}, "Expedited"),
+        ({"StorageClass": "DEEP_ARCHIVE"}, "Standard"),
+        ({"StorageClass": "INTELLIGENT_TIERING", "ArchiveStatus": "ARCHIVE_ACCESS"}, "Expedited"),
+        ({"StorageClass": "INTELLIGENT_TIERING", "ArchiveStatus": "DEEP_ARCHIVE_ACCESS"}, "Standard"),
+    ],
+)
+def test_deep_archive_tiers_have_no_expedited_retrieval(store: S3Store, head: dict[str, str], tier: str) -> None:
+    tiers: list[str] = []
+
+    def note(params: dict[str, Any], **_: object) -> None:
+        tiers.append(params["RestoreRequest"]["GlacierJobParameters"]["Tier"])
+
+    store.client.meta.events.register("after-call.s3.HeadObject", lambda parsed, **_: parsed.update(head))
+    store.client.meta.events.register("provide-client-params.s3.RestoreObject", note)
+    thaw(bucket_of(store), ["two"], days=9, tier="Expedited", dry=False)
+    assert tiers == [tier]
+
+
+def test_restore_thaw_command_reports_progress(
+    store: S3Store, moto_endpoint: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    command = ["restore", "--remote", f"s3://{store.bucket}/", "--to", tmp_path / "to", "--thaw"]
+    sets = [f"remote.s3.endpoint={moto_endpoint}", "remote.s3.region=us-east-1", "remote.s3.access.key.id=a"]
+    config = tmp_path / "tierd.toml"
+    config.write_text('[remote.s3]\nsecret.access.key = "s"\n')
+    words = [*command, "-c", config, *(word for setting in sets for word in ("--set", setting))]
+    ended = tierd(capsys, *words, "--dry-run")
+    assert (ended.code, ended.err) == (0, "")
+    assert ended.out.splitlines() == [
+        "GLACIER: 2 objects, 20 B: 0 readable, 0 being retrieved, 2 would be requested",
+        "  Standard retrieval from GLACIER takes 3 to 5 hours; copies last 7 days",
+        "repeat this command to check progress",
+    ]
+    assert tierd(capsys, *words, "--thaw-days", "2").code == 0
+    report = json.loads(tierd(capsys, *words, "--json").out)
+    assert report["ready"] is True
+    assert report["classes"][0]["readable"] == 2
+    assert not (tmp_path / "to").exists()
+
+
+def test_thaw_is_rejected_for_a_file_bucket(tmp_path: Path) -> None:
+    remote = RemoteSettings(url=f"file:{tmp_path}")
+    bucket = open_store(f"file:{tmp_path}", remote, disk=PosixDisk(), clock=SystemClock())
+    with pytest.raises(UsageError, match="is not an S3 bucket"):
+        thaw(bucket, (), days=1, tier="Standard", dry=True)

@@ -1,0 +1,106 @@
+"""Heads with many segments: updates write only the changed pages, and readers get all entries."""
+
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from kit.harnesses.bucket import in_folder, in_weed
+from kit.servers.seaweedfs import SeaweedServer
+from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.ids import Uuid
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Head, load_head, update_head
+from tierd.remote.metadata.json_document import OnCorrupt
+from tierd.remote.object_keys import Keys
+from tierd.remote.store import ObjectStore
+
+ID, KEYS = Uuid(b"i" * 16), Keys("p/")
+KEY = KEYS.head("t", ID, 0)
+
+
+def write(store: ObjectStore, bases: Iterable[int], on_rotten: OnCorrupt | None = None) -> Head:
+    entries = tuple(HeadEntry(base=n, next_base=n + 1, segment_id=ID, size_bytes=1, index_sizes=()) for n in bases)
+    head = Head(topic="t", topic_id=ID, partition=0, epoch=1, incarnation=ID, updated_ms=0, entries=entries)
+    return update_head(store, KEYS, lambda _: head, topic="t", topic_id=ID, partition=0, on_rotten=on_rotten).head
+
+
+def pages(store: ObjectStore) -> list[str]:
+    return [info.key for info in store.list(KEYS.pages_folder("t", ID, 0))]
+
+
+def bases(store: ObjectStore, before: Head | None = None) -> list[int]:
+    head, _ = load_head(store, KEYS, KEY, before=before)
+    assert head is not None
+    return [entry.base for entry in head.entries]
+
+
+@pytest.fixture
+def store() -> MemoryStore:
+    memory_store = MemoryStore(FakeClock())
+    write(memory_store, range(100, 2_110))
+    return memory_store
+
+
+@pytest.mark.parametrize(
+    ("now", "written"),
+    [
+        (range(100, 2_111), 0),
+        (range(100, 3_100), 1),
+        (range(150, 2_110), 1),
+        (range(2_110), 2),
+        (range(100, 1_500), 1),
+        (range(0), 0),
+    ],
+    ids=["new segment", "new page", "retention", "backfill", "truncation", "empty"],
+)
+def test_only_the_pages_that_change_are_written_and_read(store: MemoryStore, now: range, written: int) -> None:
+    before, _ = load_head(store, KEYS, KEY)
+    write(store, now)
+    assert len(pages(store)) == 2 + written
+    assert len(store.get(KEY)) < 5_000
+    assert bases(store) == list(now)
+    requested: list[str] = []
+    store.before = lambda _, key: requested.append(key)
+    assert bases(store, before) == list(now)
+    assert len(set(requested) - {KEY}) == written
+
+
+@pytest.mark.parametrize("suffix", [".zst", ".json"])
+def test_interrupted_write_leaves_the_head_unchanged(store: MemoryStore, suffix: str) -> None:
+    def fail(operation: str, key: str) -> None:
+        if operation == "put" and key.endswith(suffix):
+            raise RemoteUnavailable("away")
+
+    store.before = fail
+    with pytest.raises(RemoteUnavailable):
+        write(store, range(150, 2_110))
+    assert bases(store) == list(range(100, 2_110))
+
+
+@pytest.mark.parametrize("left", [None, slice(0), slice(200), slice(1, None)])
+def test_head_with_a_missing_or_corrupt_page_is_rewritten(store: MemoryStore, left: slice | None) -> None:
+    key = pages(store)[0]
+    if left is None:
+        store.delete([key])
+    else:
+        store.keep(key, store.get(key)[left], None)
+    with pytest.raises(CorruptFile, match=r"\.zst"):
+        bases(store)
+    errors: list[str] = []
+    write(store, range(100, 2_110), lambda _, why: errors.append(why))
+    assert len(errors) == 1
+    assert bases(store) == list(range(100, 2_110))
+
+
+@pytest.mark.s3
+def test_paged_heads_work_on_file_and_s3_stores(tmp_path: Path, weed_server: SeaweedServer) -> None:
+    for remotely in (in_folder(tmp_path), in_weed(weed_server, "pages")):
+        with closing(remotely.bucket.store) as store:
+            for now in (range(100, 2_110), range(150, 3_100), range(0)):
+                write(store, now)
+                assert bases(store) == list(now)
+            assert pages(store)

@@ -1,0 +1,35 @@
+"""Node reports of watch mode instances."""
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from tierd.remote.crc import crc32c
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.node_reports import NodeReport, put_node, read_nodes
+from tierd.remote.object_keys import Keys
+
+KEYS = Keys("p/")
+
+
+def report(node: int) -> NodeReport:
+    return NodeReport(
+        node=node,
+        host="host",
+        tierd="0.1.0",
+        written_ms=1,
+        partitions=2,
+        waiting_segments=0,
+        waiting_bytes=0,
+        oldest_waiting_ms=None,
+        only_here_bytes=0,
+    )
+
+
+def test_each_node_has_one_report_and_corrupt_ones_are_skipped(caplog: pytest.LogCaptureFixture) -> None:
+    store = MemoryStore(FakeClock())
+    for node_report in (report(1), report(12), report(1)):
+        put_node(store, KEYS, node_report)
+    assert list(read_nodes(store, KEYS)) == [report(1), report(12)]
+    store.put(KEYS.node(1), b"{", crc32c=crc32c(b"{"))
+    assert list(read_nodes(store, KEYS)) == [report(12)]
+    assert "unreadable node report" in caplog.text

@@ -1,0 +1,79 @@
+"""Availability tracking, with a store whose calls can block or fail."""
+
+import threading
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import AccessRefused, NotFound
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.store import ObjectInfo
+from tierd.remote.wrappers.availability import MonitoredStore
+
+
+class ScriptedStore(MemoryStore):
+    """HEAD of `slow` blocks until `go` is set, `away` is unavailable, and `denied` is refused."""
+
+    def __init__(self, clock: FakeClock) -> None:
+        super().__init__(clock)
+        self.begun, self.go = threading.Event(), threading.Event()
+
+    def head(self, key: str) -> ObjectInfo:
+        if key == "slow":
+            self.begun.set()
+            self.go.wait()
+        if key == "away":
+            raise RemoteUnavailable("away")
+        if key == "denied":
+            raise AccessRefused("AccessDenied")
+        return super().head(key)
+
+
+def test_not_found_counts_as_available_and_an_outage_does_not() -> None:
+    clock = FakeClock()
+    store = MonitoredStore(ScriptedStore(clock), clock)
+    with pytest.raises(NotFound):
+        store.head("none")
+    clock.advance(5_000)
+    assert store.calls.silent_ms == 0
+    for _ in range(2):
+        with pytest.raises(RemoteUnavailable):
+            store.head("away")
+        clock.advance(5_000)
+    assert store.calls.silent_ms == 10_000
+    assert store.calls.oldest_ms == 0
+    assert list(store.list("")) == []
+    assert store.calls.silent_ms == 0
+
+
+def test_refusal_is_reported_separately_from_no_response() -> None:
+    clock = FakeClock()
+    store = MonitoredStore(ScriptedStore(clock), clock)
+    for key, refusal in (("denied", "AccessDenied"), ("away", None), ("denied", "AccessDenied")):
+        with pytest.raises(RemoteUnavailable):
+            store.head(key)
+        clock.advance(5_000)
+        assert store.calls.refusal == refusal
+    assert store.calls.silent_ms == 15_000, "a refusal also counts as unavailable"
+    assert list(store.list("")) == []
+    assert (store.calls.silent_ms, store.calls.refusal) == (0, None)
+
+
+def test_stuck_call_is_visible_while_other_calls_succeed() -> None:
+    clock = FakeClock()
+    backend = ScriptedStore(clock)
+    store = MonitoredStore(backend, clock)
+    store.put("slow", b"x", crc32c=crc32c(b"x"))
+    stuck = threading.Thread(target=store.head, args=("slow",))
+    stuck.start()
+    backend.begun.wait()
+    clock.advance(7_000)
+    assert (store.calls.silent_ms, store.calls.oldest_ms) == (7_000, 7_000)
+    assert [info.key for info in store.list("")] == ["slow"]
+    clock.advance(1_000)
+    assert (store.calls.silent_ms, store.calls.oldest_ms) == (1_000, 8_000)
+    backend.go.set()
+    stuck.join()
+    assert (store.calls.silent_ms, store.calls.oldest_ms) == (0, 0)

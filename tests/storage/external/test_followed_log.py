@@ -1,0 +1,322 @@
+"""A FollowedLog returns the same data as the process that writes, rolls and deletes its files."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kit.builders.followed_log import FollowedLogPair
+from kit.builders.logs import T0, DataDirectory, OpenLog, batch, by_time, fill, largest_timestamp, slice_bytes
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
+from tierd.base.offset_ranges import PendingGap
+from tierd.storage.errors import OffsetOutOfRange, ReadFailed, ReadOnly
+from tierd.storage.external.followed_log import RemoteLogState
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.file_names import PARTITION_METADATA
+from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.storage.log.log import Log
+from tierd.storage.view import EMPTY_SLICE
+
+
+@pytest.fixture
+def pair(opened: OpenLog, tmp_path: Path) -> Iterator[FollowedLogPair]:
+    reader = DataDirectory(tmp_path / "reader").open()
+    yield FollowedLogPair(opened.log, reader)
+    reader.close(clean=False)
+
+
+def tree(directory: Path) -> dict[str, tuple[int, int]]:
+    return {path.name: (path.stat().st_mtime_ns, path.stat().st_size) for path in sorted(directory.iterdir())}
+
+
+def must_agree(pair: FollowedLogPair, start: int | None = None) -> None:
+    """Check that reads from every offset and with several size limits match the writer's."""
+    first = pair.log.local_start if start is None else start
+    for committed in (False, True):
+        stop = pair.log.last_stable if committed else pair.log.high_watermark
+        for offset in range(first, stop):
+            for most in (1, 700, 100_000):
+                ours = slice_bytes(pair.log, offset, most, committed=committed)
+                assert ours == slice_bytes(pair.writer, offset, most, committed=committed), (offset, most, committed)
+                assert ours
+
+
+def test_reads_match_the_writer_and_change_no_file(pair: FollowedLogPair) -> None:
+    for _ in range(4):
+        fill(pair.writer, 13)
+        pair.catch_up()
+        before = tree(pair.writer.directory)
+        must_agree(pair)
+        assert tree(pair.writer.directory) == before
+
+
+def test_files_are_listed_only_on_the_first_read(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 40)
+    pair.catch_up()
+    assert (pair.log.log_start, pair.log.log_end) == (0, 80)
+    assert len(pair.log._segments) == 1
+    slice_bytes(pair.log, 0)
+    assert len(pair.log._segments) == len(pair.writer._segments)
+    pair.log.rest()
+    assert len(pair.log._segments) == 1
+    assert slice_bytes(pair.log, 0) == slice_bytes(pair.writer, 0)
+
+
+def test_records_beyond_the_high_watermark_are_invisible(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 30)
+    for end in (7, 8, 20, 46, 60):
+        pair.catch_up(end=end)
+        got = b"".join(_all(pair.log))
+        assert [header.next_offset for _, header in iter_batches(got)][-1] == end - end % 2
+        with pytest.raises(OffsetOutOfRange):
+            pair.log.read(end + 1, 100, committed=False)
+
+
+def _all(log: Log) -> Iterator[bytes]:
+    offset = log.local_start
+    while data := slice_bytes(log, offset, 900) if offset < log.log_end else b"":
+        yield data
+        *_, (_, last) = iter_batches(data)
+        offset = last.next_offset
+
+
+def test_partial_batch_at_the_end_of_the_file_is_ignored(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 3)
+    pair.catch_up()
+    path, _ = pair.writer.active_log()
+    with (pair.writer.directory / path).open("ab") as file:
+        file.write(bytes(batch(2))[:70])
+    must_agree(pair)
+
+
+def test_reads_at_the_tail_are_reported(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 2)
+    pair.catch_up(stable=2)
+    assert pair.log.read(4, 100, committed=False) is EMPTY_SLICE
+    assert pair.log.read(2, 100, committed=True) is EMPTY_SLICE
+    assert pair.tails == [pair.log, pair.log]
+
+
+def test_kafkas_index_is_used_to_skip_to_the_tail(opened: OpenLog, tmp_path: Path) -> None:
+    writer = opened.log
+    writer.settings = type(writer.settings)(remote_storage_enable=False)  # one large segment, entries every 4 KiB
+    reader = DataDirectory(tmp_path / "reader").open()
+    pair = FollowedLogPair(writer, reader)
+    try:
+        for at in range(1000):
+            writer.append(batch(2, size=1500, at_ms=T0 + (at * 7919) % 1000), now_ms=T0)
+        writer.settle_files()
+        for end in (1_500, 1_998, 2_000):
+            pair.catch_up(end=end)
+            for offset in (0, 1, 777, end - 3, end - 1):
+                assert slice_bytes(pair.log, offset, 9000)[:3000] == slice_bytes(writer, offset, 9000)[:3000]
+            pair.log.rest()
+        pair.catch_up()
+        for at_ms in (T0, T0 + 500, T0 + 998, T0 + 999, T0 + 1000, T0 + 1001):
+            assert by_time(pair.log, at_ms) == by_time(writer, at_ms), at_ms
+        assert largest_timestamp(pair.log) == largest_timestamp(writer)
+        assert pair.log._segments.active.builder is not None
+        assert len(pair.log._segments.active.builder.offsets) < 80
+    finally:
+        reader.close(clean=False)
+
+
+def test_deleted_segments_are_left_to_the_bucket(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 60)
+    pair.catch_up()
+    pair.bucket_has(60)
+    slice_bytes(pair.log, 0)  # lists the files and opens one
+    pair.log._context.fds.close()
+    gone = pair.writer._segments[2].base
+    for path in pair.writer.directory.iterdir():
+        if path.stem.isdecimal() and int(path.stem) < gone:
+            path.unlink()
+    assert slice_bytes(pair.log, 0) == b""
+    assert (pair.log.local_start, pair.log.log_start, pair.log.remote_end(0, committed=False)) == (gone, 0, gone)
+    must_agree(pair, gone)
+    pair.log.follow(pair.partition())  # a stale update must not bring the segments back
+    assert pair.log.local_start == gone
+
+
+def test_outstanding_slice_survives_deletion_of_its_segment(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 60)
+    pair.catch_up()
+    slice_ = pair.log.read(0, 500, committed=False)
+    for path in pair.writer.directory.glob("*.log"):
+        path.unlink()
+    span = slice_.spans[0]
+    assert len(os.pread(span.fd, span.length, span.position)) == slice_.length > 0
+    slice_.release()
+
+
+def test_pinned_segments_replace_those_that_kafka_deleted(pair: FollowedLogPair, tmp_path: Path) -> None:
+    fill(pair.writer, 60)
+    pins = tmp_path / "pins"
+    pins.mkdir()
+    pair.pins = (pins,)
+    for segment in pair.writer._segments.closed:
+        for path in segment.files():
+            if path.exists():
+                os.link(path, pins / path.name)
+    pair.catch_up()
+    before = [slice_bytes(pair.writer, offset) for offset in range(60)]
+    assert slice_bytes(pair.log, 0) == before[0]
+    for segment in pair.writer._segments.closed[:3]:
+        for path in segment.files():
+            path.unlink(missing_ok=True)
+    pair.log._context.fds.close()
+    assert [slice_bytes(pair.log, offset) for offset in range(60)] == before
+    assert pair.log.local_start == 0
+
+
+def test_a_replica_behind_the_bucket_does_not_shorten_the_log(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 20)
+    pair.bucket_has(50)
+    pair.catch_up()
+    log = pair.log
+    assert (log.log_start, log.local_start, log.high_watermark, log.log_end) == (0, 50, 50, 50)
+    fill(pair.writer, 10)
+    pair.catch_up()
+    assert (log.local_start, log.log_end) == (0, 60)
+    must_agree(pair)
+
+
+def test_log_end_is_kept_when_the_replica_disappears(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 20)
+    pair.bucket_has(30)
+    pair.catch_up()
+    pair.log.follow(None)
+    log = pair.log
+    assert (log.local_start, log.remote_end(0, committed=False), log.log_end) == (40, 30, 40)
+    assert log.read(40, 100, committed=False) is EMPTY_SLICE
+
+
+def test_remote_reads_stop_at_offsets_not_yet_uploaded(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 60)
+    pair.writer.move_log_start(pair.writer._segments[2].base)
+    pair.bucket_has(10)
+    pair.catch_up()
+    assert pair.log.remote_end(0, committed=False) == 10 < pair.log.local_start
+
+
+def test_remote_reads_stop_before_a_gap_that_may_be_filled(pair: FollowedLogPair) -> None:
+    log = pair.log
+    log.archived(RemoteLogState(0, 90, 90, awaited=(PendingGap(30, 50, stable_to=25),)))
+    assert [log.remote_end(offset, committed=False) for offset in (0, 40, 50)] == [30, 30, 90]
+    assert [log.remote_end(offset, committed=True) for offset in (0, 27, 50)] == [25, 25, 90]
+
+
+def test_replica_missing_an_abort_serves_no_committed_reads(pair: FollowedLogPair) -> None:
+    """Its broker has died, and the leader has aborted the transaction since."""
+    pair.writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+    pair.catch_up(end=3, stable=3)
+    assert pair.log.read(0, 10_000, committed=True) is EMPTY_SLICE
+    with pytest.raises(ReadFailed, match="not known yet"):
+        pair.log.aborted(0, 2)
+
+
+def _transaction(log: Log, producer: int, sequence: int, *, commit: bool) -> None:
+    log.append(
+        batch(2, size=200, producer=(producer, 0, sequence), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True
+    )
+    log.end_transaction(producer, 0, 0, commit=commit, now_ms=T0)
+
+
+def test_committed_reads_list_aborted_transactions(pair: FollowedLogPair) -> None:
+    for at in range(24):
+        _transaction(pair.writer, 7, at * 2, commit=at % 3 > 0)
+        pair.writer.settle_files()
+        pair.catch_up()
+        for offset in range(0, pair.log.last_stable, 3):
+            for most in (1, 900, 100_000):
+                ours, theirs = (log.read(offset, most, committed=True) for log in (pair.log, pair.writer))
+                assert set(theirs.aborted) <= set(ours.aborted)
+                assert all(one in pair.writer.aborted(offset, pair.writer.log_end) for one in ours.aborted)
+                ours.release()
+                theirs.release()
+    assert len(pair.log.aborted(0, pair.log.log_end)) == 8
+
+
+def test_leader_epochs_come_from_the_replica(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 3)
+    pair.catch_up()
+    assert pair.log.epochs == pair.writer.epochs
+    assert pair.log.epoch_end(0) == (0, 6)
+    assert pair.log.epoch_at(3) == 0
+
+
+def test_losing_the_replica_does_not_look_like_truncation(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 3)
+    pair.bucket_has(2)
+    pair.log.follow(replace(pair.partition(), leader_epoch=19))
+    pair.log.follow(None)
+    assert pair.log.leader_epoch == 19
+    assert pair.log.epoch_end(19) == (19, 2**63 - 1)
+
+
+def test_corrupt_index_is_rebuilt_only_in_memory(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 60)
+    pair.writer.settle_files()
+    first = pair.writer._segments[0]
+    good = slice_bytes(pair.writer, 9, 700)
+    pair.writer._context.indexes.forget(first)
+    path = first.directory / f"{first.base:020d}.index"
+    path.write_bytes(b"\x01" * 16)
+    before = tree(first.directory)
+    pair.catch_up()
+    assert slice_bytes(pair.log, 9, 700) == good
+    assert tree(first.directory) == before
+
+
+def test_corruption_raises_corrupt_file_and_io_error_raises_read_failed(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 60)
+    pair.catch_up()
+    path = pair.writer._segments[0].handle.path
+    with path.open("r+b") as file:
+        file.write(b"\xff" * 20)
+    with pytest.raises(CorruptFile):
+        slice_bytes(pair.log, 1, 100)
+    path.unlink()
+    path.symlink_to(path)  # it exists but cannot be opened
+    with pytest.raises(ReadFailed):
+        slice_bytes(pair.log, 1, 100)
+
+
+def test_append_is_rejected(pair: FollowedLogPair) -> None:
+    with pytest.raises(ReadOnly):
+        pair.log.append(batch(), now_ms=T0)
+
+
+def test_deleted_directory_yields_no_records(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 10)
+    pair.catch_up()
+    shutil.rmtree(pair.writer.directory)
+    assert slice_bytes(pair.log, 0) == b""
+    assert by_time(pair.log, T0) is None
+
+
+def test_recreated_topic_with_the_same_name_is_not_read(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 10)
+    pair.catch_up()
+    other = Uuid(bytes(range(1, 17)))
+    path = pair.writer.directory / PARTITION_METADATA
+    path.write_bytes(encode_partition_metadata(other))
+    assert slice_bytes(pair.log, 0) == b""
+
+
+def test_least_recently_read_log_closes_its_files(pair: FollowedLogPair) -> None:
+    fill(pair.writer, 10)
+    pair.logs.most_open = 1
+    other = FollowedLogPair(pair.writer, pair.reader)
+    other.logs = pair.logs
+    other.log._logs = pair.logs
+    pair.catch_up()
+    other.catch_up()
+    slice_bytes(pair.log, 0)
+    slice_bytes(other.log, 0)
+    assert (len(pair.log._segments), len(other.log._segments)) == (1, len(pair.writer._segments))

@@ -1,0 +1,117 @@
+"""Flushing: recovery points, failed flushes and a full disk."""
+
+import errno
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kit.builders.logs import SMALL, T0, TP, DataDirectory, OpenLog, batch, fill, log_bytes
+from kit.fakes.failing_disk import FailingDisk
+from kit.fakes.power_cut_disk import PowerCutDisk
+from kit.harnesses.compaction import flush
+from tierd.base.errors import DiskFull
+from tierd.storage.errors import FlushDeferred, StorageFailed
+
+
+def test_flushing_moves_the_recovery_point(opened: OpenLog) -> None:
+    log = opened.log
+    assert log.unflushed() is None
+    fill(log, 60)
+    flush(log)
+    assert log.recovery_point == log.view().active_base
+    assert log.unflushed() is None
+    log.settings = replace(SMALL, flush_messages=1, internal_segment_bytes=1 << 20)
+    log.append(batch(), now_ms=T0)
+    assert log.flush_due(0)
+    job = log.unflushed(active=True)
+    assert job is not None
+    job.run()
+    log.flushed(job)
+    assert log.recovery_point == log.log_end
+    assert not log.flush_due(0)
+    log.roll()
+    job = log.unflushed()  # its indexes are not durable yet
+    assert job is not None
+    assert job.upto == log.log_end
+
+
+def test_flush_is_due_after_flush_ms(opened: OpenLog) -> None:
+    opened.log.settings = replace(SMALL, flush_ms=1000)
+    fill(opened.log, 1)
+    assert not opened.log.flush_due(999)
+    assert opened.log.flush_due(1000)
+
+
+def test_failed_flush_rejects_further_appends(opened: OpenLog) -> None:
+    fill(opened.log, 60)
+    job = opened.log.unflushed()
+    assert job is not None
+    opened.log.directory.rename(opened.place.root / "gone")
+    opened.log.directory.write_bytes(b"no folder")
+    with pytest.raises(StorageFailed):
+        job.run()
+    opened.log.flushed(job)
+    opened.log.directory.unlink()
+    (opened.place.root / "gone").rename(opened.log.directory)
+    with pytest.raises(StorageFailed):
+        fill(opened.log, 1)
+    assert opened.log.unflushed() is None
+    opened.log.failed = None
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE])
+def test_flush_is_deferred_at_the_open_file_limit(tmp_path: Path, code: int) -> None:
+    disk = FailingDisk()
+    place = DataDirectory(tmp_path, disk=disk)
+    log = place.new_log(place.open())
+    fill(log, 60)
+    job = log.unflushed(active=True)
+    assert job is not None
+    disk.fail(code, "fsync_file", below=tmp_path)
+    with pytest.raises(FlushDeferred):
+        job.run()
+    log.flushed(job)
+    assert log.failed is None
+    assert log.recovery_point == 0
+    disk.heal()
+    fill(log, 1)
+    job = log.unflushed(active=True)
+    assert job is not None
+    job.run()
+    log.flushed(job)
+    assert log.recovery_point == log.log_end
+
+
+def test_flush_of_a_deleted_partition_succeeds(opened: OpenLog) -> None:
+    fill(opened.log, 60)
+    job = opened.log.unflushed()
+    assert job is not None
+    opened.directory.remove(TP)
+    job.run()
+    assert not job.failed
+
+
+def test_full_disk_leaves_no_partial_batch_and_appends_resume(tmp_path: Path) -> None:
+    disk = PowerCutDisk(tmp_path)
+    place = DataDirectory(tmp_path, disk=disk)
+    log = place.new_log(place.open())
+    fill(log, 5)
+    before = log_bytes(log)
+    for room in (0, 10, 200, 300):
+        disk.room_bytes = room
+        with pytest.raises(DiskFull):
+            fill(log, 40)
+        assert log_bytes(log)[: len(before)] == before
+        assert len(log_bytes(log)) == log.size_bytes
+    disk.room_bytes = None
+    fill(log, 40)
+    assert log.failed is None
+    assert log_bytes(log)[: len(before)] == before
+
+
+def test_append_does_not_use_the_disk_reserve(opened: OpenLog, tmp_path: Path) -> None:
+    place = DataDirectory(tmp_path / "other", reserve_bytes=1 << 60)
+    log = place.new_log(place.open())
+    with pytest.raises(DiskFull, match="reserve"):
+        fill(log, 1)

@@ -1,0 +1,88 @@
+"""Steps of the wall clock neither stop periodic jobs nor suspend deletes for longer than necessary."""
+
+import asyncio
+from datetime import datetime, timedelta
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from tierd.base.clock import SystemClock
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.errors import RequestRefused
+from tierd.tiering.core.clock_guard import ClockGuard
+from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.engine.periodic_jobs import PeriodicJobs
+
+LIMIT_MS = 300_000
+
+
+def step_wall_clock(monkeypatch, step_ms):
+    class SteppedDatetime(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.now(tz) + timedelta(milliseconds=step_ms)
+
+    real_now_ms = SystemClock.now_ms
+    monkeypatch.setattr("apscheduler.schedulers.base.datetime", SteppedDatetime)
+    monkeypatch.setattr(SystemClock, "now_ms", lambda self: real_now_ms(self) + step_ms)
+
+
+@pytest.mark.parametrize("step_ms", [-240_000, -3650 * DAY_MS, 2 * DAY_MS])
+def test_jobs_keep_their_intervals_across_a_step(monkeypatch, step_ms):
+    async def work():
+        runs = asyncio.Queue()
+
+        async def frequent():
+            runs.put_nowait("frequent")
+
+        async def daily():
+            runs.put_nowait("daily")
+
+        jobs = PeriodicJobs(lambda: False, None, FailureTracker())
+        jobs.start((frequent, 50), (daily, DAY_MS))
+        await runs.get()
+        step_wall_clock(monkeypatch, step_ms)
+        async with asyncio.timeout(30):
+            assert [await runs.get() for _ in range(5)] == ["frequent"] * 5
+        jobs.stop()
+
+    asyncio.run(work())
+
+
+def test_bucket_error_in_a_job_is_reported_and_not_fatal():
+    async def work():
+        fatal, failures, runs = [], FailureTracker(), asyncio.Queue()
+
+        async def job():
+            runs.put_nowait(None)
+            raise RequestRefused("key", "MissingContentMD5", "refused")
+
+        jobs = PeriodicJobs(lambda: False, fatal.append, failures)
+        jobs.start((job, 10))
+        await runs.get()
+        await runs.get()
+        jobs.stop()
+        assert fatal == []
+        assert [failure.error for failure in failures.current()] == ["key: MissingContentMD5: refused"]
+
+    asyncio.run(work())
+
+
+def test_deletes_resume_when_the_server_confirms_the_new_time():
+    clock = FakeClock()
+    server_ms = clock.now_ms() + DAY_MS
+    guard = ClockGuard(clock, LIMIT_MS, server_has_clock=True)
+    assert guard.blocking_reason(server_ms) is not None
+    clock.step_wall(DAY_MS)
+    assert guard.blocking_reason(server_ms) is None
+    clock.step_wall(DAY_MS)
+    assert guard.blocking_reason(server_ms) is not None
+
+
+def test_directory_bucket_cannot_confirm_a_jump():
+    clock = FakeClock()
+    guard = ClockGuard(clock, LIMIT_MS)
+    clock.step_wall(DAY_MS)
+    assert "jumped" in guard.blocking_reason(clock.now_ms())
+    clock.step_wall(-DAY_MS)
+    assert guard.blocking_reason(clock.now_ms()) is None

@@ -1,0 +1,88 @@
+"""Selecting a group offsets backup, and clamping its offsets to the restored partitions."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import zstandard
+
+from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
+from kit.harnesses.restore import RestoreHarness
+from tierd.base.ids import TopicPartition, Uuid
+from tierd.remote import crc
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import Series
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.restore.generated_partition import make_partition
+from tierd.tiering.restore.group_offsets import clamp_offsets, find_offsets_backup
+
+COMMITTED = GroupOffset("t", None, 0, 3, 1, "why", 1_000)
+NEW = Uuid(b"\x09" * 16)
+
+
+def put_backup(bucket: Bucket, epoch: int, sequence: int, raw: bytes) -> None:
+    assert isinstance(bucket.store, MemoryStore)
+    bucket.store.put(bucket.keys.numbered(Series.GROUPS, epoch, sequence), raw, crc32c=crc.crc32c(raw))
+
+
+def test_newest_valid_backup_before_the_time_is_selected() -> None:
+    bucket = bucket_of([])
+    assert find_offsets_backup(bucket, None) is None
+    for sequence, taken_ms in enumerate((100, 200, 300)):
+        put_backup(bucket, 1, sequence, encode_groups(taken_ms, [GroupOffsets("g", (COMMITTED,))]))
+    put_backup(bucket, 2, 0, b"broken")
+    found = {until_ms: find_offsets_backup(bucket, until_ms) for until_ms in (None, 1_000, 299, 200, 50)}
+    assert {until_ms: backup and backup.taken_ms for until_ms, backup in found.items()} == {
+        None: 300,
+        1_000: 300,
+        299: 200,
+        200: 200,
+        50: 100,
+    }
+
+
+def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
+    part = PartitionBuilder("t")
+    for number in range(4):
+        part.data(number, 5)
+    plan = RestoreHarness(bucket_of([(part, [(0, 20)])]), tmp_path).plan(ends={"t-0": 10})
+    rows = (
+        COMMITTED,
+        replace(COMMITTED, topic_id=part.topic_id, topic="renamed", offset=10, expire_ms=5_000),
+        replace(COMMITTED, offset=11),
+        replace(COMMITTED, topic_id=NEW),
+        replace(COMMITTED, partition=1),
+        replace(COMMITTED, topic="other"),
+    )
+    file = GroupFile(7, (GroupOffsets("g", rows), GroupOffsets("h", rows[-1:])))
+    found = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000)
+    assert (found.set_back, found.dropped, found.offsets, found.taken_ms) == (1, 4, 3, 7)
+    (group,) = found.groups
+    moved = replace(COMMITTED, topic_id=NEW, commit_ms=9_000)
+    assert group.offsets == (
+        moved,
+        replace(moved, offset=10, expire_ms=13_000),
+        replace(moved, offset=10, leader_epoch=None),
+    )
+
+
+def test_backup_in_a_newer_format_is_an_error() -> None:
+    bucket = bucket_of([])
+    put_backup(bucket, 1, 0, encode_groups(100, []))
+    put_backup(bucket, 1, 1, zstandard.compress(b'{"version":9,"taken_ms":1}\n{"offsets":0}\n'))
+    with pytest.raises(NewerFormat):
+        find_offsets_backup(bucket, None)
+
+
+def test_generated_partition_is_not_rewritten(tmp_path: Path) -> None:
+    name, batches = TopicPartition("__consumer_offsets", 4), [encode_batch([Record(0, 5, b"k", b"v")])]
+    assert make_partition(PosixDisk(), tmp_path, name, NEW, batches) == 1
+    more = [*batches, encode_batch([Record(1, 5, b"k", b"v")])]
+    assert make_partition(PosixDisk(), tmp_path, name, NEW, more) == 1
+    assert (tmp_path / str(name) / "00000000000000000000.log").read_bytes() == batches[0]
+    assert [path.name for path in tmp_path.iterdir()] == [str(name)]

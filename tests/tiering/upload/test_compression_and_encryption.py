@@ -1,0 +1,242 @@
+"""Compressed and encrypted uploads: the objects written, and reading them back."""
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from kit.builders.aiven_buckets import TRANSFORMED, VARIANTS, manifests
+from kit.builders.remote_log import FAR, content
+from kit.checkers import aiven_decoder
+from kit.fakes.clock import FakeClock
+from kit.fakes.local_tier import view_of
+from kit.golden import golden
+from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity, run_with_tierer
+from tierd.base.errors import CorruptFile
+from tierd.config.model import RemoteSettings
+from tierd.config.topic_settings import KIB, MIB
+from tierd.remote.crc import crc32c
+from tierd.remote.segment.keyring import KeyRing
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.segment.user_metadata import from_metadata
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.offset_index import IndexEntry, encode_index
+from tierd.storage.format.records import Record
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.lost_segments import fetch_faults
+from tierd.tiering.catalog.segment_loader import list_segments, load_row, to_head_entry
+from tierd.tiering.reader import ReaderOptions, RemoteReader
+from tierd.tiering.upload.log_object import is_worth_compressing
+from tierd.tiering.upload.multipart import PartBuffers
+from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
+
+ZSTD = RemoteSettings(url="file:/memory", compression="zstd", chunk_bytes=64 * KIB, part_bytes=5 * MIB)
+KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+OWNER = WriterIdentity(epoch=5, incarnation=None)
+OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, read_ahead=3)
+
+
+def decoded(bench: TiererHarness, stem: str) -> aiven_decoder.Decoded:
+    store = bench.store
+    return aiven_decoder.decode(
+        store.get(stem + ".rsm-manifest"), store.get(stem + ".log"), store.get(stem + ".indexes"), {}
+    )
+
+
+async def read_back(bench: TiererHarness, view: PartitionView, directory: Path) -> bytes:
+    """Read all committed data through the remote reader."""
+    reader = RemoteReader(bench.store, bench.catalog, directory, FakeClock(), OPTIONS, bench.tierer.context.bucket.ring)
+    data, offset = b"", view.closed[0].base
+    try:
+        while (slice := await reader.read(view.id, offset, max_bytes=20_000, stop=FAR, committed=True)).length:
+            data += content(slice)
+            offset = slice.stop or 0
+    finally:
+        await reader.close()
+    return data
+
+
+def logs(view: PartitionView) -> list[bytes]:
+    return [(view.directory / file_names.log_file(segment.base)).read_bytes() for segment in view.closed]
+
+
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_reference_decoder_reads_aivens_recordings(variant: str) -> None:
+    keys = {"key1": aiven_decoder.private_key(golden("aiven") / "keys" / "private.pem")}
+    for path in manifests(variant):
+        stem = path.with_suffix("")
+        raw = path.read_bytes(), stem.with_suffix(".log").read_bytes(), stem.with_suffix(".indexes").read_bytes()
+        found = aiven_decoder.decode(*raw, keys)
+        topic = found.manifest["remoteLogSegmentMetadata"]["remoteLogSegmentId"]["topicIdPartition"]["topicPartition"]
+        local = golden("aiven") / f"local-{variant}" / f"{topic['topic']}-{topic['partition']}"
+        assert found.log == (local / f"{stem.name[:20]}.log").read_bytes()
+        assert ("encryption" in found.manifest or found.manifest["compression"]) == (variant in TRANSFORMED)
+
+
+@pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0", "timestamps-0"])
+def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: str) -> None:
+    async def work(bench: TiererHarness) -> None:
+        view = bench.adopt(name)
+        await bench.open(run_identity())
+        await bench.copy()
+        rows = [row for row in bench.catalog.segments(view.id) if row.remote.size_bytes]
+        assert len(rows) == len(view.closed)
+        for row, segment in zip(rows, view.closed, strict=True):
+            remote, base = row.remote, segment.base
+            found = decoded(bench, remote.stem)
+            assert found.manifest["compression"] is True
+            assert found.log == (view.directory / file_names.log_file(base)).read_bytes()
+            assert found.indexes["offset"] == (view.directory / file_names.index_file(base)).read_bytes()
+            assert remote.size_bytes == segment.size_bytes
+            assert remote.stored_bytes is not None
+            assert remote.stored_bytes < remote.size_bytes
+            info = bench.store.head(remote.manifest_key)
+            assert from_metadata(info.metadata).log_crc == remote.log_crc == crc32c(bench.store.get(remote.log_key))
+        assert fetch_faults(bench.store, KEYS, rows) == {}
+        assert await read_back(bench, view, tmp_path / "cache") == b"".join(logs(view))
+        assert bench.catalog.remote_partition(view.id).size_bytes == sum(map(len, logs(view)))
+        listed = list_segments(bench.store, KEYS, "p/")
+        for named in ({}, {row.remote.segment_id: to_head_entry(row) for row in rows}):
+            loaded = [load_row(bench.store, KEYS, found, named) for found in listed]
+            assert [item.remote.stored_bytes for item in loaded if item] == [row.remote.stored_bytes for row in rows]
+
+    run_with_tierer(tmp_path, work, ZSTD)
+
+
+@pytest.mark.parametrize("name", ["codec-zstd-0", "codec-lz4-0", "codec-gzip-0", "codec-snappy-0"])
+def test_producer_compressed_segments_are_stored_unchanged(tmp_path: Path, name: str) -> None:
+    async def work(bench: TiererHarness) -> None:
+        view = bench.adopt(name)
+        await bench.open(run_identity())
+        await bench.copy()
+        for row in bench.catalog.segments(view.id):
+            assert row.remote.stored_bytes is None
+            assert (
+                bench.store.get(row.remote.log_key)
+                == (view.directory / file_names.log_file(row.remote.base)).read_bytes()
+            )
+            assert decoded(bench, row.remote.stem).manifest["compression"] is False
+
+    run_with_tierer(tmp_path, work, ZSTD)
+
+
+@pytest.mark.parametrize("remote", [REMOTE, ZSTD], ids=["plain", "compressed"])
+@pytest.mark.parametrize("name", ["txn-0", "codec-zstd-0"])
+def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, remote: RemoteSettings) -> None:
+    async def work(bench: TiererHarness) -> None:
+        view = bench.adopt(name)
+        await bench.open(run_identity())
+        await bench.copy()
+        seen = []
+        for row in bench.catalog.segments(view.id):
+            stem = row.remote.stem
+            raw = (
+                bench.store.get(stem + ".rsm-manifest"),
+                bench.store.get(stem + ".log"),
+                bench.store.get(stem + ".indexes"),
+            )
+            found = aiven_decoder.decode(*raw, {"k": KEY})
+            assert found.log == (view.directory / file_names.log_file(row.remote.base)).read_bytes()
+            assert found.manifest["compression"] is (remote is ZSTD and name == "txn-0")
+            snapshot = view.directory / file_names.snapshot_file(row.remote.next_base)
+            assert found.indexes["producerSnapshot"] == snapshot.read_bytes()
+            assert (row.remote.key_id, row.remote.stored_bytes) == ("k", len(raw[1]))
+            assert from_metadata(bench.store.head(row.remote.manifest_key).metadata).log_crc == crc32c(raw[1])
+            seen.append((found.manifest["encryption"]["dataKey"], found.manifest["encryption"]["aad"], raw[1][:12]))
+        assert all(len(set(column)) == len(view.closed) for column in zip(*seen, strict=True))
+        assert await read_back(bench, view, tmp_path / "cache") == b"".join(logs(view))
+        seed = await bench.tierer.seed(view.id)
+        assert seed.snapshot == (view.directory / file_names.snapshot_file(view.active_base)).read_bytes()
+
+    run_with_tierer(tmp_path, work, remote, KeyRing({"k": KEY}, "k"))
+
+
+def test_compression_is_off_by_default(tmp_path: Path) -> None:
+    async def work(bench: TiererHarness) -> None:
+        view = bench.adopt("codec-none-0")
+        await bench.open(run_identity())
+        await bench.copy()
+        assert [row.remote.stored_bytes for row in bench.catalog.segments(view.id)] == [None] * len(view.closed)
+
+    run_with_tierer(tmp_path, work)
+
+
+def create_partition(
+    directory: Path, sizes: list[tuple[int, Codec]], *, indexed: bool = True
+) -> tuple[PartitionView, SegmentView]:
+    """Create a partition whose closed segment has one batch for each (value size, codec)."""
+    view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
+    directory.mkdir()
+    raw, entries = b"", []
+    for offset, (value_bytes, codec) in enumerate(sizes):
+        entries.append(IndexEntry(offset, len(raw)))
+        text = (b"%d words " % offset) * (value_bytes // 8)
+        raw += encode_batch([Record(offset, 1000 + offset, b"k", text + os.urandom(value_bytes // 4))], codec=codec)
+    (directory / file_names.log_file(0)).write_bytes(raw)
+    if indexed:
+        (directory / file_names.index_file(0)).write_bytes(encode_index(entries[1:], 0))
+    (directory / "leader-epoch-checkpoint").write_text("0\n1\n0 0\n")
+    segment = replace(view.closed[0], base=0, next_base=len(sizes), size_bytes=len(raw))
+    return replace(view, directory=directory, closed=(segment,), active_base=len(sizes), log_end=len(sizes)), segment
+
+
+@pytest.mark.parametrize("indexed", [True, False])
+def test_compression_decision_samples_the_whole_segment(tmp_path: Path, indexed: bool) -> None:
+    plain, packed = (100, Codec.NONE), (100, Codec.ZSTD)
+    cases = {
+        (plain,) * 20: True,
+        (packed,) * 20: False,
+        (plain, *(packed,) * 20): False,
+        (packed, *(plain,) * 20): True,
+    }
+    for number, (sizes, worth) in enumerate(cases.items()):
+        view, segment = create_partition(tmp_path / str(number), list(sizes), indexed=indexed)
+        assert is_worth_compressing(view.directory, segment) is worth
+    index = view.directory / file_names.index_file(0)
+    index.write_bytes(b"\0\0\0\1\0\0\0\3")  # points to no batch
+    assert is_worth_compressing(view.directory, segment)
+
+
+def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
+    """A multipart object of initially unknown size gets the CRC-32C of its whole content."""
+    view, segment = create_partition(tmp_path / "t-0", [(30 * KIB, Codec.NONE)] * 40)
+
+    async def work(bench: TiererHarness) -> None:
+        await bench.open(run_identity())
+        for part_bytes in (100_000, 64 * MIB):
+            row = SegmentUploader(
+                replace(bench.tierer.scheduler.runner.resources(), buffers=PartBuffers(part_bytes)),
+                OWNER,
+                view,
+                segment,
+            ).run()
+            remote = row.remote
+            assert remote.stored_bytes is not None
+            assert 3 * 100_000 < remote.stored_bytes < segment.size_bytes
+            stored = bench.store.get(remote.log_key)
+            assert (len(stored), crc32c(stored)) == (remote.stored_bytes, remote.log_crc)
+            assert decoded(bench, remote.stem).log == (view.directory / file_names.log_file(0)).read_bytes()
+            manifest = parse_manifest(bench.store.get(remote.manifest_key), "m")
+            assert manifest.chunks.count == -(-segment.size_bytes // (64 * KIB))
+
+    run_with_tierer(tmp_path, work, ZSTD)
+
+
+def test_corrupt_segment_is_not_committed(tmp_path: Path) -> None:
+    view, segment = create_partition(tmp_path / "t-0", [(10 * KIB, Codec.NONE)] * 30)
+    path = view.directory / file_names.log_file(0)
+    raw = bytearray(path.read_bytes())
+    raw[-5] ^= 1
+    path.write_bytes(raw)
+
+    async def work(bench: TiererHarness) -> None:
+        await bench.open(run_identity())
+        with pytest.raises(CorruptFile):
+            SegmentUploader(bench.tierer.scheduler.runner.resources(), OWNER, view, segment).run()
+        assert not [key for key in bench.objects() if key.endswith(".rsm-manifest")]
+
+    run_with_tierer(tmp_path, work, ZSTD)

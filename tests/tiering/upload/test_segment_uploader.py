@@ -1,0 +1,359 @@
+"""Uploading one segment: the objects written, index rebuilds, corrupt input, and failures at each request."""
+
+import itertools
+import json
+import os
+import shutil
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from kit.fakes.local_tier import view_of
+from kit.golden import golden, partitions
+from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import AccessRefused
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.object_keys import Keys
+from tierd.remote.segment.index_bundle import split_indexes
+from tierd.remote.segment.manifest import parse_manifest
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.refused_deletes import RefusedDeletes
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.retention import remote_deleter
+from tierd.tiering.startup.bucket_reconciler import resolve_interrupted_upload as settle
+from tierd.tiering.upload import index_files
+from tierd.tiering.upload.index_files import snapshot_at
+from tierd.tiering.upload.multipart import PartBuffers
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
+
+SETTINGS = TopicSettings(index_interval_bytes=512)
+OWNER = WriterIdentity(epoch=5, incarnation=Uuid(b"i" * 16))
+
+
+class Bench:
+    """A memory store, a catalog and the other resources of an upload."""
+
+    def __init__(self, root: Path, part_bytes: int = 16 * 1024 * 1024) -> None:
+        self.clock = FakeClock()
+        self.store = MemoryStore(self.clock)
+        self.catalog = Catalog.open(root / "catalog.sqlite")
+        self.uploads = ThreadPoolExecutor(2)
+        self.bucket = Bucket(self.store, Keys("p/"), "memory:")
+        self.parts = UploadResources(
+            store=self.store,
+            keys=self.bucket.keys,
+            catalog=self.catalog,
+            clock=self.clock,
+            uploads=self.uploads,
+            node_id=1,
+            buffers=PartBuffers(part_bytes),
+            settle_ms=1000,
+            abandon_ms=100_000,
+        )
+
+    def copier(
+        self, view: PartitionView, segment: SegmentView, stopping: Callable[[], bool] = lambda: False
+    ) -> SegmentUploader:
+        return SegmentUploader(self.parts, OWNER, view, segment, stopping=stopping)
+
+    def objects(self) -> set[str]:
+        return {info.key for info in self.store.list("")}
+
+    def close(self) -> None:
+        self.uploads.shutdown()
+        self.catalog.close()
+
+
+@pytest.fixture
+def bench(tmp_path: Path):
+    created = Bench(tmp_path)
+    yield created
+    created.close()
+
+
+@pytest.fixture
+def small_parts(tmp_path: Path):
+    """Use parts so small that batches and their headers span part boundaries."""
+    created = Bench(tmp_path, part_bytes=1000)
+    yield created
+    created.close()
+
+
+def copy_partition(tmp_path: Path, name: str) -> PartitionView:
+    """Copy a recorded partition so that the test can corrupt it."""
+    shutil.copytree(golden("kafka") / "clean" / name, tmp_path / "data" / name)
+    return view_of(tmp_path / "data" / name, SETTINGS)
+
+
+@pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "codec-zstd-0", "timestamps-0", "logappend-0"])
+def test_uploaded_objects_equal_the_local_files(bench: Bench, name: str) -> None:
+    view = view_of(golden("kafka") / "clean" / name, SETTINGS)
+    for segment in view.closed:
+        row = bench.copier(view, segment).run()
+        remote, directory, base = row.remote, view.directory, segment.base
+        log = (directory / file_names.log_file(base)).read_bytes()
+        assert bench.store.get(remote.log_key) == log
+        assert (remote.log_crc, remote.size_bytes) == (crc32c(log), len(log))
+        manifest = parse_manifest(bench.store.get(remote.manifest_key), "m")
+        assert (manifest.base, manifest.next_base) == (base, segment.next_base)
+        assert manifest.epochs == remote.epochs
+        files = split_indexes(bench.store.get(remote.indexes_key), manifest.layout, "i")
+        assert files.offset == (directory / file_names.index_file(base)).read_bytes()
+        assert files.timestamp == (directory / file_names.time_index_file(base)).read_bytes()
+        assert files.producer_snapshot == (directory / file_names.snapshot_file(segment.next_base)).read_bytes()
+        transactions = directory / file_names.txn_index_file(base)
+        assert files.transaction == (transactions.read_bytes() if transactions.exists() else None)
+        assert bench.catalog.covering(view.id, base) == remote
+    assert bench.catalog.remote_partition(view.id).copied_to == view.active_base
+    assert len(bench.objects()) == 3 * len(view.closed)
+
+
+def test_multipart_upload_equals_a_single_put(small_parts: Bench) -> None:
+    for directory in partitions("kafka", "clean"):
+        if directory.name.startswith("__"):
+            continue
+        view = view_of(directory, SETTINGS)
+        for segment in view.closed:
+            row = small_parts.copier(view, segment).run()
+            if segment.size_bytes:
+                log = (directory / file_names.log_file(segment.base)).read_bytes()
+                assert small_parts.store.get(row.remote.log_key) == log
+                assert row.remote.log_crc == crc32c(log)
+
+
+def test_empty_segment_has_a_row_and_no_objects(bench: Bench) -> None:
+    view = view_of(golden("kafka") / "clean" / "compacted-0", SETTINGS)
+    empty = view.closed[0]
+    assert empty.size_bytes == 0
+    row = bench.copier(view, empty).run()
+    assert row.state is CopyState.COPY_FINISHED
+    assert bench.objects() == set()
+    assert bench.catalog.remote_partition(view.id).copied_to == empty.next_base
+
+
+def test_records_the_first_offset_with_the_largest_timestamp(bench: Bench) -> None:
+    view = view_of(golden("kafka") / "clean" / "timestamps-0", SETTINGS)
+    row = bench.copier(view, view.closed[0]).run()
+    raw = (view.directory / file_names.log_file(0)).read_bytes()
+    records = [
+        record
+        for position, header in iter_batches(raw)
+        for record in iter_records(raw[position : position + header.size_bytes], header)
+    ]
+    largest = max(records, key=lambda record: (record.timestamp_ms, -record.offset))
+    assert row.remote.largest_timestamp_ms == largest.timestamp_ms
+    assert row.remote.largest_timestamp_offset == largest.offset
+    assert row.records == len(records)
+
+
+# --- missing or corrupt local files ---
+@pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0", "timestamps-0"])
+def test_rebuilt_indexes_match_kafkas(tmp_path: Path, name: str) -> None:
+    source = view_of(golden("kafka") / "clean" / name, SETTINGS)
+    topics = json.loads((golden("kafka") / "topics.json").read_text())
+    for segment in source.closed:
+        interval = topics.get(name[:-2], {}).get("index.interval.bytes", 512)
+        offsets, times = index_files.rebuild_indexes(source.directory, segment, interval)
+        assert offsets == (source.directory / file_names.index_file(segment.base)).read_bytes()
+        assert times == (source.directory / file_names.time_index_file(segment.base)).read_bytes()
+
+
+@pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0"])
+def test_missing_snapshot_is_rebuilt(tmp_path: Path, name: str) -> None:
+    view = copy_partition(tmp_path, name)
+    for segment in view.closed:
+        original = (golden("kafka") / "clean" / name / file_names.snapshot_file(segment.next_base)).read_bytes()
+        for path in view.directory.glob("*.snapshot"):
+            path.unlink()
+        created = parse_snapshot(snapshot_at(view.directory, view.closed, segment.next_base))
+        assert {entry.producer_id: entry for entry in parse_snapshot(original)}.items() <= {
+            entry.producer_id: entry for entry in created
+        }.items()
+
+
+def test_corrupt_index_is_rebuilt(bench: Bench, tmp_path: Path) -> None:
+    view = copy_partition(tmp_path, "codec-none-0")
+    index = view.directory / file_names.index_file(75)
+    good = index.read_bytes()
+    for damage in (good + b"abc", os.urandom(len(good)), b""):
+        index.write_bytes(damage)
+        row = bench.copier(view, view.closed[1]).run()
+        files = split_indexes(bench.store.get(row.remote.indexes_key), row.remote.layout, "")
+        assert files.offset in (good, b"")  # an empty index is sparse, not wrong
+        assert bool(files.offset) == bool(damage)
+
+
+def without_last_entry(raw: bytes) -> bytes:
+    return raw[:-34]
+
+
+@pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
+@pytest.mark.parametrize(
+    "damage", [without_last_entry, lambda raw: raw[:-1], lambda raw: os.urandom(len(raw)), lambda _: b"", None]
+)
+def test_uploaded_transaction_index_has_every_abort(
+    tmp_path: Path, part_bytes: int, damage: Callable[[bytes], bytes] | None
+) -> None:
+    bench = Bench(tmp_path, part_bytes)
+    view = copy_partition(tmp_path, "txn-0")
+    found = 0
+    for segment in view.closed:
+        index = view.directory / file_names.txn_index_file(segment.base)
+        good = index.read_bytes() if index.exists() else None
+        if damage is None:
+            index.unlink(missing_ok=True)
+        elif good is not None:
+            index.write_bytes(damage(good))
+        row = bench.copier(view, segment).run()
+        files = split_indexes(bench.store.get(row.remote.indexes_key), row.remote.layout, "")
+        assert files.transaction == good
+        found += good is not None
+    assert found > 2
+
+
+def flip(path: Path, at: int) -> None:
+    raw = bytearray(path.read_bytes())
+    raw[at] ^= 1
+    path.write_bytes(raw)
+
+
+@pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
+def test_corrupt_segment_is_never_committed(tmp_path: Path, part_bytes: int) -> None:
+    bench = Bench(tmp_path, part_bytes)
+    view = copy_partition(tmp_path, "codec-none-0")
+    segment = view.closed[1]
+    path = view.directory / file_names.log_file(segment.base)
+    good = path.read_bytes()
+    damages: list[Callable[[], object]] = [
+        lambda: flip(path, 3000),
+        lambda: flip(path, 16),
+        lambda: flip(path, 7),
+        lambda: path.write_bytes(good[:-1]),
+        lambda: path.write_bytes(good + bytes(9) + b"\x01"),
+        lambda: path.write_bytes(good[:-1] + b"\xff"),
+    ]
+    for damage in damages:
+        path.write_bytes(good)
+        damage()
+        with pytest.raises(CorruptFile, match=file_names.log_file(segment.base)):
+            bench.copier(view, segment).run()
+        assert not [key for key in bench.objects() if key.endswith("manifest")]
+    path.write_bytes(good)
+    assert bench.catalog.remote_partition(view.id).copied_to is None
+    rows = bench.catalog.in_state(CopyState.DELETE_STARTED)
+    assert len(rows) == len(damages)
+    now_ms = bench.clock.now_ms()
+    assert remote_deleter.due_deletes(bench.catalog, now_ms) == []  # a PUT may still take effect
+    remote_deleter.delete_segments(
+        bench.bucket,
+        bench.catalog,
+        RefusedDeletes(bench.catalog),
+        remote_deleter.due_deletes(bench.catalog, now_ms + 1000),
+        now_ms=now_ms,
+    )
+    assert bench.objects() == set()
+    assert list(bench.store.list_uploads("")) == []
+    assert bench.catalog.segments(view.id) == []
+    bench.close()
+
+
+def test_cancelled_upload_leaves_a_row_for_cleanup(small_parts: Bench) -> None:
+    view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
+    polls = itertools.count()
+    with pytest.raises(UploadCancelled):
+        small_parts.copier(view, view.closed[0], stopping=lambda: next(polls) == 2).run()
+    assert [row.state for row in small_parts.catalog.segments(view.id)] == [CopyState.DELETE_STARTED]
+    assert small_parts.objects() == set()
+    assert list(small_parts.store.list_uploads("")) == []
+
+
+@pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
+def test_definite_refusal_leaves_no_row(tmp_path: Path, part_bytes: int) -> None:
+    view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
+    bench = Bench(tmp_path, part_bytes)
+
+    def refuse(operation: str, key: str) -> None:
+        raise AccessRefused("403: read only")
+
+    bench.store.before = refuse
+    with pytest.raises(AccessRefused):
+        bench.copier(view, view.closed[0]).run()
+    assert bench.catalog.segments(view.id) == []
+    bench.close()
+
+
+@pytest.mark.parametrize("taken", [".log", ".indexes"])
+def test_partial_upload_keeps_its_row(tmp_path: Path, taken: str) -> None:
+    view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
+    bench = Bench(tmp_path, 16 * 1024 * 1024)
+
+    def refuse(operation: str, key: str) -> None:
+        if not key.endswith(taken):
+            raise AccessRefused("403")
+
+    bench.store.before = refuse
+    with pytest.raises(AccessRefused):
+        bench.copier(view, view.closed[0]).run()
+    bench.store.before = lambda operation, key: None
+    assert bench.objects() <= owned_keys(bench, view.id)
+    bench.close()
+
+
+def owned_keys(bench: Bench, part: PartitionId) -> set[str]:
+    return {
+        key
+        for row in bench.catalog.segments(part)
+        for key in (row.remote.log_key, row.remote.indexes_key, row.remote.manifest_key)
+    }
+
+
+@pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_failure_at_any_request_leaves_no_untracked_object(tmp_path: Path, part_bytes: int, when: str) -> None:
+    """Each request in turn fails or loses its response. The row is then resolved and the upload repeated."""
+    view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
+    segment = view.closed[0]
+    for fails_at in itertools.count(1):
+        root = tmp_path / f"{when}-{fails_at}"
+        root.mkdir()
+        bench = Bench(root, part_bytes)
+        seen = itertools.count(1)
+
+        def fail(operation: str, key: str, seen: "itertools.count[int]" = seen, fails_at: int = fails_at) -> None:
+            if next(seen) == fails_at:
+                raise RemoteUnavailable(f"{operation} {key}")
+
+        setattr(bench.store, when, fail)
+        try:
+            bench.copier(view, segment).run()
+        except RemoteUnavailable:
+            setattr(bench.store, when, lambda operation, key: None)
+            assert bench.objects() <= owned_keys(bench, view.id)
+            for row in bench.catalog.in_state(CopyState.COPY_STARTED):
+                settle(bench.bucket, bench.catalog, bench.clock, row, settle_ms=1000)
+            assert bench.catalog.in_state(CopyState.COPY_STARTED) == []
+            if bench.catalog.remote_partition(view.id).copied_to is None:
+                bench.copier(view, segment).run()
+            rows = remote_deleter.due_deletes(bench.catalog, bench.clock.now_ms() + 1000)
+            remote_deleter.delete_segments(bench.bucket, bench.catalog, RefusedDeletes(bench.catalog), rows, now_ms=0)
+        setattr(bench.store, when, lambda operation, key: None)
+        finished = bench.catalog.segments(view.id)
+        assert [row.state for row in finished] == [CopyState.COPY_FINISHED]
+        assert bench.objects() == owned_keys(bench, view.id)
+        assert list(bench.store.list_uploads("")) == []
+        bench.close()
+        if next(seen) <= fails_at:
+            break
+    assert fails_at > 3

@@ -13,6 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = [
     *ROOT.glob("*.md"),
     *(ROOT / "docs").glob("*.md"),
+    *(ROOT / "tests").glob("*.md"),
     *(ROOT / "storage").glob("*.md"),
     *(ROOT / "remote").glob("*.md"),
 ]
@@ -50,7 +51,7 @@ def test_links_and_named_files_exist(page: Path) -> None:
 
 
 def test_pages_and_sections_named_in_code_exist() -> None:
-    named = re.compile(r'\b([A-Z]+|[a-z]+/[\w/-]+)\.md\b(?:,? \(?"([^"\n]+)")?')
+    named = re.compile(r'\b([A-Z][A-Z-]*|[a-z]+/[\w/-]+)\.md\b(?:,? \(?"([^"\n]+)")?')
     wrong = []
     for folder in ("tierd", "storage", "remote", "config", "tests", "bench"):
         for source in (ROOT / folder).rglob("*.py"):

@@ -26,7 +26,7 @@ PATTERNS = st.recursive(
 
 INVALID = ["(", ")", "a)", "[", "[a", "[]", "[b-a]", r"[a-\d]", "*", "a**", "a{2}{2}", "a{2,1}", "\\", r"\1", "(?=a)"]
 TOO_LARGE = ["a{9999}", "(a{50}){50}", "a" * (MAX_PATTERN_CHARS + 1), "a{1000}" * 9, r"\pL{100}"]
-TOO_LARGE += ["".join(f"(?P<g{n}>.*)" for n in range(17))]
+TOO_LARGE += ["[" + r"\pL" * 65 + "]", "".join(f"(?P<g{n}>.*)" for n in range(17))]
 
 
 @given(PATTERNS, st.lists(CHARS, max_size=8).map("".join))
@@ -71,3 +71,7 @@ def test_pathological_patterns_match_quickly() -> None:
     assert not Pattern("(a|a)*(a|a)*(a?){20}b").matches("a" * 2000)
     assert not Pattern("(()*)*b").matches("a" * 2000)
     assert time.process_time() - begun < 10
+
+
+def test_long_pattern_of_character_classes_is_accepted():
+    assert Pattern("|".join(f"{n}[a-zA-Z0-9._-][a-zA-Z0-9._-]" for n in range(50))).matches("49ab")

@@ -84,6 +84,7 @@ def test_rewrite_requires_a_plain_segment_without_a_local_copy(tmp_path: Path) -
         assert lacks_only_manifest(row, why, evicted)
         assert not lacks_only_manifest(row, why, view)
         assert not lacks_only_manifest(row, describe_missing(row.remote.log_key), evicted)
+        assert lacks_only_manifest(row, f"{row.remote.manifest_key} is not there any more", evicted), "stored by 0.1.0"
         assert not lacks_only_manifest(replace(row, released_ms=1), why, evicted)
         for changed in (replace(row.remote, stored_bytes=5), replace(row.remote, key_id="k")):
             assert not lacks_only_manifest(replace(row, remote=changed), why, evicted)

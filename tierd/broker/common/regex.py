@@ -4,12 +4,15 @@ Kafka uses RE2/J and matches the whole string. This module uses RE2, which has t
 time; Python's `re` can take exponential time. Patterns run on the event loop, so their size is limited as well.
 """
 
+import re
 from typing import Final
 
 from tierd.base.errors import TierdError
 
-MAX_PATTERN_CHARS: Final = 1024
-"""Limits the time and memory for parsing, which RE2's own memory limit does not cover."""
+MAX_PATTERN_CHARS: Final = 8192
+_MAX_UNICODE_CLASSES: Final = 64
+"""These two limit the time and memory for parsing, which RE2's own memory limit does not cover."""
+_UNICODE_CLASS: Final = re.compile(r"\\[pP]|-\\x\{|-[^\x00-\x7f]")
 _MAX_INSTRUCTIONS: Final = 8000
 """Limits the matching time per character of input."""
 _MAX_NAMED_GROUPS: Final = 16
@@ -30,6 +33,8 @@ class Pattern:
 
         if len(pattern) > MAX_PATTERN_CHARS:
             raise InvalidPattern(f"the pattern has {len(pattern)} characters; the limit is {MAX_PATTERN_CHARS}")
+        if len(_UNICODE_CLASS.findall(pattern)) > _MAX_UNICODE_CLASSES:
+            raise InvalidPattern(f"pattern too large: it has more than {_MAX_UNICODE_CLASSES} Unicode classes")
         options = re2.Options()
         options.max_mem = _MAX_MEMORY_BYTES
         options.never_capture = True

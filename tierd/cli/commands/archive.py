@@ -6,7 +6,7 @@ import click
 
 from tierd.cli.commands.serve import run_until_stopped
 from tierd.cli.common.options import (
-    PATH,
+    READABLE_PATH,
     advertise_option,
     config_option,
     listen_option,
@@ -21,7 +21,9 @@ from tierd.config.model import ARCHIVE
 @click.command("archive", epilog="Example: tierd archive --remote s3://my-bucket/logs/ --state state")
 @config_option
 @remote_option
-@click.option("--state", metavar="DIR", type=PATH, help="State directory, for group offsets and the read cache.")
+@click.option(
+    "--state", metavar="DIR", type=READABLE_PATH, help="State directory, for group offsets and the read cache."
+)
 @listen_option
 @advertise_option
 @set_option

@@ -15,7 +15,7 @@ from tierd.base.exit_codes import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.options import (
-    PATH,
+    READABLE_PATH,
     config_option,
     dry_run_option,
     json_option,
@@ -54,7 +54,7 @@ def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str
 
 @click.command("export-metadata", epilog="Example: tierd export-metadata --remote s3://my-bucket/logs/ --to kafka-logs")
 @remote_option
-@click.option("--to", metavar="DIR", type=PATH, required=True, help="Log directory of a stopped Kafka broker.")
+@click.option("--to", metavar="DIR", type=READABLE_PATH, required=True, help="Log directory of a stopped Kafka broker.")
 @click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
 @click.option("--partitions", metavar="N", type=click.IntRange(1, 10_000), default=PARTITIONS, show_default=True,
               help=f"Number of partitions of {TOPIC}.")  # fmt: skip

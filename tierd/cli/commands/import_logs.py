@@ -16,7 +16,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
-from tierd.cli.common.options import PATH, config_option, dry_run_option, json_option, pass_options, set_option
+from tierd.cli.common.options import READABLE_PATH, config_option, dry_run_option, json_option, pass_options, set_option
 from tierd.cli.common.output import print_json, progress_bar, size
 from tierd.cli.common.state_lock import lock_state_dir
 from tierd.config.load import CommandLineOptions, load
@@ -42,10 +42,12 @@ _HOLDER = "import_id"
 
 
 @click.command("import", epilog="Example: tierd import --from logs --remote s3://my-bucket/ --state state")
-@click.option("--from", "sources", metavar="DIR", type=PATH, multiple=True, required=True,
+@click.option("--from", "sources", metavar="DIR", type=READABLE_PATH, multiple=True, required=True,
               help="Kafka log directory, which is only read; may be repeated.")  # fmt: skip
 @click.option("--remote", metavar="URL", required=True, help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
-@click.option("--state", metavar="DIR", type=PATH, required=True, help="Directory that stores the import's progress.")
+@click.option(
+    "--state", metavar="DIR", type=READABLE_PATH, required=True, help="Directory that stores the import's progress."
+)
 @click.option("--topic", "topics", metavar="PATTERN", multiple=True, help="Select matching topics; may be repeated.")
 @click.option("--active", is_flag=True, help="Include active segments, after Kafka's final clean shutdown.")
 @config_option

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from tierd.base.errors import UsageError
-from tierd.cli.common.options import json_option, location_options, set_option
+from tierd.cli.common.options import READABLE_PATH, config_option, json_option, pass_options, set_option
 from tierd.cli.common.output import money, print_json, size
 from tierd.cli.common.parameter_types import SizeType
 from tierd.config.load import CommandLineOptions, load
@@ -25,7 +25,10 @@ _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNA
 
 
 @click.command("plan", epilog="Example: tierd plan --data kafka-logs --per-day 50GiB")
-@location_options
+@config_option
+@click.option("--data", metavar="DIR", type=READABLE_PATH, multiple=True, help="Data directory; may be repeated.")
+@click.option("--state", metavar="DIR", type=READABLE_PATH, help="State directory. Default: <data>.tierd.")
+@pass_options
 @set_option
 @click.option("--rate", metavar="SIZE", type=SizeType(1), default=100 * MIB, help="Upload rate/s. Default: 100MiB.")
 @click.option("--per-day", metavar="SIZE", type=SizeType(), help="Bytes produced per day. Default: as in the logs.")

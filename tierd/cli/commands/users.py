@@ -18,7 +18,7 @@ from tierd.broker.network.sasl.credential_store import CredentialKey, read_crede
 from tierd.broker.network.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, new_credential
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.control_client import NotRunning, send_request
-from tierd.cli.common.options import PATH, dry_run_option, json_option, location_options
+from tierd.cli.common.options import READABLE_PATH, dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_json
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
@@ -49,7 +49,9 @@ def users() -> None:
     show_default=True,
     help="PBKDF2 iterations.",
 )
-@click.option("--password-file", metavar="FILE", type=PATH, help="Read the password from the first line of FILE.")
+@click.option(
+    "--password-file", metavar="FILE", type=READABLE_PATH, help="Read the password from the first line of FILE."
+)
 @location_options
 @dry_run_option
 @json_option

@@ -15,7 +15,7 @@ from tierd.base.errors import StartRefused, TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.ids import Uuid
 from tierd.cli.common.control_client import RequestFailed, send_request
-from tierd.cli.common.options import PATH, json_option, location_options, set_option
+from tierd.cli.common.options import READABLE_PATH, json_option, location_options, set_option
 from tierd.cli.common.output import print_json, progress_bar, size
 from tierd.cli.common.parameter_types import PercentType, SizeType
 from tierd.config.load import CommandLineOptions, load
@@ -49,7 +49,9 @@ _RANGES_PER_REQUEST = 500
 @click.option("--sample", metavar="N%", type=PercentType(), default="100", help="Check only N% of the segments.")
 @click.option("--budget-requests", metavar="N", type=click.IntRange(min=1), help="Make at most N requests.")
 @click.option("--budget-bytes", metavar="N", type=SizeType(1), help="Read at most N bytes, such as 10GiB.")
-@click.option("--resume", metavar="FILE", type=PATH, help="Save progress to FILE and resume from it on the next run.")
+@click.option(
+    "--resume", metavar="FILE", type=READABLE_PATH, help="Save progress to FILE and resume from it on the next run."
+)
 @click.option("--heal", is_flag=True, help="Make the daemon re-upload corrupt segments that are still local.")
 @click.option("--anew", is_flag=True, help="Start over instead of resuming an unfinished run.")
 @json_option

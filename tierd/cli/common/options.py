@@ -14,6 +14,8 @@ from tierd.config.model import Settings
 
 PATH = click.Path(path_type=Path, readable=False)
 """Readability is checked on open: click would use access(2), which ignores capabilities."""
+READABLE_PATH = click.Path(path_type=Path)
+"""An existing path that cannot be read is a usage error (exit code 2)."""
 
 config_option = click.option("-c", "--config", metavar="FILE", type=PATH, help="Configuration file (tierd.toml).")
 data_option = click.option("--data", metavar="DIR", type=PATH, multiple=True, help="Data directory; may be repeated.")

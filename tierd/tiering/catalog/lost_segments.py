@@ -139,6 +139,11 @@ def describe_missing(key: str) -> str:
     return f"{key} is missing from the bucket"
 
 
+def means_missing(why: str, key: str) -> bool:
+    """Return whether the fault *why* is that *key* is missing. Catalogs of version 0.1.0 store the second text."""
+    return why in (describe_missing(key), f"{key} is not there any more")
+
+
 def describe_fault(row: CatalogSegment, sizes: Mapping[str, int]) -> str | None:
     """Compare the segment's objects with the listed *sizes*. Return None if they match."""
     wanted = {

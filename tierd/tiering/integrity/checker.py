@@ -16,7 +16,7 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.segment.chunk_index import plain_chunks
 from tierd.remote.segment.manifest import encode_manifest
 from tierd.storage.view import PartitionView
-from tierd.tiering.catalog.lost_segments import describe_missing, fetch_faults, find_faults, list_objects
+from tierd.tiering.catalog.lost_segments import fetch_faults, find_faults, list_objects, means_missing
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
@@ -124,7 +124,7 @@ def lacks_only_manifest(row: CatalogSegment, why: str, view: PartitionView) -> b
     """
     remote = row.remote
     plain = remote.size_bytes and remote.stored_bytes is None and remote.key_id is None
-    if not plain or why != describe_missing(remote.manifest_key) or row.released_ms is not None:
+    if not plain or not means_missing(why, remote.manifest_key) or row.released_ms is not None:
         return False
     local_sizes = {(segment.base, segment.next_base): segment.size_bytes for segment in view.closed}
     return local_sizes.get((remote.base, remote.next_base), 0) < remote.size_bytes

@@ -17,7 +17,7 @@ from rich.table import Table
 from tierd.base.errors import TierdError
 from tierd.cli.commands.demo.daemon_process import DaemonProcess
 from tierd.cli.common.control_client import send_request
-from tierd.cli.common.options import PATH, json_option
+from tierd.cli.common.options import READABLE_PATH, json_option
 from tierd.cli.common.output import print_document, progress_bars, size, stderr_console
 from tierd.config.topic_settings import MIB
 from tierd.config.units import show_bytes
@@ -52,7 +52,9 @@ class _Workload:
 @click.option(
     "--mib", default=256, show_default=True, type=click.IntRange(16, 1 << 20), help="Data to produce, in MiB."
 )
-@click.option("--dir", "keep_dir", metavar="DIR", type=PATH, help="Use this empty directory and keep its contents.")
+@click.option(
+    "--dir", "keep_dir", metavar="DIR", type=READABLE_PATH, help="Use this empty directory and keep its contents."
+)
 @json_option
 def demo(mib: int, keep_dir: Path | None, as_json: bool) -> int:
     """Start tierd, produce with a Kafka client, wait until the segments are tiered, and verify every record."""

@@ -17,7 +17,7 @@ from tierd.cli.commands.restore.kafka_bootstrap import FORMATTED, check_formatte
 from tierd.cli.commands.restore.topic_registry import register_topics
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.options import (
-    PATH,
+    READABLE_PATH,
     config_option,
     dry_run_option,
     json_option,
@@ -50,16 +50,16 @@ _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
 
 @click.command("restore", epilog="Example: tierd restore --remote s3://my-bucket/logs/ --to restored")
 @remote_option
-@click.option("--to", metavar="DIR", type=PATH, required=True, help="Empty directory to restore into.")
+@click.option("--to", metavar="DIR", type=READABLE_PATH, required=True, help="Empty directory to restore into.")
 @click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
 @click.option("--until", metavar="TIME", help="Restore only records before TIME (ISO 8601 or epoch milliseconds).")
-@click.option("--offsets", metavar="FILE", type=PATH, help="End partitions at the offsets in this JSON file.")
+@click.option("--offsets", metavar="FILE", type=READABLE_PATH, help="End partitions at the offsets in this JSON file.")
 @click.option("--keep-ids", is_flag=True, help="Keep the topic ids; refused if the bucket has later offsets.")
 @click.option("--kafka", is_flag=True, help="Restore into a freshly formatted Kafka log directory.")
 @click.option("--thaw", is_flag=True, help="Only request readable copies of objects in Glacier.")
 @click.option("--thaw-days", metavar="N", type=click.IntRange(1), default=7, help="Days to keep them. Default: 7.")
 @click.option("--thaw-tier", type=click.Choice(TIERS), default=TIERS[0], help="Glacier retrieval tier.")
-@click.option("--state", metavar="DIR", type=PATH, help="State directory. Default: <to>.tierd.")
+@click.option("--state", metavar="DIR", type=READABLE_PATH, help="State directory. Default: <to>.tierd.")
 @config_option
 @set_option
 @dry_run_option

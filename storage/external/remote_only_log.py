@@ -34,10 +34,11 @@ def make_remote_only_log(
     last_stable: int,
     epochs: Iterable[EpochEntry],
 ) -> Log:
-    """Return a log over [log_start, log_end). The bucket has the offsets below *local_start*; the rest is missing.
+    """Return a log without local segments. Event loop thread only.
 
-    *last_stable* is the first offset of a transaction whose marker was not uploaded and may have been an abort. *home*
-    is the data directory of *context*; nothing is written there. Event loop thread only.
+    [log_start, local_start) is read from the bucket, and [local_start, log_end) is unavailable. *last_stable* is the
+    first offset of a transaction whose marker was not uploaded and may have been an abort. *home* is the data
+    directory; nothing is written there.
     """
     directory = home / partition_directory(name)
     loaded = placeholder_state(context, directory, name, topic_id, local_start)

@@ -24,7 +24,7 @@ MAX_AHEAD_MS = HOUR_MS
 
 
 class TimestampCheck(Enum):
-    """How a segment is searched for record timestamps that its batch headers omit."""
+    """When a time lookup must read every batch of a segment, because headers may lack the max timestamp."""
 
     ALL = auto()
     """Read every batch."""

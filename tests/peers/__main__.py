@@ -89,7 +89,8 @@ def main(names: tuple[str, ...], checkouts: Path | None, use_kafka: bool, keep: 
     if page is not None:
         first, last = MARKS
         before, after = page.read_text().split(first)[0], page.read_text().split(last)[1]
-        page.write_text(f"{before}{first}\n{text}\n{last}{after}")
+        counts = text.partition("\n\n")[0]
+        page.write_text(f"{before}{first}\n{counts}\n{last}{after}")
     sys.exit(any(report.unexplained for report in reports))
 
 

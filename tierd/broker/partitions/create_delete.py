@@ -81,7 +81,9 @@ class LogRemoval:
                 write()
             except (DiskFull, OSError) as full:
                 # Harmless: a stale entry is removed before a partition with the same name is created.
-                log.error("cannot write checkpoint", extra={"why": str(full)})
+                log.error(
+                    "cannot update an offset checkpoint; the partition deletion continues", extra={"why": str(full)}
+                )
         removed = []
         for directory, rows in self.parts.items():
             failed = directory.doomed.doom_all([pending for _, pending in rows])

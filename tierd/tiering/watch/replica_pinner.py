@@ -185,8 +185,8 @@ class ReplicaPinner:
     def _reaches(self, segment: SegmentView, end: int) -> bool:
         """Return whether no record exists between the segment's last record and *end*, as after compaction.
 
-        A listing can miss a file between them that was just created, or that retention renamed. Retention renames the
-        older segment first, so this segment's own file must still exist.
+        A directory listing can miss a segment that Kafka is creating or deleting. Kafka deletes the oldest segment
+        first, so if this segment's file still exists, retention has not removed its successor.
         """
         is_next_superseded = file_names.log_file(segment.next_base) in self.replica.superseded
         between, own = self._get_log_path(segment.next_base), self._get_log_path(segment.base)

@@ -61,6 +61,9 @@ class DroppedOffsets:
         self._gaps: GapsByPartition = {}
         self.load(stored_json or "{}")
 
+    def __bool__(self) -> bool:
+        return bool(self._gaps)
+
     def load(self, stored_json: str) -> None:
         self._gaps = {part: tuple(Gap(**gap) for gap in gaps) for part, gaps in json.loads(stored_json).items()}
 

@@ -245,6 +245,10 @@ def booted(life: MachineRun) -> Iterator[Wire]:
         yield client
 
 
+class EmptyFetch(AssertionError):
+    """A fetch below the log end offset returned neither records nor an error."""
+
+
 def read_all(client: Wire, topic: str) -> tuple[list[Batch], int, int]:
     """Return all batches and the log start and end offsets. Retry if retention moves the start meanwhile."""
 
@@ -259,6 +263,9 @@ def read_all(client: Wire, topic: str) -> tuple[list[Batch], int, int]:
     except Refused as error:
         if topic != SHORT or str(error) != ErrorCode.OFFSET_OUT_OF_RANGE.name or offset(-2) <= start:
             raise
+    except EmptyFetch:  # a remote read that retention overtakes may also return no records
+        if topic != SHORT or offset(-2) <= start:
+            raise
     return read_all(client, topic)
 
 
@@ -269,7 +276,8 @@ def read(client: Wire, topic: str, start: int, end: int) -> list[Batch]:
         answer = client.fetch(topic, start, max_wait=HANG_S * 1000)
         succeeded(answer.error_code)
         got = batches(answer.records or b"")
-        assert got, f"nothing comes at {start} of {topic}, which ends at {end}"
+        if not got:
+            raise EmptyFetch(f"no records at offset {start} of {topic}, which ends at {end}")
         found += got
         start = got[-1][0].next_offset
     return found

@@ -149,9 +149,9 @@ def _only_active(tierd: Tiered, topic: str) -> int | None:
 
 
 def test_idle_partition_is_rolled_and_uploaded_by_age(tierd: Tiered) -> None:
-    daemon_ops.until("quiet is in the bucket", lambda: tierd.row("quiet")["copied_to"] == len(tierd.begun))
+    daemon_ops.until("quiet is in the bucket", lambda: tierd.row("quiet")["copied_to"] == len(tierd.started))
     assert daemon_ops.bases(tierd.bucket, "quiet") == [0]
     assert tierd.row("quiet")["waiting"] is None
     daemon_ops.evict(tierd.daemon)
-    daemon_ops.until("quiet is evicted", lambda: tierd.row("quiet")["local_start"] == len(tierd.begun))
-    daemon_ops.read_back(tierd.daemon, "quiet", tierd.begun)
+    daemon_ops.until("quiet is evicted", lambda: tierd.row("quiet")["local_start"] == len(tierd.started))
+    daemon_ops.read_back(tierd.daemon, "quiet", tierd.started)

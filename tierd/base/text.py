@@ -1,0 +1,9 @@
+"""Text helpers for messages."""
+
+
+def counted(count: int, singular: str, plural: str | None = None) -> str:
+    """Return the count and its noun: `1 segment`, `2 segments`. *plural* defaults to *singular* plus "s".
+
+    Both forms may be phrases, so that a verb agrees: `counted(n, "segment is", "segments are")`.
+    """
+    return f"{count} {singular if count == 1 else plural or singular + 's'}"

@@ -4,7 +4,7 @@ import logging
 from dataclasses import dataclass
 
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import Head
@@ -24,6 +24,11 @@ class BucketClaimOwnership(Ownership):
     context: TiererContext
     verified_ms: int | None = None
     """Monotonic start time of the last successful check."""
+
+    @property
+    def incarnation(self) -> Uuid | None:
+        run = self.context.claim_status.run
+        return None if run is None else run.incarnation
 
     async def verify(self, max_age_ms: int = 0) -> bool:
         context = self.context

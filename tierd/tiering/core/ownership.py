@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import Head
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import Claim, ClaimState
@@ -23,6 +23,10 @@ class Ownership(Protocol):
 
     Own mode uses `BucketClaimOwnership` and watch mode uses `LeaderOwnership`.
     """
+
+    @property
+    def incarnation(self) -> Uuid | None:
+        """The random id of this writer in heads and object metadata. None in own mode until a claim was attempted."""
 
     async def verify(self, max_age_ms: int = 0) -> bool:
         """Return whether the tierer may write now; False if it is fenced or the bucket is unreachable.

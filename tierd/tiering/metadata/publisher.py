@@ -265,8 +265,8 @@ class MetadataPublisher:
 
     def _build_head(self, part: PartitionId, topic: str, old: Head | None, dropped: Sequence[Gap]) -> Head:
         """Build the head from the catalog. Existing gaps and a higher log start offset in the bucket are preserved."""
-        context = self._context
-        assert context.claim_status.run is not None
+        context, incarnation = self._context, self._context.ownership.incarnation
+        assert incarnation is not None
         row = context.catalog.partition(part)
         rows = context.catalog.segments(part, CopyState.COPY_FINISHED)
         log_start = row.log_start or 0 if row else 0
@@ -279,7 +279,7 @@ class MetadataPublisher:
             partition=part.partition,
             epoch=context.ownership.leader_epoch(part),
             node=context.node,
-            incarnation=context.claim_status.run.incarnation,
+            incarnation=incarnation,
             updated_ms=self._updated_ms,
             lineage=epochs or (old.lineage if old else ()),
             log_start=max(log_start, old.log_start if old else 0),

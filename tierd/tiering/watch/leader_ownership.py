@@ -4,6 +4,7 @@ There is no claim on the whole bucket. Each head records the leader epoch of its
 """
 
 import logging
+import os
 from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId, Uuid
@@ -41,6 +42,11 @@ class LeaderOwnership(Ownership):
     context: TiererContext
     terms: dict[PartitionId, Term] = field(default_factory=dict)
     """The partitions that the broker leads and that this tierd has acquired."""
+    _incarnation: Uuid = field(default_factory=lambda: Uuid(os.urandom(16)))
+
+    @property
+    def incarnation(self) -> Uuid:
+        return self._incarnation
 
     async def verify(self, max_age_ms: int = 0) -> bool:
         return self.context.held
@@ -82,6 +88,4 @@ class LeaderOwnership(Ownership):
             self.context.catalog.mark_head_dirty(part)
 
     def _is_foreign(self, term: Term, head: Head | None) -> bool:
-        run = self.context.claim_status.run
-        assert run is not None
-        return head is not None and head.incarnation != run.incarnation and head_version(head) != term.loaded_head
+        return head is not None and head.incarnation != self.incarnation and head_version(head) != term.loaded_head

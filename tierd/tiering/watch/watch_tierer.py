@@ -6,7 +6,6 @@ the instances of one cluster share a bucket.
 
 import asyncio
 import logging
-import os
 import socket
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -136,7 +135,7 @@ class WatchTierer(BaseTierer):
         """
         context = self.context
         require_key_ids(context.catalog, context.bucket.ring)
-        context.claim_status.run = Run(epoch=0, incarnation=Uuid(os.urandom(16)), topics=(), held=True)
+        context.claim_status.run = Run(epoch=0, incarnation=self.leadership.ownership.incarnation, topics=(), held=True)
         if context.bucket.url.startswith("s3:") and not await has_conditional_writes(context):
             raise StartRefused(
                 f"{context.bucket.url} does not support conditional writes (If-Match, If-None-Match), so the tierd "

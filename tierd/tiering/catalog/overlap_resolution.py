@@ -37,7 +37,8 @@ class OverlapCriteria:
     def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "OverlapCriteria":
         if head is None:
             return cls(runs=runs, faulty=frozenset(faulty))
-        in_head, is_watch_mode = frozenset(entry.segment_id for entry in head.entries), head.node is not None
+        in_head = frozenset(entry.segment_id for entry in head.entries)
+        is_watch_mode = head.node is not None
         return cls(
             runs=runs, head_epoch=head.epoch, in_head=in_head, faulty=frozenset(faulty), prefer_head=is_watch_mode
         )
@@ -67,7 +68,9 @@ def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> boo
 
 
 def _rank(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[int, bool, bool, Uuid]:
-    segment_id, epoch = segment.remote.segment_id, 0 if criteria.prefer_head else _last_epoch(segment)
+    """Return a sort key that puts the preferred segment first: newest epoch, then intact, then listed in the head."""
+    segment_id = segment.remote.segment_id
+    epoch = 0 if criteria.prefer_head else _last_epoch(segment)
     return -epoch, segment_id in criteria.faulty, segment_id not in criteria.in_head, segment_id
 
 

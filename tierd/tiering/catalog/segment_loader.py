@@ -1,7 +1,7 @@
 """Builds catalog rows for remote segments from object listings, manifests and head entries. Blocking."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
 
@@ -12,6 +12,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, SegmentObject
+from tierd.remote.segment.index_bundle import IndexLayout
 from tierd.remote.segment.manifest import Manifest, parse_manifest
 from tierd.remote.segment.user_metadata import from_metadata
 from tierd.remote.store import ObjectInfo, ObjectStore
@@ -135,6 +136,12 @@ def _first_known(*values: int | None) -> int | None:
     return next((value for value in values if value is not None), None)
 
 
+def _layout_from_sizes(sizes: Iterable[int]) -> IndexLayout:
+    """Build the layout of `.indexes` from the sizes of its files, which are stored back to back."""
+    boundaries = accumulate(sizes, initial=0)
+    return layout_from_ranges([ByteRange(start, stop) for start, stop in pairwise(boundaries)])
+
+
 def _from_entry(
     name: SegmentName, stem: str, entry: HeadEntry, log_info: ObjectInfo, indexes: ObjectInfo, manifest_bytes: int
 ) -> CatalogSegment:
@@ -152,9 +159,7 @@ def _from_entry(
             indexes_etag=indexes.etag or None,
             log_crc=entry.log_crc,
             indexes_crc=entry.indexes_crc,
-            layout=layout_from_ranges(
-                [ByteRange(*span) for span in pairwise(accumulate(entry.index_sizes, initial=0))]
-            ),
+            layout=_layout_from_sizes(entry.index_sizes),
             largest_timestamp_ms=entry.largest_timestamp_ms,
             largest_timestamp_offset=entry.largest_timestamp_offset,
             append_ms=_first_known(entry.append_ms, log_info.modified_ms) or 0,

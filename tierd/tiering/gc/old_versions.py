@@ -7,7 +7,7 @@ because they may be the only copy of their offsets.
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.versioning import ObjectVersion, VersionedStore, as_versioned_store
@@ -43,10 +43,7 @@ def classify_versions(
     found = []
     for versions in groups:
         name, is_deleted = versions[0].key, versions[0].marker
-        # A version became noncurrent when its successor was written. A current delete marker counts by its own time.
-        aged = zip(versions, (versions[0], *versions[:-1]), strict=True)
-        noncurrent = list(aged)[0 if is_deleted else 1 :]
-        old = [version for version, successor in noncurrent if guard.is_old(successor.modified_ms)]
+        old = _past_age_guard(versions, guard)
         if not old:
             continue
         deletable, why = _classify_deleted(keys, name, inventories) if is_deleted else _classify_replaced(keys, name)
@@ -62,6 +59,16 @@ def classify_versions(
             )
         )
     return found
+
+
+def _past_age_guard(versions: Sequence[ObjectVersion], guard: AgeGuard) -> list[ObjectVersion]:
+    """Return the versions that have been noncurrent for long enough, and the current one if it is an old delete marker.
+
+    *versions* are newest first. A version became noncurrent when its successor was written.
+    """
+    current = versions[0]
+    old = [current] if current.marker and guard.is_old(current.modified_ms) else []
+    return old + [version for successor, version in pairwise(versions) if guard.is_old(successor.modified_ms)]
 
 
 def _classify_replaced(keys: Keys, name: str) -> tuple[bool, str]:

@@ -91,7 +91,8 @@ class IntegrityChecker:
 
     async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: str) -> bool:
         """Rewrite the segment's manifest if nothing else is wrong with it. Return whether it is intact now."""
-        context, is_corrupt = self._context, self._context.losses.is_corrupt(row.remote.segment_id)
+        context = self._context
+        is_corrupt = context.losses.is_corrupt(row.remote.segment_id)
         if not context.held or is_corrupt or not lacks_only_manifest(row, fault, view):
             return False
         fields = {"partition": str(view.name), "base": row.remote.base}
@@ -138,7 +139,8 @@ def rewrite_manifest(context: TiererContext, row: CatalogSegment) -> None:
     )
     epoch = context.ownership.leader_epoch(remote.part)
     owner = WriterIdentity(epoch=epoch, incarnation=None if run is None else run.incarnation)
-    raw, metadata = encode_manifest(manifest), build_object_metadata(row, owner)
+    raw = encode_manifest(manifest)
+    metadata = build_object_metadata(row, owner)
     context.ownership.require_can_commit(remote.part, epoch)
     context.bucket.store.put(remote.manifest_key, raw, crc32c=crc32c(raw), metadata=metadata, if_none_match=True)
     context.catalog.mark_copy_finished(replace(row, manifest_bytes=len(raw)))

@@ -85,9 +85,13 @@ class ScheduledVerifier:
             if found.verdict is Verdict.FAILURE
         ]
         for part, found in corrupt:
-            reasons, fields = "; ".join(found.reasons), {"partition": self._context.views.name_of(part)}
-            message = "offsets %d to %d are corrupt in the bucket: %s"
-            log.error(message, found.start, found.stop - 1, reasons, extra=fields)
+            log.error(
+                "offsets %d to %d are corrupt in the bucket: %s",
+                found.start,
+                found.stop - 1,
+                "; ".join(found.reasons),
+                extra={"partition": self._context.views.name_of(part)},
+            )
             self._suspect(part, found.start, found.stop)
         for problem in report.problems:
             log.error("unreadable metadata object in the bucket: %s", problem)

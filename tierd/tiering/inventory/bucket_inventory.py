@@ -203,7 +203,9 @@ class BucketInventory:
         firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
         runs = [RunStart(epoch, first) for epoch, first in firsts if first is not None]
         objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
-        head_etag = head and self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
+        head_etag = None
+        if head is not None:
+            head_etag = self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
         inputs_hash = hash((tuple(objects), tuple(runs), head_etag or head))
         before = self._partitions.get(part)
         if before is not None and before[0] == inputs_hash and not before[1].is_provisional:

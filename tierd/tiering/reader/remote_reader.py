@@ -255,7 +255,8 @@ class RemoteReader:
             self._read_ahead(stream, stop)
 
     def _read_ahead(self, stream: ReadStream, stop: int) -> None:
-        options, active = self._options, self._streams.count_active(self._clock.monotonic_ms())
+        options = self._options
+        active = self._streams.count_active(self._clock.monotonic_ms())
         share_bytes = window_bytes(options.read_ahead * options.range_bytes, options.cache_bytes, active)
         size = size_read_ahead(stream.history, share_bytes, options.range_bytes)
         stream.planned = stream.segment.base, stream.position, size.step_bytes

@@ -122,7 +122,9 @@ class RestorePlan:
     def with_partitions(self, partitions: Iterable[PartitionPlan]) -> "RestorePlan":
         """Return the plan with each partition replaced by the one in *partitions* that has the same source."""
         by_source = {plan.source: plan for plan in partitions}
-        topics = (replace(old, partitions=tuple(by_source[p.source] for p in old.partitions)) for old in self.topics)
+        topics = (
+            replace(topic, partitions=tuple(by_source[old.source] for old in topic.partitions)) for topic in self.topics
+        )
         return replace(self, topics=tuple(topics))
 
 

@@ -187,7 +187,8 @@ class RetentionManager:
         """Return the offset below which local segments may be evicted. *lost* overrides the recorded losses."""
         copies = self._intact_copies(view) if lost is None else intact_copies(self._context.catalog, view, lost)
         ranges = [(copy.base, copy.next_base) for copy in copies]
-        now_ms, truncated_end = self._context.clock.now_ms(), self._truncated_end(view, copies)
+        now_ms = self._context.clock.now_ms()
+        truncated_end = self._truncated_end(view, copies)
         return local_start_target(view, ranges, now_ms=now_ms, everything=everything, given_up=truncated_end)
 
     def evictable_unchecked(self, view: PartitionView) -> list[SegmentView]:

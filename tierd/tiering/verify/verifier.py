@@ -173,8 +173,10 @@ class Verifier:
         todo = [item for item in check.authoritative if item.base >= offset]
         self._total += len(todo)
         self._set_cursor(key, offset, findings, looked_into)
-        is_complete, sample = True, self._sample(todo, forced_turn)
-        for segment, result in self._check_segments(pool, todo, sample, evidence, listing.archive is not None):
+        sample = self._sample(todo, forced_turn)
+        crc_expected = listing.archive is not None  # only tierd records checksums
+        is_complete = True
+        for segment, result in self._check_segments(pool, todo, sample, evidence, crc_expected):
             if result is None:
                 is_complete = False
                 break

@@ -129,7 +129,7 @@ def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path
 def test_readers_skip_only_accepted_gaps(tmp_path: Path) -> None:
     async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         reader = RemoteReader(
-            bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.gaps.covers
+            bench.store, bench.catalog, tmp_path / "cache", bench.clock, is_skippable_gap=bench.catalog.gaps.covers
         )
 
         async def read(offset: int) -> LogSlice:

@@ -129,11 +129,11 @@ def test_batch_selection_respects_the_size_and_offset_limits(
     if number is None:
         return
     max_bytes, stop = data.draw(st.integers(0, end + 50)), data.draw(st.integers(0, offset + 2))
-    for whole_first in (True, False):
-        cut = table.select(number, max_bytes, stop, whole_first=whole_first)
+    for min_one_batch in (True, False):
+        cut = table.select(number, max_bytes, stop, min_one_batch=min_one_batch)
         chosen: list[int] = []
         for n in range(number, len(bases)):
-            fits = stops[n] - table.position(number) <= max_bytes or (whole_first and n == number)
+            fits = stops[n] - table.position(number) <= max_bytes or (min_one_batch and n == number)
             if bases[n] >= stop or not fits:
                 break
             chosen.append(n)
@@ -234,11 +234,11 @@ def test_plan_fills_the_window_across_segments_without_repeats() -> None:
     assert all(isinstance(step, FetchExtent) for step in steps)
     for step in steps:
         assert isinstance(step, FetchExtent)
-        chain[step.segment.base].taken.add(step.extent)
-    assert chain[0].taken.containing(499) is None
-    assert chain[0].taken.containing(500) == 500
-    assert chain[1].taken.containing(399) is not None
-    assert chain[1].taken.containing(700) is None
+        chain[step.segment.base].extents.add(step.extent)
+    assert chain[0].extents.containing(499) is None
+    assert chain[0].extents.containing(500) == 500
+    assert chain[1].extents.containing(399) is not None
+    assert chain[1].extents.containing(700) is None
     assert plan_read_ahead(chain, 500, 900, 200) == []
     assert plan_read_ahead(chain, 700, 900, 200)
 
@@ -251,9 +251,9 @@ def test_plan_stops_at_a_missing_index_or_an_open_end() -> None:
     (step,) = plan_read_ahead([blind], 0, 1000, 20)
     assert isinstance(step, FetchExtent)
     assert step.extent.open_end
-    blind.taken.add(step.extent)
+    blind.extents.add(step.extent)
     assert plan_read_ahead([blind], 0, 1000, 20) == []
-    blind.taken.set_stop(0, 17)
+    blind.extents.set_stop(0, 17)
     (step,) = plan_read_ahead([blind], 0, 1000, 20)
     assert isinstance(step, FetchExtent)
     assert step.extent.range.start == 17

@@ -197,7 +197,7 @@ def test_drop_records_a_gap_that_readers_skip(tmp_path: Path) -> None:
         bases = [row.remote.base for row in bench.catalog.segments(view.id, CopyState.COPY_FINISHED)]
         assert bases == [segment.base for segment in view.closed if segment != second]
         reader = RemoteReader(
-            bench.store, bench.catalog, tmp_path / "cache", bench.clock, passes=bench.catalog.is_known_gap
+            bench.store, bench.catalog, tmp_path / "cache", bench.clock, is_skippable_gap=bench.catalog.is_known_gap
         )
         try:
             found = await reader.read(view.id, second.base, max_bytes=1000, stop=1 << 60, committed=False)

@@ -124,11 +124,11 @@ def iter_version_batches(
     bucket: Bucket,
     load_inventories: Callable[[Iterable[str]], Inventories],
     guard: AgeGuard,
-    ours: Callable[[str], bool] = lambda key: True,
+    is_owned: Callable[[str], bool] = lambda key: True,
 ) -> Iterator[list[OldVersions]]:
-    """Yield the noncurrent versions of the keys that are *ours*. Stop if the listing is denied."""
+    """Yield the noncurrent versions of the keys that are *is_owned*. Stop if the listing is denied."""
     try:
-        for group in _groups(listed for listed in store.list_versions(bucket.keys.prefix) if ours(listed[0].key)):
+        for group in _groups(listed for listed in store.list_versions(bucket.keys.prefix) if is_owned(listed[0].key)):
             inventories = load_inventories(versions[0].key for versions in group)
             if found := classify_versions(bucket.keys, group, inventories, guard):
                 yield found

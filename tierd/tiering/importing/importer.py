@@ -93,7 +93,7 @@ async def run_import(
     holds a different history of a partition."""
     tierer = OwnTierer(options, clock, bucket, catalog, ExternalLocalTier(), disk=disk, ownership=_ImportOwnership)
     importer = _Importer(tierer, disk, ImportReport(warnings=list(sources.warnings)))
-    progress = asyncio.ensure_future(importer.show_progress(on_progress))
+    progress = asyncio.ensure_future(importer.report_progress(on_progress))
     try:
         await importer.run(group_by_topic(sources.partitions), identity)
     finally:
@@ -124,12 +124,12 @@ class _Importer:
         self._threads.shutdown(cancel_futures=True)
         shutil.rmtree(self._staging, ignore_errors=True)
 
-    async def show_progress(self, show: ProgressCallback) -> None:
+    async def report_progress(self, on_progress: ProgressCallback) -> None:
         while True:
             pending = [upload for uploads in self._pending.values() for upload in uploads]
             done, done_bytes = self.report.segments, self.report.size_bytes
             total_bytes = done_bytes + sum(upload.size_bytes for upload in pending)
-            show(CommandProgress(done, done + len(pending), self._tierer.scheduler.totals.bytes, total_bytes))
+            on_progress(CommandProgress(done, done + len(pending), self._tierer.scheduler.totals.bytes, total_bytes))
             await asyncio.sleep(_PROGRESS_S)
 
     async def run(self, topics: list[SourceTopic], identity: RunIdentity) -> None:

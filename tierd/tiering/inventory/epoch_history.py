@@ -29,9 +29,9 @@ def epochs_from_manifests(segments: Iterable[CatalogSegment]) -> tuple[EpochStar
     return tuple(EpochStart(epoch, start) for epoch, start in sorted(starts.items()))
 
 
-def is_within_epochs(segment: CatalogSegment, lineage: Sequence[EpochStart]) -> bool:
-    """Return whether all records of the segment belong to the history given by the ascending epochs in *lineage*."""
-    log, own = _with_records(lineage), _with_records(segment.remote.epochs)
+def is_within_epochs(segment: CatalogSegment, history: Sequence[EpochStart]) -> bool:
+    """Return whether all records of the segment belong to the history given by the ascending epochs in *history*."""
+    log, own = _with_records(history), _with_records(segment.remote.epochs)
     if not log or not own:
         return True  # there is no evidence against it
     if not log[0].epoch <= own[-1].epoch <= log[-1].epoch:

@@ -82,7 +82,7 @@ class PartitionScanner:
         end = self._end(broken, authoritative, head)
         view = _build_view(part, authoritative, history, head, end)
         if head is not None and head.node is not None:
-            view = replace(view, awaited=tuple(self._awaited(view.remote.lost, authoritative, head)))
+            view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, head)))
         return PartitionInventory(
             view,
             max((row.remote.append_ms for row in authoritative), default=0),
@@ -93,7 +93,7 @@ class PartitionScanner:
             history.is_provisional or any(found.committed for found in broken),
         )
 
-    def _awaited(
+    def _pending_gaps(
         self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], head: Head
     ) -> Iterator[PendingGap]:
         accepted = [(gap.start, gap.stop) for gap in head.gaps]

@@ -63,8 +63,8 @@ class TxnIndexLocator:
     whose segment has been deleted since.
     """
 
-    def __init__(self, source: SegmentSource, passes: Callable[[PartitionId, int, int], bool]) -> None:
-        self._is_skippable_gap = passes
+    def __init__(self, source: SegmentSource, is_skippable_gap: Callable[[PartitionId, int, int], bool]) -> None:
+        self._is_skippable_gap = is_skippable_gap
         self._source = source
         self._scanned: OrderedDict[PartitionId, _ScannedRange] = OrderedDict()
 

@@ -72,12 +72,12 @@ class BatchTable:
         number = bisect_right(self.nexts, offset)
         return number if number < len(self.nexts) else None
 
-    def select(self, number: int, max_bytes: int, stop: int, *, whole_first: bool) -> BatchRange | None:
+    def select(self, number: int, max_bytes: int, stop: int, *, min_one_batch: bool) -> BatchRange | None:
         """Return the batches from *number* on that fit into *max_bytes* and start before offset *stop*, or None. With
-        *whole_first*, the first batch is included regardless of its size."""
+        *min_one_batch*, the first batch is included regardless of its size."""
         position = self.position(number)
         end = bisect_right(self.stops, position + max_bytes)
-        if whole_first:
+        if min_one_batch:
             end = max(end, number + 1)
         end = min(end, bisect_left(self.bases, stop))
         if end <= number:

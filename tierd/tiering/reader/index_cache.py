@@ -89,42 +89,42 @@ class RemoteIndexCache:
 
     async def aborted(self, segment: RemoteSegment) -> list[AbortedEntry]:
         """Return the transaction index. Raises CorruptFile if it is corrupt, because there is no safe fallback."""
-        part = segment.layout.transaction
-        if part is None or not part.length:
+        where = segment.layout.transaction
+        if where is None or not where.length:
             return []
-        entries: list[AbortedEntry] = await self._load(segment, IndexKind.TRANSACTION, part)
+        entries: list[AbortedEntry] = await self._load(segment, IndexKind.TRANSACTION, where)
         return entries
 
     async def aborted_by_gap(self, segment: RemoteSegment) -> list[AbortedEntry]:
         """Return abort entries for the transactions that are open at the end of a segment that precedes a gap."""
-        part = segment.layout.producer_snapshot
-        entries: list[AbortedEntry] = await self._load(segment, IndexKind.PRODUCERS, part) if part.length else []
+        where = segment.layout.producer_snapshot
+        entries: list[AbortedEntry] = await self._load(segment, IndexKind.PRODUCERS, where) if where.length else []
         return entries
 
     def forget(self, segment_id: Uuid) -> None:
-        for part in IndexKind:
-            loaded = self._loaded.pop((segment_id, part), None)
+        for kind in IndexKind:
+            loaded = self._loaded.pop((segment_id, kind), None)
             if loaded is not None:
                 self._loaded_bytes -= loaded.memory_bytes
-            file = self._cache.get(_name(segment_id, part))
+            file = self._cache.get(_name(segment_id, kind))
             if file is not None:
                 self._cache.drop(file)
 
     async def close(self) -> None:
         await asyncio.gather(*self._loading.values(), return_exceptions=True)
 
-    async def _load(self, segment: RemoteSegment, part: IndexKind, where: ByteRange) -> Any:
-        key = (segment.segment_id, part)
+    async def _load(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> Any:
+        key = (segment.segment_id, kind)
         loaded = self._loaded.get(key)
         if loaded is not None:
             self._loaded.move_to_end(key)
             return loaded.value
-        task = self._loading.get(key) or self._start_load(segment, part, where)
+        task = self._loading.get(key) or self._start_load(segment, kind, where)
         return (await asyncio.shield(task)).value
 
-    def _start_load(self, segment: RemoteSegment, part: IndexKind, where: ByteRange) -> "asyncio.Task[_Loaded]":
-        key = (segment.segment_id, part)
-        task = self._loading[key] = asyncio.create_task(self._read_or_fetch(segment, part, where))
+    def _start_load(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> "asyncio.Task[_Loaded]":
+        key = (segment.segment_id, kind)
+        task = self._loading[key] = asyncio.create_task(self._read_or_fetch(segment, kind, where))
         task.add_done_callback(lambda done: self._on_loaded(key, done))
         return task
 
@@ -138,20 +138,20 @@ class RemoteIndexCache:
         while self._loaded_bytes > self._memory_bytes and len(self._loaded) > 1:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].memory_bytes
 
-    async def _read_or_fetch(self, segment: RemoteSegment, part: IndexKind, where: ByteRange) -> _Loaded:
+    async def _read_or_fetch(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> _Loaded:
         loop = asyncio.get_running_loop()
-        parse = _parser(segment, part)
-        file = self._cache.get(_name(segment.segment_id, part))
+        parse = _parser(segment, kind)
+        file = self._cache.get(_name(segment.segment_id, kind))
         if file is not None:
             found = await self._from_file(file, parse)
             if found is not None:
                 return found
         try:
-            files, loaded = await loop.run_in_executor(self._threads, self._fetch, segment, part, where, parse)
+            files, loaded = await loop.run_in_executor(self._threads, self._fetch, segment, kind, where, parse)
         except SegmentGone:
             raise
         except CorruptFile as error:
-            if part in (IndexKind.TRANSACTION, IndexKind.PRODUCERS):
+            if kind in (IndexKind.TRANSACTION, IndexKind.PRODUCERS):
                 raise
             log.warning("ignoring a corrupt remote index", extra={"object": error.where, "reason": error.reason})
             return parse(b"")
@@ -173,19 +173,19 @@ class RemoteIndexCache:
         return found
 
     def _fetch(
-        self, segment: RemoteSegment, part: IndexKind, where: ByteRange, parse: Callable[[bytes], _Loaded]
+        self, segment: RemoteSegment, kind: IndexKind, where: ByteRange, parse: Callable[[bytes], _Loaded]
     ) -> tuple[list[tuple[str, int]], _Loaded]:
-        is_essential = part is IndexKind.TRANSACTION
-        if segment.key_id is None and segment.indexes_crc is not None and part is not IndexKind.PRODUCERS:
+        is_essential = kind is IndexKind.TRANSACTION
+        if segment.key_id is None and segment.indexes_crc is not None and kind is not IndexKind.PRODUCERS:
             return self._fetch_whole(segment, where, parse)  # a flipped bit in an entry would make lookups skip records
-        if segment.indexes_bytes <= self._whole_bytes and part is not IndexKind.PRODUCERS:
+        if segment.indexes_bytes <= self._whole_bytes and kind is not IndexKind.PRODUCERS:
             try:
                 return self._fetch_whole(segment, where, parse)
             except CorruptFile as error:  # a sparse index is only a hint, and this part may be intact
                 if is_essential or isinstance(error, SegmentGone):
                     raise
         (raw,), loaded = self._fetcher.indexes(segment, [where], lambda raws: parse(raws[0]), checked=is_essential)
-        return [self._write(segment, part, raw)], loaded
+        return [self._write(segment, kind, raw)], loaded
 
     def _fetch_whole(
         self, segment: RemoteSegment, where: ByteRange, parse: Callable[[bytes], _Loaded]
@@ -196,15 +196,15 @@ class RemoteIndexCache:
             IndexKind.TIMESTAMP: layout.timestamp,
             IndexKind.TRANSACTION: layout.transaction,
         }
-        parts = [(part, at) for part, at in ranges.items() if at is not None and at.length]
+        parts = [(kind, at) for kind, at in ranges.items() if at is not None and at.length]
         number = [at for _, at in parts].index(where)
         raws, loaded = self._fetcher.indexes(
             segment, [at for _, at in parts], lambda raws: parse(raws[number]), checked=True
         )
-        return [self._write(segment, part, raw) for (part, _), raw in zip(parts, raws, strict=True)], loaded
+        return [self._write(segment, kind, raw) for (kind, _), raw in zip(parts, raws, strict=True)], loaded
 
-    def _write(self, segment: RemoteSegment, part: IndexKind, raw: bytes) -> tuple[str, int]:
-        name = _name(segment.segment_id, part)
+    def _write(self, segment: RemoteSegment, kind: IndexKind, raw: bytes) -> tuple[str, int]:
+        name = _name(segment.segment_id, kind)
         self._cache.write(name, iter([crc32c(raw).to_bytes(_CRC_BYTES, "big"), raw]))
         return name, _CRC_BYTES + len(raw)
 
@@ -213,8 +213,8 @@ def is_index_name(name: str) -> bool:
     return name[name.rfind(".") + 1 :] in set(IndexKind)
 
 
-def _name(segment_id: Uuid, part: IndexKind) -> str:
-    return f"{segment_id}.{part}"
+def _name(segment_id: Uuid, kind: IndexKind) -> str:
+    return f"{segment_id}.{kind}"
 
 
 def _read(fd: int, size_bytes: int, parse: Callable[[bytes], _Loaded]) -> _Loaded | None:
@@ -225,13 +225,13 @@ def _read(fd: int, size_bytes: int, parse: Callable[[bytes], _Loaded]) -> _Loade
     return parse(raw[_CRC_BYTES:])
 
 
-def _parser(segment: RemoteSegment, part: IndexKind) -> Callable[[bytes], _Loaded]:
+def _parser(segment: RemoteSegment, kind: IndexKind) -> Callable[[bytes], _Loaded]:
     where = segment.indexes_key
 
     def parse(raw: bytes) -> _Loaded:
-        if part is IndexKind.PRODUCERS:
+        if kind is IndexKind.PRODUCERS:
             return _aborted(abort_open_transactions(raw, segment.next_base, where))
-        if part is IndexKind.TRANSACTION:
+        if kind is IndexKind.TRANSACTION:
             return _aborted(parse_txn_index(raw, where))
         try:
             return _sparse(raw)
@@ -243,7 +243,7 @@ def _parser(segment: RemoteSegment, part: IndexKind) -> Callable[[bytes], _Loade
         return _Loaded(entries, _OBJECT_OVERHEAD_BYTES + 150 * len(entries))
 
     def _sparse(raw: bytes) -> _Loaded:
-        if part is IndexKind.TIMESTAMP:
+        if kind is IndexKind.TIMESTAMP:
             times = TimeEntries.from_bytes(raw, segment.base, where, segment.next_base)
             return _Loaded(times, _OBJECT_OVERHEAD_BYTES + 16 * len(times))
         offsets = OffsetEntries.from_bytes(raw, segment.base, where, segment.size_bytes)

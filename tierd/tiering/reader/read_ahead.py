@@ -142,9 +142,10 @@ def window_bytes(full_bytes: int, cache_bytes: int, active: int) -> int:
 @dataclass(frozen=True, slots=True)
 class SegmentState:
     segment: RemoteSegment
-    known: BatchBoundaries | None
+    boundaries: BatchBoundaries | None
     """None while the offset index is not in memory."""
-    taken: ExtentMap
+    extents: ExtentMap
+    """The byte ranges that are cached or being downloaded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,10 +186,10 @@ def plan_read_ahead(
 
 def _step(state: SegmentState, position: int, range_bytes: int) -> tuple[int | None, FetchExtent | LoadIndex | None]:
     """Return the end of the extent at *position* (None if not yet known), and the step that loads it, if any."""
-    start = state.taken.containing(position)
+    start = state.extents.containing(position)
     if start is not None:
-        return state.taken.known_stop(start), None
-    if state.known is None:
+        return state.extents.known_stop(start), None
+    if state.boundaries is None:
         return None, LoadIndex(state.segment)
-    extent = next_extent(state.known, state.taken, position, range_bytes)
+    extent = next_extent(state.boundaries, state.extents, position, range_bytes)
     return None if extent.open_end else extent.range.stop, FetchExtent(state.segment, extent)

@@ -72,11 +72,11 @@ class RemoteReader:
         clock: Clock,
         options: ReaderOptions | None = None,
         ring: KeyRing = NO_KEYS,
-        passes: Callable[[PartitionId, int, int], bool] = lambda *_: False,
+        is_skippable_gap: Callable[[PartitionId, int, int], bool] = lambda *_: False,
     ) -> None:
-        """Use *directory* exclusively as the cache, and reuse the files of an earlier run. *passes* returns whether
+        """Use *directory* exclusively as the cache, and reuse the files of an earlier run. *is_skippable_gap* returns whether
         reads may skip the offsets [start, stop) that no segment has."""
-        self._is_skippable_gap = passes
+        self._is_skippable_gap = is_skippable_gap
         self._options = options = options or ReaderOptions()
         self._source = source
         self._clock = clock
@@ -90,7 +90,7 @@ class RemoteReader:
         self._times = TimestampLookup(
             source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes
         )
-        self._txn_segments = TxnIndexLocator(source, passes)
+        self._txn_segments = TxnIndexLocator(source, is_skippable_gap)
         self._streams = ReadStreams(options.streams)
         self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
         self._load_existing_files()
@@ -197,7 +197,7 @@ class RemoteReader:
         while slot is not None and table is not None and slot.file is not None:
             first = not response.spans
             limit = min(stop, response.segment.next_base)
-            batches = table.select(number, max_bytes - response.length, limit, whole_first=first)
+            batches = table.select(number, max_bytes - response.length, limit, min_one_batch=first)
             if batches is None:
                 break
             file = slot.file

@@ -32,6 +32,7 @@ class ThawSummary:
 
     storage_class: str
     takes: str
+    """How long a restore from this storage class usually takes."""
     objects: int = 0
     bytes: int = 0
     readable: int = 0

@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoredOffsets:
     taken_ms: int
+    """When the backup was taken."""
     groups: tuple[GroupOffsets, ...]
     """With the names and ids of the restored topics."""
     set_back: int

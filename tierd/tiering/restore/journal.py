@@ -55,6 +55,7 @@ class RestoreRequest:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreJournal:
     asked: RestoreRequest
+    """The request that started the restore. A resumed run must make the same one."""
     topics: tuple[TopicIdMapping, ...] = ()
     groups_id: Id | None = None
     """The topic id of the restored `__consumer_offsets` topic."""

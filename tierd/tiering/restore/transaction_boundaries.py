@@ -141,16 +141,20 @@ def _cut_everywhere(cuts: dict[Part, int], logs: Mapping[Part, _EpochTransaction
     for part, own in logs.items():
         for txn in own.newly_cut(cuts[part]):
             for other, theirs in logs.items():
-                twin = None if other == part else theirs.last if txn.stop is None else theirs.nearest(txn)
-                if twin is not None and not twin.is_cut_at(cuts[other]) and _is_same_transaction(txn, own, twin):
-                    cuts[other] = min(cuts[other], twin.first)
+                counterpart = None if other == part else theirs.last if txn.stop is None else theirs.nearest(txn)
+                if (
+                    counterpart is not None
+                    and not counterpart.is_cut_at(cuts[other])
+                    and _is_same_transaction(txn, own, counterpart)
+                ):
+                    cuts[other] = min(cuts[other], counterpart.first)
 
 
-def _is_same_transaction(txn: Transaction, own: _EpochTransactions, twin: Transaction) -> bool:
-    """Return whether *twin*, the best match in another partition, is the same transaction as *txn* in *own*."""
+def _is_same_transaction(txn: Transaction, own: _EpochTransactions, counterpart: Transaction) -> bool:
+    """Return whether *counterpart*, the best match in another partition, is the same transaction as *txn* in *own*."""
     if txn.stop is None:  # an open transaction follows all that have a marker
-        return twin.ended_ms + SPREAD_MS >= txn.open_ms and own.nearest(twin) is None
-    return own.nearest(twin) is txn
+        return counterpart.ended_ms + SPREAD_MS >= txn.open_ms and own.nearest(counterpart) is None
+    return own.nearest(counterpart) is txn
 
 
 def _may_be_same(txn: Transaction, other: Transaction) -> bool:

@@ -67,11 +67,11 @@ def range_verdicts(
         while known and known[0][1] <= start:
             del known[0]
         if known and known[0][0] <= start:
-            _add(result, _judge(start, stop, active, gaps))
+            _add(result, _range_verdict(start, stop, active, gaps))
     return result
 
 
-def _judge(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> RangeVerdict:
+def _range_verdict(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> RangeVerdict:
     verdict = worst_verdict(finding.verdict for finding in findings)
     accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
     if accepted is not None and verdict is Verdict.FAILURE:

@@ -57,7 +57,7 @@ class Coverage:
     next_base: int
     indexed: list[int] = field(default_factory=list)
     """The offsets to which the offset and time indexes refer."""
-    thinned: bool = False
+    has_compacted_batch: bool = False
     """A batch has fewer records than offsets. Only compaction writes such a batch."""
     _holes: list[Span] = field(default_factory=list)
     _end: int | None = None
@@ -67,7 +67,7 @@ class Coverage:
         if header.base_offset > expected:
             self._holes.append((expected, header.base_offset))
         self._end = header.next_offset
-        self.thinned |= header.count <= header.last_offset_delta
+        self.has_compacted_batch |= header.count <= header.last_offset_delta
 
     @property
     def holes(self) -> list[Span]:
@@ -94,12 +94,12 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     holes = sorted(set(holes) - set(in_index))
     findings = list(_findings(Verdict.FAILURE, recorded, _RECORDED_LOSS, segment_id))
     findings += _findings(Verdict.FAILURE, in_index, _INDEXED, segment_id)
-    compacted_below = ALL_OFFSETS if coverage.thinned else evidence.compacted_below
+    compacted_below = ALL_OFFSETS if coverage.has_compacted_batch else evidence.compacted_below
     if compacted_below is None:
         findings += _findings(Verdict.WARNING, holes, f"no record has these offsets; {UNEXPLAINED}", segment_id)
         return findings
     findings += _findings(Verdict.FAILURE, _clip(holes, compacted_below, ALL_OFFSETS), _NOT_COMPACTED, segment_id)
-    if coverage.thinned or _clip(holes, 0, compacted_below):
+    if coverage.has_compacted_batch or _clip(holes, 0, compacted_below):
         findings.append(_compacted(start, min(coverage.next_base, compacted_below), segment_id))
     return findings
 

@@ -17,7 +17,7 @@ from tierd.remote.metadata.topic_files import TOPIC, read_topic
         ({}, {}, None),
         (None, {}, "is missing"),
         ({"partitions": 0}, {}, "it records 0 partitions, the topic has at least 1"),
-        ({}, {"partitions": 4}, "it records 1 partitions, the topic has at least 4"),
+        ({}, {"partitions": 4}, "it records 1 partition, the topic has at least 4"),
         ({}, {"config": {"retention.ms": "1"}}, "does not have the topic's current settings"),
         ({}, {"deleted_ms": 5}, "does not record that the topic was deleted"),
     ],

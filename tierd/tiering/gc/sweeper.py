@@ -9,6 +9,7 @@ from itertools import groupby
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import counted
 from tierd.remote.errors import ClaimLost
 from tierd.remote.features.versioning import VersionedStore
 from tierd.remote.metadata.heads import read_head
@@ -323,7 +324,7 @@ def _result(rows: Sequence[SweptRow]) -> SweepResult:
     ordered = sorted(rows, key=lambda row: (row.kind != LeftoverKind.UNEXPLAINED, row.refused is None))
     return SweepResult(
         outcome=Outcome.FAILED if refused else Outcome.DONE,
-        detail=f"the bucket refused {len(refused)} deletes: {refused[0].refused}" if refused else "",
+        detail=f"the bucket refused {counted(len(refused), 'delete')}: {refused[0].refused}" if refused else "",
         rows=tuple(ordered[:MAX_ROWS]),
         found=len(rows),
         gone=len(gone),

@@ -21,6 +21,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import merge_spans, uncovered
+from tierd.base.text import counted
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head
 from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent
@@ -274,9 +275,9 @@ class _Importer:
         for row in self._catalog.committed(part, plan.log_start, MAX_OFFSET):
             start, stop = row.remote.base, row.remote.next_base
             if row.records is not None and row.records < stop - start:
+                records = counted(row.records, "record exists", "records exist")
                 plan.errors.append(
-                    f"only {row.records} records exist at offsets {start} to {stop - 1}, and cleanup.policy=delete"
-                    " rules out compaction"
+                    f"only {records} at offsets {start} to {stop - 1}, and cleanup.policy=delete rules out compaction"
                 )
 
     async def _publish(self) -> bool:

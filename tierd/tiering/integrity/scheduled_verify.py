@@ -10,6 +10,7 @@ from functools import partial
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId
+from tierd.base.text import counted
 from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.config.verify_schedule import DayWindow, VerifySchedule, parse_window
 from tierd.tiering.core.context import TiererContext
@@ -110,6 +111,7 @@ class ScheduledVerifier:
     def status_note(self) -> str | None:
         """Return a line for `tierd status` if the last complete run found problems."""
         found = self._context.catalog.get(_FOUND)
-        if found in (None, "0"):
+        if found is None or found == "0":
             return None
-        return f"scheduled verification found {found} corrupt ranges or metadata objects; `tierd verify` lists them"
+        failures = counted(int(found), "corrupt range or metadata object", "corrupt ranges or metadata objects")
+        return f"scheduled verification found {failures}; run `tierd verify` for details"

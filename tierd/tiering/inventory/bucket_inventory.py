@@ -10,6 +10,7 @@ from typing import TypeVar
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
+from tierd.base.text import counted
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import check_archive, read_archive
@@ -161,7 +162,8 @@ class BucketInventory:
         if missing := sorted(self.catalog.key_uses().keys() - self.bucket.ring.ids):
             return f"cannot read segments encrypted with {', '.join(missing)}; check remote.encryption.key.files"
         if keys := self.unreadable:
-            return f"cannot parse {len(keys)} metadata objects (first: {keys[0]}); deleted records may be served"
+            objects = counted(len(keys), "metadata object")
+            return f"cannot parse {objects} (first: {keys[0]}); deleted records may be served"
         return None
 
     def _check_archive(self) -> None:

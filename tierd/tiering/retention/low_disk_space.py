@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.clock import Clock
+from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
 from tierd.storage.fs.disk_reserve import is_low_on_space
 from tierd.storage.view import SegmentView
@@ -64,7 +65,7 @@ class DiskSpaceMonitor:
         if not by_name:
             return f"{text}; no closed segment awaits upload"
         largest = max(by_name, key=lambda name: by_name[name])
-        waiting = f"{_mib(sum(by_name.values()))} in {len(by_name)} partitions await upload"
+        waiting = f"{_mib(sum(by_name.values()))} in {counted(len(by_name), 'partition')} await upload"
         return f"{text}; {waiting}, the most in {largest}: {_mib(by_name[largest])} (see `tierd why {largest}`)"
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.base.text import counted
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
@@ -116,7 +117,9 @@ def check_record_count(
     findings = list(_findings(Verdict.FAILURE, _clip(evidence.lost, start, stop), _RECORDED_LOSS, segment_id))
     if records is None or records >= _count_offsets(evidence, base, stop):
         return findings
-    count = f"{stop - base - records} of the {stop - base} offsets of segment {base} have no record"
+    missing = stop - base - records
+    verb = "has" if missing == 1 else "have"
+    count = f"{missing} of the {counted(stop - base, 'offset')} of segment {base} {verb} no record"
     hint = f" ({count}; --deep lists them)" if records else ""
     compacted_below = evidence.compacted_below
     if index_proves_loss:

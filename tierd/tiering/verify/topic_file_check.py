@@ -7,6 +7,7 @@ topic that was deleted.
 from collections.abc import Iterable, Iterator, Mapping
 
 from tierd.base.ids import Uuid
+from tierd.base.text import counted
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import Keys
 from tierd.tiering.model.options import TopicState
@@ -37,7 +38,7 @@ def _problem(
         return "is missing; a restore would lack the topic's settings and its partitions without archived records"
     expected = max(partitions, 0 if topic is None else topic.partitions)
     if file.partitions < expected:
-        return f"is out of date: it records {file.partitions} partitions, the topic has at least {expected}"
+        return f"is out of date: it records {counted(file.partitions, 'partition')}, the topic has at least {expected}"
     if topic is not None and dict(topic.config) != dict(file.config):
         return "is out of date: it does not have the topic's current settings"
     return None

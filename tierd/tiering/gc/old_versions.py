@@ -126,7 +126,7 @@ def iter_version_batches(
     guard: AgeGuard,
     is_owned: Callable[[str], bool] = lambda key: True,
 ) -> Iterator[list[OldVersions]]:
-    """Yield the noncurrent versions of the keys that are *is_owned*. Stop if the listing is denied."""
+    """Yield the noncurrent versions of the keys for which *is_owned* is true. Stop if the listing is denied."""
     try:
         for group in _groups(listed for listed in store.list_versions(bucket.keys.prefix) if is_owned(listed[0].key)):
             inventories = load_inventories(versions[0].key for versions in group)

@@ -30,7 +30,7 @@ def epochs_from_manifests(segments: Iterable[CatalogSegment]) -> tuple[EpochStar
 
 
 def is_within_epochs(segment: CatalogSegment, history: Sequence[EpochStart]) -> bool:
-    """Return whether all records of the segment belong to the history given by the ascending epochs in *history*."""
+    """Return whether all records of the segment belong to the leader epoch *history*, which is ascending."""
     log, own = _with_records(history), _with_records(segment.remote.epochs)
     if not log or not own:
         return True  # there is no evidence against it

@@ -74,8 +74,10 @@ class RemoteReader:
         ring: KeyRing = NO_KEYS,
         is_skippable_gap: Callable[[PartitionId, int, int], bool] = lambda *_: False,
     ) -> None:
-        """Use *directory* exclusively as the cache, and reuse the files of an earlier run. *is_skippable_gap* returns whether
-        reads may skip the offsets [start, stop) that no segment has."""
+        """Use *directory* exclusively as the cache, and reuse the files of an earlier run.
+
+        *is_skippable_gap* returns whether reads may skip the offsets [start, stop) that no segment has.
+        """
         self._is_skippable_gap = is_skippable_gap
         self._options = options = options or ReaderOptions()
         self._source = source

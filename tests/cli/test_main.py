@@ -1,6 +1,8 @@
 """Command dispatch, exit codes, and one-line usage errors."""
 
+import errno
 import json
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +11,7 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from tierd import __version__
+from tierd.cli.common.output import format_reason
 from tierd.cli.main import COMMANDS, run
 
 WATCH = ("serve", "--mode", "watch", "--data", "d", "--node-id", "1", "--bootstrap", ":9092", "--remote", "file:b")
@@ -75,12 +78,60 @@ def test_usage_error_is_one_line_and_exits_2(capsys: pytest.CaptureFixture[str],
     assert result.err.count("\n") == 1
 
 
-@pytest.mark.parametrize("command", ["status", "copy", "evict"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "status",
+        "copy",
+        "evict",
+        "cost",
+        "why t-0",
+        "retention --dry-run",
+        "verify",
+        "rebuild",
+        "relocate --remote file:copy",
+    ],
+)
 def test_missing_state_directory_exits_2(capsys: pytest.CaptureFixture[str], tmp_path: Path, command: str) -> None:
-    result = tierd(capsys, command, "--data", tmp_path / "none")
+    result = tierd(capsys, *command.split(), "--data", tmp_path / "none")
     assert result.code == 2
-    assert "no daemon is running" in result.err
+    assert result.err.startswith(f"tierd: state directory {tmp_path / 'none.tierd'} does not exist")
     assert result.err.count("\n") == 1
+
+
+@pytest.mark.parametrize(("command", "code"), [("list", 0), ("remove alice", 1)])
+def test_users_warns_of_a_missing_state_directory(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, command: str, code: int
+) -> None:
+    result = tierd(capsys, "users", *command.split(), "--state", tmp_path / "none")
+    assert result.code == code
+    assert result.err.startswith(f"warning: state directory {tmp_path / 'none'} does not exist")
+
+
+def test_denied_control_socket_is_reported_with_its_path_and_owner(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(*_: object) -> None:
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    monkeypatch.setattr(socket.socket, "connect", deny)
+    result = tierd(capsys, "status", "--state", tmp_path)
+    assert result.code == 1
+    assert f"{tmp_path / 'control.sock'}: Permission denied; run this command as user {tmp_path.owner()}" in result.err
+
+
+@pytest.mark.parametrize(
+    ("reason", "detail", "line"),
+    [
+        ("active", "segment 0 is still active (10 bytes)", "segment 0 is still active (10 bytes)"),
+        ("paused", "uploads are paused: maintenance", "uploads are paused: maintenance"),
+        ("paused", "remote.log.copy.disable=true", "paused: remote.log.copy.disable=true"),
+        ("lag", "tierd.copy.lag.ms delays segment 0", "lag: tierd.copy.lag.ms delays segment 0"),
+        ("lost", "cannot read /mnt/lost+found", "lost: cannot read /mnt/lost+found"),
+    ],
+)
+def test_reason_is_not_repeated_before_a_detail_that_names_it(reason: str, detail: str, line: str) -> None:
+    assert format_reason(reason, detail) == line
 
 
 @pytest.mark.parametrize("command", ["status", "copy", "evict"])
@@ -90,7 +141,7 @@ def test_error_is_printed_as_json_with_json_flag(
     result = tierd(capsys, command, "--data", tmp_path / "data", "--json")
     document = json.loads(result.out)
     assert (result.code, document["exit"]) == (2, 2)
-    assert document["error"].startswith("no daemon is running")
+    assert document["error"].startswith("state directory ")
     assert result.err == f"tierd: {document['error']}\n"
     result = tierd(capsys, command, "--wrong", "--json")
     assert json.loads(result.out)["exit"] == result.code == 2

@@ -111,7 +111,7 @@ def test_dry_run_with_roll_predicts_the_copy(tmp_path: Path, verb: RunCommand) -
             sent += traffic.stream("t", len(sent), len(sent) + 5, 100)
             traffic.produce_confluent(tierd.address, "t", sent[-5:])
             planned = verb(tierd, "copy", "--dry-run", "--roll", "--wait")
-            assert f"t-0: offsets {before['copied_to']} to {len(sent) - 1}: 1 segments" in planned.out
+            assert f"t-0: offsets {before['copied_to']} to {len(sent) - 1}: 1 segment," in planned.out
             assert tierd.partition("t")["copied_to"] == before["copied_to"], "nothing was rolled or copied"
         done = verb(tierd, "copy", "--roll", "--wait")
         assert done.out.replace("copied", "would be copied") in planned.out
@@ -139,7 +139,7 @@ def test_hanging_transaction_is_reported_with_exit_code_3(tmp_path: Path, verb: 
 def test_usage_errors_exit_with_2(tmp_path: Path, capsys: pytest.CaptureFixture[str], verb: RunCommand) -> None:
     """A wrong directory is a one-line usage error, like a wrong argument."""
     daemon = Daemon(tmp_path / "data")
-    assert "no daemon is running" in verb(daemon, "copy", code=2).err
+    assert "does not exist" in verb(daemon, "copy", code=2).err
     for args in (["copy", "--timeout", "1"], ["evict", "--wait"], ["copy", "--wait", "--timeout", "soon"], ["copi"]):
         result = verb(daemon, *args, code=2)
         assert result.out == ""

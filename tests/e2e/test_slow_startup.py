@@ -52,7 +52,7 @@ def test_long_startup_reports_progress_and_can_be_interrupted(tmp_path: Path) ->
         with subprocess.Popen(daemon.command(), stderr=subprocess.PIPE, text=True, env=_env(daemon)) as process:
             try:
                 status = notifications.recv(1000).decode()
-                assert re.fullmatch(r"STATUS=opening logs: 0 of 1 done, 1 segments and \d+ MiB left to recover", status)
+                assert re.fullmatch(r"STATUS=opening logs: 0 of 1 done, 1 segment and \d+ MiB left to recover", status)
                 assert notifications.recv(1000) == b"EXTEND_TIMEOUT_USEC=90000000"
                 process.send_signal(signal.SIGTERM)
                 _, output = process.communicate(timeout=30)

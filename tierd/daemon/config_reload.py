@@ -23,10 +23,10 @@ SettingsLoader = Callable[[], Settings]
 class ConfigReloader:
     """Applies changed settings to the broker and the tierer. Event loop thread only."""
 
-    def __init__(self, broker: Broker, tierer: TiererClient | None, read: SettingsLoader) -> None:
+    def __init__(self, broker: Broker, tierer: TiererClient | None, load_settings: SettingsLoader) -> None:
         self._broker = broker
         self._tierer = tierer
-        self._read = read
+        self._load_settings = load_settings
         self._lock = asyncio.Lock()
 
     async def reload(self) -> tuple[Change, ...]:
@@ -36,7 +36,7 @@ class ConfigReloader:
         """
         async with self._lock:
             current = self._broker.settings
-            diff, settings = await asyncio.to_thread(lambda: _compare(current, self._read()))
+            diff, settings = await asyncio.to_thread(lambda: _compare(current, self._load_settings()))
             if settings != current:
                 self._broker.reconfigure(settings)
                 if self._tierer is not None:

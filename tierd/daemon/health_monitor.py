@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from tierd import __version__
 from tierd.base.errors import TierdError
+from tierd.base.text import counted
 from tierd.broker.broker import Broker
 from tierd.broker.monitoring.problems import Problem, ProblemKind, list_problems
 from tierd.broker.monitoring.status import TIERER_WAIT_S, build_status
@@ -43,8 +44,8 @@ class HealthMonitor:
             claim += ", copying is paused (tierd resume)"
         if self._throttled_directories():
             claim += ", low on disk space: producers are throttled"
-        connections = self._broker.server.connections
-        return f"{self._partition_count} partitions, {connections} connections, {claim}"
+        connections = counted(self._broker.server.connections, "connection")
+        return f"{counted(self._partition_count, 'partition')}, {connections}, {claim}"
 
     def _throttled_directories(self) -> list[DataDir]:
         return self._broker.components.disk_throttle.throttled_dirs()
@@ -201,4 +202,4 @@ def _summarize(all_problems: Sequence[Problem]) -> Iterator[str]:
     for kind, of_kind in by_kind.items():
         yield from map(str, of_kind[:_MAX_LISTED])
         if len(of_kind) > _MAX_LISTED:
-            yield f"{len(of_kind) - _MAX_LISTED} more problems of kind '{kind}'"
+            yield f"{counted(len(of_kind) - _MAX_LISTED, 'more problem')} of kind '{kind}'"

@@ -37,7 +37,7 @@ _STDERR = 2
 
 def run(
     settings: Settings,
-    read: SettingsLoader,
+    load_settings: SettingsLoader,
     *,
     take_over: bool = False,
     recover: bool = False,
@@ -45,21 +45,23 @@ def run(
 ) -> int:
     """Serve until SIGTERM or SIGINT and return the exit code. A second signal stops without waiting for clients.
 
-    *read* loads the settings again for a reload. *take_over* and *recover* are the flags of `tierd serve`. *lost* has
+    *load_settings* is called for each reload. *take_over* and *recover* are the flags of `tierd serve`. *lost* has
     the absolute paths of permanently lost data directories.
 
     Raise StartRefused, or the error of a background task that failed, so that the service manager restarts tierd.
     """
     fd_limits.raise_limit()
     settings = with_adopted_node_id(settings)
-    return asyncio.run(_Daemon(settings, lambda: with_adopted_node_id(read()), take_over, recover, lost).main())
+    return asyncio.run(
+        _Daemon(settings, lambda: with_adopted_node_id(load_settings()), take_over, recover, lost).main()
+    )
 
 
 class _Daemon:
     def __init__(
-        self, settings: Settings, read: SettingsLoader, take_over: bool, recover: bool, lost: Sequence[Path]
+        self, settings: Settings, load_settings: SettingsLoader, take_over: bool, recover: bool, lost: Sequence[Path]
     ) -> None:
-        self._settings, self._read = settings, read
+        self._settings, self._load_settings = settings, load_settings
         self._take_over, self._recover = take_over, recover
         self._notifier = SystemdNotifier()
         self._progress = StartupProgress(self._notifier)
@@ -118,7 +120,7 @@ class _Daemon:
         if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
             log.info("%s", notice)
         monitor = HealthMonitor(broker, tierer)
-        reloader = ConfigReloader(broker, tierer, self._read)
+        reloader = ConfigReloader(broker, tierer, self._load_settings)
         commands = ControlCommands(broker, tierer, self._settings.state_dir).handlers()
         control = ControlServer(self._settings.control_socket, {**commands, "reload": reloader.handle_request})
         http = self._http_server(monitor)
@@ -179,7 +181,7 @@ class _Daemon:
                 )
                 for task in done:
                     task.result()
-                self._keep_ballast()
+                self._maintain_ballast()
                 await self._record_late_claim(broker)
                 self._notifier.watchdog()
                 self._notifier.status(monitor.summary())
@@ -198,7 +200,7 @@ class _Daemon:
         else:
             self._claim_recorded = True
 
-    def _keep_ballast(self) -> None:
+    def _maintain_ballast(self) -> None:
         """Create or release the ballast file in a thread, because the event loop must not block on disk I/O."""
         if self._ballast is None or self._ballast.done():
             loop, state_dir = asyncio.get_running_loop(), self._settings.state_dir

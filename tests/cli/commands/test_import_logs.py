@@ -106,7 +106,7 @@ def test_imported_segments_verify_and_restore_unchanged(importer: ImportCommand,
 def test_archive_mode_serves_an_imported_bucket(importer: ImportCommand, tmp_path: Path) -> None:
     importer.add("codec-none-0")
     result = importer()
-    assert (result.code, "not imported: 1 active segments, " in result.err) == (0, True)
+    assert (result.code, "not imported: 1 active segment, " in result.err) == (0, True)
     with serving(importer.bucket, tmp_path / "archive") as archive:
         host, port = archive.address
         read = consume_confluent(f"{host}:{port}", "codec-none", 0, 350)

@@ -36,7 +36,7 @@ def test_list_prints_each_key_and_its_usage(capsys: pytest.CaptureFixture[str], 
     assert result.out.splitlines() == [
         "a   active      3 segments, 5.0 MiB  /k/a.pem",
         "bb  not needed  0 segments, 0 B  /k/bb.pem",
-        "c   needed      1 segments, 10 B  no file",
+        "c   needed      1 segment, 10 B  no file",
     ]
 
 

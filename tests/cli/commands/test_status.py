@@ -60,7 +60,7 @@ def test_status_of_a_running_daemon_is_printed_as_a_table(capsys: pytest.Capture
     assert "1.5 KiB" in result.out
     assert "10.0 MiB" in result.out
     assert "1d 2h" in result.out
-    assert result.out.rstrip().endswith("active: only the active segment is left")
+    assert result.out.rstrip().endswith("  only the active segment is left")
 
 
 def test_watch_mode_shows_no_claim(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ def test_url_alone_is_enough(capsys: pytest.CaptureFixture[str], bucket: Path) -
     assert result.code == 0, result
     *ranges, summary = result.out.splitlines()
     assert ranges == ["plain-0: OK: offsets 0 to 239"]
-    assert summary.startswith("OK: 1 partitions, 4 of 4 segments checked with their records, ")
+    assert summary.startswith("OK: 1 partition, 4 of 4 segments checked with their records, ")
     assert result.err == ""
 
 
@@ -142,7 +142,7 @@ def test_heal_sends_the_failed_ranges_to_the_daemon(
     assert (request["do"], request["partition"]) == ("look_into", 0)
     assert request["ranges"][0][0] == int(lost.name[:20])
     assert result.code == 1
-    assert "the daemon is rechecking 1 segments" in result.err
+    assert "the daemon is rechecking 1 segment;" in result.err
     result = tierd(capsys, "verify", "--remote", f"file:{bucket}", "--heal")
     assert (result.code, "--heal requires a running tierd" in result.err) == (2, True)
 

@@ -79,7 +79,7 @@ def test_backup_is_written_on_change_while_the_claim_is_held(registry: Registry)
 
 def test_backup_is_restored_once(registry: Registry) -> None:
     store = FakeBackupStore(kept=[ENFORCED])
-    mark_pending(registry, earlier=True)
+    mark_pending(registry, was_used=True)
     asyncio.run(restore_pending(registry, store, CLOSED))
     assert (registry.acls(), registry.quotas()) == ([ALLOW], [QUOTA])
     registry.change_acls((), [ALLOW])
@@ -89,7 +89,7 @@ def test_backup_is_restored_once(registry: Registry) -> None:
 
 def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Registry) -> None:
     store = FakeBackupStore()
-    mark_pending(registry, earlier=False)
+    mark_pending(registry, was_used=False)
     assert run_backup(registry, store).failure is None
     registry.change_acls([ALLOW], ())
     assert "restart tierd" in str(run_backup(registry, store).failure)
@@ -98,7 +98,7 @@ def test_rules_that_cannot_be_exported_until_a_restart_are_reported(registry: Re
 
 def test_restore_stays_pending_while_the_bucket_is_unreachable(registry: Registry) -> None:
     store = FakeBackupStore(claim=Claim(state=ClaimState.PENDING, epoch=1), kept=[ENFORCED])
-    mark_pending(registry, earlier=False)
+    mark_pending(registry, was_used=False)
     with pytest.raises(StartRefused, match="bucket is unreachable"):
         asyncio.run(restore_pending(registry, store, OPEN))
     asyncio.run(restore_pending(registry, store, CLOSED))
@@ -126,11 +126,11 @@ def test_restore_stays_pending_while_the_bucket_is_unreachable(registry: Registr
 def test_startup_is_refused_if_it_would_grant_more_access(
     file: AccessFile | None, access: AccessSettings, earlier: bool, why: str | None
 ) -> None:
-    found = refusal_reason(file, access, earlier=earlier)
+    found = refusal_reason(file, access, was_used=earlier)
     assert found is None if why is None else why in (found or "")
 
 
 def test_corrupt_backup_refuses_startup(registry: Registry) -> None:
-    mark_pending(registry, earlier=True)
+    mark_pending(registry, was_used=True)
     with pytest.raises(StartRefused, match="remove that object to use the previous backup"):
         asyncio.run(restore_pending(registry, FakeBackupStore(error=CorruptFile("the/key", 0, "cut")), CLOSED))

@@ -9,6 +9,7 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
+from tierd.base.text import counted
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.options import dry_run_option, json_option, location_options, set_option
 from tierd.cli.common.output import print_json
@@ -69,7 +70,7 @@ def assign_ids(options: CommandLineOptions, topics: tuple[str, ...], dry_run: bo
             bucket,
             disk,
             now_ms=clock.now_ms(),
-            wanted=lambda topic: not topics or any(fnmatchcase(topic, pattern) for pattern in topics),
+            is_selected=lambda topic: not topics or any(fnmatchcase(topic, pattern) for pattern in topics),
             dry_run=dry_run,
         ):
             results.append(result)
@@ -80,7 +81,11 @@ def assign_ids(options: CommandLineOptions, topics: tuple[str, ...], dry_run: bo
         documents = [asdict(result) | {"topic_id": result.topic_id and str(result.topic_id)} for result in results]
         print_json({"url": url, "dry_run": dry_run, "topics": documents})
     else:
-        click.echo(f"{len(results) - failed} topics {'would be given' if dry_run else 'were given'} an id")
+        assigned = len(results) - failed
+        if dry_run:
+            click.echo(f"{counted(assigned, 'topic')} would be given an id")
+        else:
+            click.echo(f"{counted(assigned, 'topic was', 'topics were')} given an id")
     return Exit.FAILED if failed else Exit.DONE
 
 
@@ -99,4 +104,5 @@ def _print_assignment(result: Assignment) -> None:
             click.echo(f"{label}: {result.topic}: {printable(text)}", err=True)
     if result.origin is not None:
         topic_id = f"{result.topic_id} " if result.topic_id else ""
-        click.echo(f"{result.topic}: {topic_id}({_ORIGINS[result.origin]}), {len(result.partitions)} partitions")
+        partitions = counted(len(result.partitions), "partition")
+        click.echo(f"{result.topic}: {topic_id}({_ORIGINS[result.origin]}), {partitions}")

@@ -33,9 +33,9 @@ def copy(
         raise click.UsageError("--timeout must be a finite number of seconds")
     socket = load(options).control_socket
     timeout_ms = None if timeout_s is None else int(timeout_s * 1000)
-    with progress_bar("copy") as show:
+    with progress_bar("copy") as update_progress:
         reply = send_request(
-            socket, "copy", on_progress=show, wait=wait, roll=roll, timeout_ms=timeout_ms, dry_run=dry_run
+            socket, "copy", on_progress=update_progress, wait=wait, roll=roll, timeout_ms=timeout_ms, dry_run=dry_run
         )
     print_result("would be copied" if dry_run else "copied" if wait else "queued", reply, as_json=as_json)
     return reply.exit

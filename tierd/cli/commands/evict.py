@@ -18,7 +18,7 @@ def evict(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     Segments that are not copied yet are kept, which is not an error. Exits with 5 if the bucket is not claimed.
     """
     socket = load(options).control_socket
-    with progress_bar("evict") as show:
-        reply = send_request(socket, "evict", on_progress=show, dry_run=dry_run)
+    with progress_bar("evict") as update_progress:
+        reply = send_request(socket, "evict", on_progress=update_progress, dry_run=dry_run)
     print_result("would be evicted" if dry_run else "evicted", reply, as_json=as_json)
     return reply.exit

@@ -13,6 +13,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
+from tierd.base.text import counted
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.options import (
     READABLE_PATH,
@@ -119,7 +120,7 @@ def _write_partitions(
     make_directory(disk, target)
     lock = DirectoryLock(target)
     try:
-        with progress_bar("export-metadata") as show:
+        with progress_bar("export-metadata") as update_progress:
             encoded = encode_values(
                 bucket,
                 export,
@@ -127,7 +128,7 @@ def _write_partitions(
                 node_id=node_id,
                 now_ms=now_ms,
                 threads=_THREADS,
-                progress=lambda done: show(_progress(export, done)),
+                progress=lambda done: update_progress(_progress(export, done)),
             )
         for number in range(partitions):
             name = TopicPartition(TOPIC, number)
@@ -138,12 +139,12 @@ def _write_partitions(
         lock.release()
 
 
-def _remove_leftovers(disk: Disk, folder: Path) -> None:
+def _remove_leftovers(disk: Disk, directory: Path) -> None:
     """Remove the temporary directory of an interrupted run."""
-    if folder.is_dir():
-        for path in sorted(folder.iterdir()):
+    if directory.is_dir():
+        for path in sorted(directory.iterdir()):
             disk.unlink(path)
-        disk.rmdir(folder)
+        disk.rmdir(directory)
 
 
 def _progress(export: ExportPlan, done: int) -> Mapping[str, Any]:
@@ -196,7 +197,7 @@ def _print_report(
     for partition in export.partitions:
         where = f"{TOPIC}-{metadata_partition(partition.part, partitions)}"
         released = f", {partition.released} of them pending deletion" if partition.released else ""
-        contents = f"{len(partition.segments)} segments, {size(partition.size_bytes)}{released}"
+        contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}{released}"
         name = f"{partition.topic}-{partition.part.partition}"
         click.echo(f"{name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}; {where}")
         for start, stop in partition.lost:
@@ -207,6 +208,5 @@ def _print_report(
     for manifest in unreadable:
         click.echo(f"NOT EXPORTED: {manifest.key}: {manifest.reason}", err=True)
     outcome = "would be written" if dry_run else f"written to {target}"
-    click.echo(
-        f"{outcome}: {export.records} records of {export.segments} segments in {partitions} partitions of {TOPIC}"
-    )
+    contents = f"{counted(export.records, 'record')} of {counted(export.segments, 'segment')}"
+    click.echo(f"{outcome}: {contents} in {counted(partitions, 'partition')} of {TOPIC}")

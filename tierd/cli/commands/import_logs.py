@@ -16,6 +16,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import ID_BYTES, TopicPartition, Uuid
+from tierd.base.text import counted
 from tierd.cli.common.options import READABLE_PATH, config_option, dry_run_option, json_option, pass_options, set_option
 from tierd.cli.common.output import print_json, progress_bar, size
 from tierd.cli.common.state_lock import lock_state_dir
@@ -78,10 +79,12 @@ def import_logs(
     directories = tuple(path.absolute() for path in sources)
     require_directories(directories)
     _check_outside_sources(directories, settings)
-    found = find_sources(directories, topics, replace(settings.topic_defaults, tiering=True), include_active=active)
+    source_logs = find_sources(
+        directories, topics, replace(settings.topic_defaults, tiering=True), include_active=active
+    )
     if dry_run:
-        return _dry_run(settings, found, as_json=as_json)
-    report = _import(settings, found)
+        return _dry_run(settings, source_logs, as_json=as_json)
+    report = _import(settings, source_logs)
     if as_json:
         extra = {"outcome": report.outcome.value, "detail": report.detail, "undeleted": report.undeleted}
         print_json(_document(settings, report, dry_run=False) | extra)
@@ -117,10 +120,10 @@ def _import(settings: Settings, sources: Sources) -> ImportReport:
     clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
     ring = load_key_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
     make_directory(disk, state_dir)
-    with lock_state_dir(state_dir, "another import is running"), progress_bar("import") as show:
+    with lock_state_dir(state_dir, "another import is running"), progress_bar("import") as update_progress:
 
         def on_progress(progress: CommandProgress) -> None:
-            show(asdict(progress) | {"detail": ""})
+            update_progress(asdict(progress) | {"detail": ""})
 
         bucket = replace(_open_bucket(settings, clock), ring=ring)
         catalog = Catalog.open(state_dir / CATALOG)
@@ -154,8 +157,8 @@ def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
         for row in rows:
             if row["segments"]:
                 name, offsets = f"{row['topic']}-{row['partition']}", f"offsets {row['start']} to {row['stop'] - 1}"
-                click.echo(f"{name}: {offsets}, {row['segments']} segments, {size(row['bytes'])}")
-        _print_report(report, "would be imported", f"{sum(requests.values())} requests")
+                click.echo(f"{name}: {offsets}, {counted(row['segments'], 'segment')}, {size(row['bytes'])}")
+        _print_report(report, "would be imported", counted(sum(requests.values()), "request"))
     return Exit.FAILED if report.errors else Exit.DONE
 
 
@@ -203,8 +206,10 @@ def _print_report(report: ImportReport, outcome: str, detail: str) -> None:
     if report.undeleted is not None:
         click.echo(f"warning: {printable(report.undeleted)}", err=True)
     if report.active_segments:
-        contents = f"{report.active_segments} active segments, {size(report.active_bytes)}"
+        contents = f"{counted(report.active_segments, 'active segment')}, {size(report.active_bytes)}"
         click.echo(f"not imported: {contents}: use --active after Kafka's final shutdown", err=True)
-    replaced = f", {report.replaced} of them replacements" if report.replaced else ""
+    replaced = (
+        f", {counted(report.replaced, 'of them a replacement', 'of them replacements')}" if report.replaced else ""
+    )
     more = f"; {printable(detail)}" if detail else ""
-    click.echo(f"{outcome}: {report.segments} segments{replaced}, {size(report.size_bytes)}{more}")
+    click.echo(f"{outcome}: {counted(report.segments, 'segment')}{replaced}, {size(report.size_bytes)}{more}")

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from tierd.base.errors import UsageError
+from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_json, print_result, progress_bar, size
@@ -35,7 +36,7 @@ def list_(options: CommandLineOptions, as_json: bool) -> int:
         return 0
     width = max((len(row["id"]) for row in rows), default=0)
     for row in rows:
-        usage = f"{row['segments']} segments, {size(row['bytes'])}"
+        usage = f"{counted(row['segments'], 'segment')}, {size(row['bytes'])}"
         label = "active" if row["active"] else "needed" if row["segments"] else _unused_label(row)
         click.echo(f"{row['id']:{width}}  {label:10}  {usage}  {row['file'] or 'no file'}")
     return 0
@@ -96,7 +97,7 @@ def rotate(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     Only manifests are rewritten. After an interruption, run the command again to continue.
     """
     socket = load(options).control_socket
-    with progress_bar("rotate") as show:
-        reply = send_request(socket, "rotate keys", on_progress=show, dry_run=dry_run)
+    with progress_bar("rotate") as update_progress:
+        reply = send_request(socket, "rotate keys", on_progress=update_progress, dry_run=dry_run)
     print_result("would be rewrapped" if dry_run else "rewrapped", reply, as_json=as_json)
     return reply.exit

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_json, size
@@ -34,8 +35,12 @@ def pause(options: CommandLineOptions, why: str, dry_run: bool, as_json: bool) -
 
 def _format_result(result: Mapping[str, Any], *, dry_run: bool) -> str:
     label = ("would be paused" if dry_run else "paused") if result["changed"] else "already paused"
-    active = f", {result['under_way']} uploads in progress" if result["under_way"] else ""
-    return f"{label}: {result['segments']} closed segments to be copied, {size(result['bytes'])}{active}"
+    active = f", {counted(result['under_way'], 'upload')} in progress" if result["under_way"] else ""
+    return f"{label}: {_format_backlog(result)}{active}"
+
+
+def _format_backlog(result: Mapping[str, Any]) -> str:
+    return f"{counted(result['segments'], 'closed segment')} to be copied, {size(result['bytes'])}"
 
 
 @click.command("resume", epilog="Example: tierd resume --data data")
@@ -51,5 +56,5 @@ def resume(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
         print_json(result)
     else:
         label = ("would be resumed" if dry_run else "resumed") if result["changed"] else "copying was not paused"
-        click.echo(f"{label}: {result['segments']} closed segments to be copied, {size(result['bytes'])}")
+        click.echo(f"{label}: {_format_backlog(result)}")
     return reply.exit

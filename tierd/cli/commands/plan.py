@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from tierd.base.errors import UsageError
+from tierd.base.text import counted
 from tierd.cli.common.options import READABLE_PATH, config_option, json_option, pass_options, set_option
 from tierd.cli.common.output import money, print_json, size
 from tierd.cli.common.parameter_types import SizeType
@@ -89,14 +90,15 @@ def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
     yield f"costs in {currency}, storage class {document['storage_class']}, without compression"
     for topic in document["topics"]:
         upload = topic["upload"]
+        contents = f"{counted(topic['partitions'], 'partition')}, {counted(topic['segments'], 'closed segment')}"
         yield (
-            f"{topic['topic']}: {topic['partitions']} partitions, {topic['segments']} closed segments,"
+            f"{topic['topic']}: {contents},"
             f" {size(topic['stored_bytes'])}: {sum(upload['requests'].values()):,} requests, {money(upload['cost'])};"
             f" {_format_growth(topic)}"
         )
     upload = document["upload"]
     yield (
-        f"first upload: {upload['segments']} segments, {size(upload['bytes'])},"
+        f"first upload: {counted(upload['segments'], 'segment')}, {size(upload['bytes'])},"
         f" {sum(upload['requests'].values()):,} requests: {money(upload['cost'])};"
         f" {timedelta(seconds=upload['seconds'])} at {size(document['rate_bytes_s'])} per second"
     )
@@ -111,7 +113,8 @@ def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
 def _format_growth(topic: Mapping[str, Any]) -> str:
     if topic["bytes_per_day"] is None:
         return "the write rate is unknown: pass --per-day"
+    segments = topic["segments_per_month"]
     return (
-        f"{size(topic['bytes_per_day'])} per day, {topic['segments_per_month']:,} segments per month, "
+        f"{size(topic['bytes_per_day'])} per day, {segments:,} {'segment' if segments == 1 else 'segments'} per month, "
         f"{sum(topic['per_month']['requests'].values()):,} requests: {money(topic['per_month']['cost'])}"
     )

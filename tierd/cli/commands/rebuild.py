@@ -13,7 +13,8 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import Uuid
-from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.base.text import counted
+from tierd.cli.common.options import dry_run_option, json_option, location_options, require_registry
 from tierd.cli.common.output import print_document, size, stderr_console
 from tierd.cli.common.state_lock import lock_state_dir
 from tierd.config.load import CommandLineOptions, load
@@ -35,8 +36,8 @@ def rebuild(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """
     settings = load(options)
     url, archive_id = _stored_bucket(settings)
-    with lock_state_dir(settings.state_dir, "tierd is running: stop it first"), _progress() as show:
-        result = _rebuild_catalog(settings, url, archive_id, show, dry_run=dry_run)
+    with lock_state_dir(settings.state_dir, "tierd is running: stop it first"), _progress() as update_progress:
+        result = _rebuild_catalog(settings, url, archive_id, update_progress, dry_run=dry_run)
     print_document(result, as_json, _print_report)
     return Exit.DONE
 
@@ -46,8 +47,7 @@ def _stored_bucket(settings: Settings) -> tuple[str, Uuid | None]:
     from tierd.broker.partitions.registry import Registry  # slow to import
     from tierd.daemon import registry_state
 
-    if not (settings.state_dir / REGISTRY).exists():
-        raise UsageError(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
+    require_registry(settings)
     if (settings.state_dir / ARCHIVE_DATA).is_dir():
         raise UsageError(f"{settings.state_dir} is used in archive mode, which rescans the bucket at every startup")
     with closing(Registry.open(settings.state_dir / REGISTRY)) as registry:
@@ -58,7 +58,7 @@ def _stored_bucket(settings: Settings) -> tuple[str, Uuid | None]:
 
 
 def _rebuild_catalog(
-    settings: Settings, url: str, archive_id: Uuid | None, show: Callable[[int, int], None], *, dry_run: bool
+    settings: Settings, url: str, archive_id: Uuid | None, update_progress: Callable[[int, int], None], *, dry_run: bool
 ) -> dict[str, Any]:
     """Rebuild the catalog and return the --json document."""
     from tierd.daemon.remote_binding import with_stored_remote
@@ -70,9 +70,9 @@ def _rebuild_catalog(
     stored = with_stored_remote(settings.model_copy(update={"remote": settings.remote.model_copy(update={"url": url})}))
     bucket = open_store(url, stored.remote, disk=disk, clock=clock)
     try:
-        with TemporaryDirectory(prefix="rebuild-", dir=None if dry_run else settings.state_dir) as folder:
-            new = Path(folder) / CATALOG
-            rebuilt = rebuild_catalog(bucket, clock, old=old, new=new, archive_id=archive_id, on_part=show)
+        with TemporaryDirectory(prefix="rebuild-", dir=None if dry_run else settings.state_dir) as directory:
+            new = Path(directory) / CATALOG
+            rebuilt = rebuild_catalog(bucket, clock, old=old, new=new, archive_id=archive_id, on_part=update_progress)
             kept = None if dry_run else install_catalog(disk, new, old)
     finally:
         bucket.store.close()
@@ -105,10 +105,11 @@ def _print_report(result: dict[str, Any]) -> None:
     if result["different"] > len(result["differences"]):
         click.echo(f"... {result['different'] - len(result['differences'])} more")
     label = "would be rebuilt" if result["dry_run"] else "rebuilt"
-    contents = f"{result['partitions']} partitions, {result['segments']} segments, {size(result['bytes'])}"
+    partitions, segments = counted(result["partitions"], "partition"), counted(result["segments"], "segment")
+    contents = f"{partitions}, {segments}, {size(result['bytes'])}"
     comparison = f"the old catalog was {result['old']}"
     if result["old"] == "used" and result["different"]:
-        comparison = f"{result['different']} differences"
+        comparison = counted(result["different"], "difference")
     elif result["old"] == "used":
         comparison = "the old catalog matched the bucket"
     click.echo(f"catalog {label} from {result['url']}: {contents}; {comparison}")

@@ -9,8 +9,9 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import Uuid
+from tierd.base.text import counted
 from tierd.broker.partitions.registry import Registry
-from tierd.cli.common.options import dry_run_option, json_option, location_options, set_option
+from tierd.cli.common.options import dry_run_option, json_option, location_options, require_registry, set_option
 from tierd.cli.common.output import print_document, size
 from tierd.cli.common.state_lock import lock_state_dir
 from tierd.config.load import CommandLineOptions, load
@@ -45,8 +46,7 @@ def relocate(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     settings = load(options)
     if (url := settings.remote.url) is None:
         raise UsageError("no bucket given: pass the URL of the copy with --remote")
-    if not (settings.state_dir / REGISTRY).exists():
-        raise UsageError(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
+    require_registry(settings)
     settings = _on_same_server(settings)
     with (
         lock_state_dir(settings.state_dir, "tierd is running: stop it first"),
@@ -105,11 +105,12 @@ def _print_report(result: dict[str, Any]) -> None:
         click.echo(printable(problem), err=True)
     if not result["complete"]:
         click.echo(
-            f"not relocated: {result['url']} is not a complete copy ({result['problem_count']} problems); "
+            f"not relocated: {result['url']} is not a complete copy ({counted(result['problem_count'], 'problem')}); "
             f"copy {result['old_url']} again while tierd is stopped",
             err=True,
         )
         return
     label = "would be relocated" if result["dry_run"] else "relocated"
-    contents = f"{result['partitions']} partitions, {result['segments']} segments, {size(result['bytes'])}"
+    partitions, segments = counted(result["partitions"], "partition"), counted(result["segments"], "segment")
+    contents = f"{partitions}, {segments}, {size(result['bytes'])}"
     click.echo(f"{label} from {result['old_url']} to {result['url']}: {contents}")

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
 from tierd.cli.common.output import print_document, size
@@ -93,12 +94,12 @@ def _format_partition(partition: Mapping[str, Any], now_ms: int) -> Iterator[str
         summary = f"offsets {row['start']} to {row['stop'] - 1} are deleted from {tier}, {size(row['bytes'])}"
         yield f"{summary}: {row['rule']}, {_format_due(row['at_ms'], now_ms)}"
     if partition["more"]:
-        yield f"... and {partition['more']} more segments"
+        yield f"... and {counted(partition['more'], 'more segment')}"
     if partition["log_start_then"] != partition["log_start"]:
         yield f"the log start offset moves from {partition['log_start']} to {partition['log_start_then']}"
     if partition["future_segments"]:
-        summary = f"{partition['future_segments']} segments have timestamps in the future"
-        yield f"{summary}, up to {_format_due(partition['future_ms'], now_ms)}: retention uses their last append time"
+        summary = f"{counted(partition['future_segments'], 'segment has', 'segments have')} timestamps in the future"
+        yield f"{summary}, up to {_format_due(partition['future_ms'], now_ms)}: retention uses the last append time"
     retained = partition["stays"]
     if retained is not None and not retained["copied"] and retained["due_ms"] is not None:
         name = f"{partition['topic']}-{partition['partition']}"

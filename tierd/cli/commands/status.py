@@ -9,9 +9,10 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options
-from tierd.cli.common.output import age, format_refused_delete, print_document, size
+from tierd.cli.common.output import age, format_reason, format_refused_delete, print_document, size
 from tierd.config.load import CommandLineOptions, load
 from tierd.daemon.offline.status import offline_status
 from tierd.remote.status.views import ClaimState
@@ -61,9 +62,8 @@ def _print_status(document: Mapping[str, Any]) -> None:
         click.echo(document["trouble"])
     for directory in document.get("directories") or ():
         if directory["state"] == "offline":
-            click.echo(
-                f"{directory['path']} is offline, with {directory['partitions']} partitions: {directory['reason']}"
-            )
+            partitions = counted(directory["partitions"], "partition")
+            click.echo(f"{directory['path']} is offline, with {partitions}: {directory['reason']}")
     for node in document.get("fleet") or ():
         click.echo(_format_node(node, time.time_ns() // 1_000_000))
     rows = [_partition_cells(row) for row in document["partitions"]]
@@ -82,7 +82,8 @@ def _format_node(node: Mapping[str, Any], now_ms: int) -> str:
     backlog = "no backlog"
     if node["waiting_segments"]:
         oldest = age(now_ms - node["oldest_waiting_ms"])
-        backlog = f"{node['waiting_segments']} segments waiting ({size(node['waiting_bytes'])}, oldest {oldest})"
+        segments = counted(node["waiting_segments"], "segment")
+        backlog = f"{segments} waiting ({size(node['waiting_bytes'])}, oldest {oldest})"
     owned = ", ".join(node["owns"][:_MAX_LISTED_PARTITIONS]) or "nothing"
     if len(node["owns"]) > _MAX_LISTED_PARTITIONS:
         owned += f" and {len(node['owns']) - _MAX_LISTED_PARTITIONS} more"
@@ -125,7 +126,10 @@ def _notes(document: Mapping[str, Any]) -> Iterator[str]:
     yield from (f"bucket: {note}" for note in bucket["notes"])
     yield from _compaction_summary(document["partitions"])
     if document.get("set_aside"):
-        yield f"{document['set_aside']} corrupt files or parts of files were quarantined at startup"
+        files = counted(
+            document["set_aside"], "corrupt file or part of a file was", "corrupt files or parts of files were"
+        )
+        yield f"{files} quarantined at startup"
 
 
 def _partition_cells(row: Mapping[str, Any]) -> list[str]:
@@ -137,7 +141,7 @@ def _partition_cells(row: Mapping[str, Any]) -> list[str]:
         size(row["local_bytes"]),
         size(row["remote_bytes"]),
         age(row["oldest_uncopied_ms"]),
-        f"{waiting['reason']}: {waiting['detail']}" if waiting else "",
+        format_reason(waiting["reason"], waiting["detail"]) if waiting else "",
     ]
 
 
@@ -148,8 +152,8 @@ def _compaction_summary(rows: Iterable[Mapping[str, Any]]) -> Iterator[str]:
     if dirty:
         dirty_bytes, name, ratio = max(dirty)
         yield (
-            f"compaction backlog: {len(dirty)} of {len(compacted)} compacted partitions; the largest is {name} with "
-            f"{size(dirty_bytes)}, {ratio:.0%} of its cleanable bytes"
+            f"compaction backlog: {len(dirty)} of {counted(len(compacted), 'compacted partition')}; "
+            f"the largest is {name} with {size(dirty_bytes)}, {ratio:.0%} of its cleanable bytes"
         )
 
 

@@ -5,9 +5,10 @@ from typing import Any
 
 import click
 
+from tierd.base.text import counted
 from tierd.cli.common.control_client import send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
-from tierd.cli.common.output import format_lock, format_refused_delete, print_json, size
+from tierd.cli.common.output import format_lock, format_reason, format_refused_delete, print_json, size
 from tierd.config.load import CommandLineOptions, load
 
 
@@ -44,15 +45,15 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
     if hidden:
         click.echo(f"... and {hidden} more")
     label = "would be deleted" if dry_run else "deleted"
-    click.echo(f"{label}: {result['deleted']} of {result['found']} leftovers, {size(result['bytes'])}")
+    click.echo(f"{label}: {result['deleted']} of {counted(result['found'], 'leftover')}, {size(result['bytes'])}")
     if result["unexplained"]:
-        click.echo(f"kept {result['unexplained']} unrecognized objects", err=True)
+        click.echo(f"kept {counted(result['unexplained'], 'unrecognized object')}", err=True)
     if result["versions"] and not purge:
-        summary = f"{result['versions']} noncurrent versions, {size(result['version_bytes'])}"
+        summary = f"{counted(result['versions'], 'noncurrent version')}, {size(result['version_bytes'])}"
         click.echo(f"the bucket holds {summary}: delete them with --purge-versions")
     if purge and result["versions"] is None:
         click.echo("the bucket is not versioned, or its versioning state cannot be read (s3:GetBucketVersioning)")
     for refusal in result["delete_refused"]:
         click.echo(format_refused_delete(refusal), err=True)
     if result["detail"]:
-        click.echo(f"{result['outcome']}: {result['detail']}", err=True)
+        click.echo(format_reason(result["outcome"], result["detail"]), err=True)

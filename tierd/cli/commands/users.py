@@ -17,7 +17,7 @@ from tierd.base.errors import UsageError
 from tierd.broker.network.sasl.credential_store import CredentialKey, read_credentials, write_credentials
 from tierd.broker.network.sasl.scram import MAX_ITERATIONS, MIN_ITERATIONS, Credential, Mechanism, new_credential
 from tierd.broker.partitions.registry import Registry
-from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.control_client import NoStateDirectory, NotRunning, send_request
 from tierd.cli.common.options import READABLE_PATH, dry_run_option, json_option, location_options
 from tierd.cli.common.output import print_json
 from tierd.config.load import CommandLineOptions, load
@@ -90,6 +90,7 @@ def remove(options: CommandLineOptions, name: str, mechanism: str | None, dry_ru
     Exits with 1 if there is no such credential.
     """
     settings = load(options)
+    _warn_if_no_state_directory(settings)
     matching = [key for key in _list_credentials(settings) if key[0] == name and mechanism in (None, key[1].text)]
     if matching and not dry_run:
         _change_credentials(settings, {}, matching)
@@ -104,7 +105,9 @@ def remove(options: CommandLineOptions, name: str, mechanism: str | None, dry_ru
 @json_option
 def list_(options: CommandLineOptions, as_json: bool) -> int:
     """List the users and their SCRAM mechanisms."""
-    stored = _list_credentials(load(options))
+    settings = load(options)
+    _warn_if_no_state_directory(settings)
+    stored = _list_credentials(settings)
     if as_json:
         print_json([{"user": user, "mechanism": mech.text, "iterations": n} for (user, mech), n in stored.items()])
         return 0
@@ -112,6 +115,12 @@ def list_(options: CommandLineOptions, as_json: bool) -> int:
     for (user, mechanism), iterations in stored.items():
         click.echo(f"{user:{width}}  {mechanism.text}  {iterations} iterations")
     return 0
+
+
+def _warn_if_no_state_directory(settings: Settings) -> None:
+    """There are no users before the first startup, but a mistyped path would look the same."""
+    if not settings.state_dir.exists():
+        click.echo(f"warning: {NoStateDirectory(settings.state_dir)}", err=True)
 
 
 def _read_password(file: Path | None) -> str:

@@ -14,7 +14,8 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.ids import Uuid
-from tierd.cli.common.control_client import RequestFailed, send_request
+from tierd.base.text import counted
+from tierd.cli.common.control_client import NoStateDirectory, RequestFailed, send_request
 from tierd.cli.common.options import READABLE_PATH, json_option, location_options, set_option
 from tierd.cli.common.output import print_json, progress_bar, size
 from tierd.cli.common.parameter_types import PercentType, SizeType
@@ -53,7 +54,7 @@ _RANGES_PER_REQUEST = 500
     "--resume", metavar="FILE", type=READABLE_PATH, help="Save progress to FILE and resume from it on the next run."
 )
 @click.option("--heal", is_flag=True, help="Make the daemon re-upload corrupt segments that are still local.")
-@click.option("--anew", is_flag=True, help="Start over instead of resuming an unfinished run.")
+@click.option("--anew", "start_over", is_flag=True, help="Start over instead of resuming an unfinished run.")
 @json_option
 def verify(
     options: CommandLineOptions,
@@ -63,7 +64,7 @@ def verify(
     budget_bytes: int | None,
     resume: Path | None,
     heal: bool,
-    anew: bool,
+    start_over: bool,
     as_json: bool,
 ) -> int:
     """Check that the archive is complete and intact, and print a verdict for each range of offsets.
@@ -78,6 +79,8 @@ def verify(
         raise click.UsageError("--heal requires a running tierd: pass --data, --state or -c")
     with _load_settings(options) as (settings, has_state):
         url = settings.remote.url
+        if url is None and not has_state:
+            raise NoStateDirectory(settings.state_dir)
         if url is None:
             raise UsageError("no bucket given: pass --remote URL, or a state directory that has a bucket")
         file = resume or (settings.state_dir / VERIFY if has_state else None)
@@ -86,7 +89,7 @@ def verify(
             VerifyCheckpoint(url=url, deep=deep, percent=sample),
             Budget(budget_requests, budget_bytes),
             file,
-            anew=anew,
+            start_over=start_over,
             local=_local_state(settings) if has_state and options.remote is None else None,
         )
     if as_json:
@@ -113,7 +116,8 @@ def _heal(report: VerifyReport, socket: Path) -> None:
                 socket, "look_into", topic_id=str(partition.topic_id), partition=partition.partition, ranges=ranges
             )
             segments += reply.result["segments"]
-    click.echo(f"the daemon is rechecking {segments} segments; `tierd status` lists any it cannot repair", err=True)
+    rechecked = counted(segments, "segment")
+    click.echo(f"the daemon is rechecking {rechecked}; `tierd status` lists any it cannot repair", err=True)
 
 
 @contextmanager
@@ -156,12 +160,12 @@ def _run_verification(
     budget: Budget,
     file: Path | None,
     *,
-    anew: bool,
+    start_over: bool,
     local: LocalState | None,
 ) -> VerifyReport:
     clock, disk = SystemClock(), PosixDisk()
 
-    def keep(checkpoint: VerifyCheckpoint) -> None:
+    def save(checkpoint: VerifyCheckpoint) -> None:
         if file is not None:
             save_checkpoint(disk, file, checkpoint)
 
@@ -169,24 +173,24 @@ def _run_verification(
     ring = load_key_ring(settings.remote.encryption.key_files)
     bucket = replace(open_store(fresh.url, settings.remote, disk=disk, clock=clock), ring=ring)
     try:
-        with progress_bar("verify") as show:
-            initial = starting_checkpoint(saved, fresh, anew=anew)
+        with progress_bar("verify") as update_progress:
+            initial = starting_checkpoint(saved, fresh, anew=start_over)
             return Verifier(
                 bucket,
                 clock,
                 initial,
                 budget=budget,
                 threads=_THREADS,
-                keep=keep,
-                report=_progress_callback(show),
+                keep=save,
+                report=_progress_callback(update_progress),
                 local=local,
             ).run()
     finally:
         bucket.store.close()
 
 
-def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[VerifyProgress], None]:
-    return lambda progress: show(asdict(progress) | {"bytes": None})
+def _progress_callback(update_progress: Callable[[Mapping[str, Any]], None]) -> Callable[[VerifyProgress], None]:
+    return lambda progress: update_progress(asdict(progress) | {"bytes": None})
 
 
 def _document(report: VerifyReport) -> dict[str, Any]:
@@ -232,8 +236,9 @@ def _print_report(report: VerifyReport, *, resumable: bool) -> None:
     checked_count = sum(partition.looked_into for partition in checkpoint.reports)
     scope = "checked with their records" if checkpoint.deep else "checked by metadata only (--deep reads the records)"
     click.echo(
-        f"{report.verdict}: {len(checkpoint.reports)} partitions, {checked_count} of {segments} segments {scope},"
-        f" {checkpoint.requests} requests, {size(checkpoint.bytes)}"
+        f"{report.verdict}: {counted(len(checkpoint.reports), 'partition')},"
+        f" {checked_count} of {counted(segments, 'segment')} {scope},"
+        f" {counted(checkpoint.requests, 'request')}, {size(checkpoint.bytes)}"
     )
     if checkpoint.cursor is not None:
         position = f"{checkpoint.cursor.topic}-{checkpoint.cursor.partition}, offset {checkpoint.cursor.offset}"

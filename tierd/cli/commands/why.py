@@ -8,7 +8,7 @@ import click
 from tierd.base.ids import TopicPartition
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options
-from tierd.cli.common.output import print_json, size
+from tierd.cli.common.output import format_reason, print_json, size
 from tierd.cli.common.parameter_types import PartitionType
 from tierd.config.load import CommandLineOptions, load
 
@@ -57,5 +57,5 @@ def _print_answer(name: str, question: str, answer: Mapping[str, Any] | None) ->
         return
     if answer["start"] is not None:
         click.echo(f"{name}: offsets {answer['start']} to {answer['stop'] - 1} ({size(answer['bytes'])}) {state}")
-    click.echo(f"reason: {answer['reason']}: {answer['detail']}")
+    click.echo(f"reason: {format_reason(answer['reason'], answer['detail'])}")
     click.echo(f"next: {answer['next']}")

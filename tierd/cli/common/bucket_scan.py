@@ -24,8 +24,8 @@ def scan_bucket(settings: Settings, url: str) -> Iterator[BucketInventory]:
     ring = load_key_ring(settings.remote.encryption.key_files)
     writable = open_store(url, settings.remote, disk=disk, clock=clock)
     bucket = replace(writable, store=ReadOnlyStore(writable.store), ring=ring)
-    with TemporaryDirectory(prefix="tierd-") as folder:
-        catalog = Catalog.open(Path(folder) / CATALOG)
+    with TemporaryDirectory(prefix="tierd-") as directory:
+        catalog = Catalog.open(Path(directory) / CATALOG)
         try:
             yield BucketInventory(bucket, catalog)
         finally:

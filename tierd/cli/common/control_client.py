@@ -23,10 +23,8 @@ class NotRunning(TierdError):
 class NoStateDirectory(NotRunning, UsageError):
     """The state directory does not exist, which usually means that its path was mistyped."""
 
-    def __init__(self, path: Path) -> None:
-        UsageError.__init__(
-            self, f"no daemon is running: no state directory at {path.parent}; check --data, --state or -c"
-        )
+    def __init__(self, state_dir: Path) -> None:
+        UsageError.__init__(self, f"state directory {state_dir} does not exist; check --data, --state or -c")
 
 
 class RequestFailed(TierdError):
@@ -71,7 +69,9 @@ def _connect(path: Path) -> socket.socket:
             connection.connect(address)
     except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
         connection.close()
-        raise (NotRunning if path.parent.is_dir() else NoStateDirectory)(path) from None
+        if not path.parent.is_dir():
+            raise NoStateDirectory(path.parent) from None
+        raise NotRunning(path) from None
     except PermissionError as error:
         connection.close()
         user = "the user that runs tierd"

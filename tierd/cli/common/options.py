@@ -9,8 +9,10 @@ from typing import Any
 import click
 
 from tierd.base.errors import UsageError
+from tierd.cli.common.control_client import NoStateDirectory
 from tierd.config.load import CommandLineOptions
 from tierd.config.model import Settings
+from tierd.config.state_files import REGISTRY
 
 PATH = click.Path(path_type=Path, readable=False)
 """Readability is checked on open: click would use access(2), which ignores capabilities."""
@@ -29,7 +31,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would b
 
 
 def pass_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Collect the click parameters that are fields of Options, and pass them as the command's first argument."""
+    """Collect the click parameters that are fields of CommandLineOptions, and pass them as the first argument."""
 
     @wraps(command)
     def wrapper(**values: Any) -> int:
@@ -47,6 +49,14 @@ def location_options(command: Callable[..., int]) -> Callable[..., int]:
 def has_files(settings: Settings) -> bool:
     """Whether the state directory or a data directory exists. A mistyped path must not be reported as empty."""
     return settings.state_dir.exists() or any(path.exists() for path in settings.data_dirs)
+
+
+def require_registry(settings: Settings) -> None:
+    """Raise UsageError unless the state directory exists and has a registry."""
+    if not settings.state_dir.exists():
+        raise NoStateDirectory(settings.state_dir)
+    if not (settings.state_dir / REGISTRY).exists():
+        raise UsageError(f"{settings.state_dir} is not a state directory: check --data, --state or -c")
 
 
 def require_bucket_url(settings: Settings) -> str:

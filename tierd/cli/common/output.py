@@ -1,6 +1,7 @@
 """Output helpers for all commands. Results go to stdout; progress and diagnostics go to stderr."""
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -10,6 +11,7 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn, TransferSpeedColumn
 
+from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
 
 
@@ -18,7 +20,10 @@ def print_json(document: object) -> None:
 
 
 def print_document(document: Any, as_json: bool, print_text: Callable[[Any], None]) -> None:
-    (print_json if as_json else print_text)(document)
+    if as_json:
+        print_json(document)
+    else:
+        print_text(document)
 
 
 def stderr_console() -> Console:
@@ -84,6 +89,13 @@ def size(size_bytes: int | None) -> str:
     return f"{amount:.0f} {unit}" if unit == "B" or amount >= 100 else f"{amount:.1f} {unit}"
 
 
+def format_reason(reason: str, detail: str) -> str:
+    """Return `reason: detail`, or only *detail* if it has *reason* as a word, outside of paths and setting names."""
+    if re.search(rf"(?<!\S){re.escape(reason)}(?![^\s:;,])", detail):
+        return detail
+    return f"{reason}: {detail}"
+
+
 def format_refused_delete(refusal: Mapping[str, Any]) -> str:
     """Format one entry of `delete_refused`."""
     summary = f"{refusal['where']}: delete refused: {refusal['objects']}, {size(refusal['bytes'])}"
@@ -106,12 +118,12 @@ def print_result(label: str, reply: Reply, *, as_json: bool) -> None:
         print_json(result)
         return
     for row in result["planned"]:
-        contents = f"{row['segments']} segments, {size(row['bytes'])}"
+        contents = f"{counted(row['segments'], 'segment')}, {size(row['bytes'])}"
         click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {contents}")
-    click.echo(f"{label}: {result['segments']} segments, {size(result['bytes'])}")
+    click.echo(f"{label}: {counted(result['segments'], 'segment')}, {size(result['bytes'])}")
     if result["detail"] and all(row["detail"] != result["detail"] for row in result["left"]):
-        click.echo(f"{result['outcome']}: {result['detail']}", err=True)
+        click.echo(format_reason(result["outcome"], result["detail"]), err=True)
     for row in result["left"]:
-        click.echo(f"left: {row['topic']}-{row['partition']}: {row['reason']}: {row['detail']}", err=True)
+        click.echo(f"left: {row['topic']}-{row['partition']}: {format_reason(row['reason'], row['detail'])}", err=True)
     for row in result.get("failures", ()):
         click.echo(f"failing: {row['where']}: {row['detail']}", err=True)

@@ -58,10 +58,11 @@ class QueryCommands:
     async def _retention(self, request: Request, progress: Progress) -> Response:
         """Handle {within_ms, topic}: preview what retention deletes within that time."""
         within_ms, topic = int(request["within_ms"]), request.get("topic")
-        blocker, (previews, unread) = None, await self._preview_untiered(within_ms, topic)
+        previews, unread = await self._preview_untiered(within_ms, topic)
+        blocking_reason = None
         if self._tierer is not None:
             reply = await call_tierer(self._require_tierer(), m.PreviewRetention(within_ms, topic))
-            blocker = reply.blocking_reason
+            blocking_reason = reply.blocking_reason
             previews += reply.previews
         if topic is not None and not previews and self._broker.partitions.topic(topic) is None:
             raise UsageError(f"there is no topic {topic!r}")  # not even a deleted one with remaining objects
@@ -70,7 +71,7 @@ class QueryCommands:
             "running": True,
             "now_ms": self._broker.partitions.clock.now_ms(),
             "within_ms": within_ms,
-            "trouble": blocker,
+            "trouble": blocking_reason,
             "unread": unread,
             "partitions": [preview.document() for preview in previews],
         }

@@ -58,13 +58,13 @@ def assign_topic_ids(
     disk: Disk,
     *,
     now_ms: int,
-    wanted: Callable[[str], bool] = lambda topic: True,
+    is_selected: Callable[[str], bool] = lambda topic: True,
     dry_run: bool = False,
 ) -> Iterator[Assignment]:
     """Yield one result for each topic whose directories need an id. Raise RemoteUnavailable, DiskFull or OSError."""
     chooser = _IdChooser(bucket, next(filter(None, map(kafka_cluster_id, data_dirs)), None), now_ms, dry_run)
     for name, topic in sorted(_find_topics(data_dirs).items()):
-        result = chooser.choose(name, topic, registered.get(name)) if wanted(name) else None
+        result = chooser.choose(name, topic, registered.get(name)) if is_selected(name) else None
         if result is None or not result.partitions:
             continue
         if dry_run and result.origin is IdOrigin.NEW:

@@ -29,9 +29,10 @@ def preview_stored_state(settings: Settings, within_ms: int, topic: str | None) 
     unread = [f"{path}: {error}" for path, error in state.errors.items()]
     if topic is not None and not previews and all(view.name.topic != topic for view in views):
         raise UsageError("; ".join([f"there is no topic {topic!r}", *unread]))
-    is_unknown = catalog is None and any(view.settings.remote_storage_enable for view in views)
-    blocker = "the contents of the bucket are unknown: the state directory has no catalog" if is_unknown else None
-    return _document(previews, now_ms, within_ms, blocker, unread)
+    blocking_reason = None
+    if catalog is None and any(view.settings.remote_storage_enable for view in views):
+        blocking_reason = "the contents of the bucket are unknown: the state directory has no catalog"
+    return _document(previews, now_ms, within_ms, blocking_reason, unread)
 
 
 def _previews(
@@ -71,19 +72,25 @@ def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: in
             view = remote_only_view(partition_id, name, limits, partition.log_start, partition.log_end)
             inventory.catalog.ensure_partition(partition_id, archived.name, limits.tierd_delete_delay_ms)
             previews.append(preview.preview_partition(inventory.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
-    blocker = None if inventory.has_owner else "tierd did not write this bucket, so it has no retention settings"
-    return _document([row for row in previews if not row.is_empty], now_ms, within_ms, blocker, ())
+    blocking_reason = None
+    if not inventory.has_owner:
+        blocking_reason = "tierd did not write this bucket, so it has no retention settings"
+    return _document([row for row in previews if not row.is_empty], now_ms, within_ms, blocking_reason, ())
 
 
 def _document(
-    previews: Sequence[RetentionPreview], now_ms: int, within_ms: int, blocker: str | None, unread: Sequence[str]
+    previews: Sequence[RetentionPreview],
+    now_ms: int,
+    within_ms: int,
+    blocking_reason: str | None,
+    unread: Sequence[str],
 ) -> dict[str, Any]:
     """Return the same document as a running daemon. End offsets are exclusive."""
     return {
         "running": False,
         "now_ms": now_ms,
         "within_ms": within_ms,
-        "trouble": blocker,
+        "trouble": blocking_reason,
         "unread": list(unread),
         "partitions": [row.document() for row in previews],
     }

@@ -90,7 +90,9 @@ def _archive_topics(catalog: Catalog) -> list[TopicRow]:
 def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) -> dict[str, Any]:
     name, local, tiered = stored.name, stored.local, stored.settings.remote_storage_enable
     is_lagging = (stored.log_end or 0) > (stored.copied_to or 0)
-    waiting = (STOPPED if is_lagging else None) if tiered else untiered(name.topic, has_tier=has_bucket)
+    waiting = STOPPED if is_lagging else None
+    if not tiered:
+        waiting = untiered(name.topic, has_tier=has_bucket)
     gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else RecordedGaps()
     return PartitionStatus(
         topic=name.topic,

@@ -18,15 +18,15 @@ _EARLIER_RUN, _POSSIBLE_EARLIER_RUN, _RESTORED = "an earlier run", "perhaps an e
 _REMEDY: Final = "start with allow.everyone.if.no.acl.found=false; it can be enabled again afterwards"
 
 
-def mark_pending(registry: Registry, *, earlier: bool) -> None:
-    """Record that a new registry still needs the bucket's ACLs. *earlier*: the bucket is known to have been used."""
-    registry.put(RESTORE_PENDING_KEY, _EARLIER_RUN if earlier else _POSSIBLE_EARLIER_RUN)
+def mark_pending(registry: Registry, *, was_used: bool) -> None:
+    """Record that a new registry still needs the bucket's ACLs. *was_used*: an earlier run claimed the bucket."""
+    registry.put(RESTORE_PENDING_KEY, _EARLIER_RUN if was_used else _POSSIBLE_EARLIER_RUN)
 
 
-def refusal_reason(file: AccessFile | None, access: AccessSettings, *, earlier: bool) -> str | None:
+def refusal_reason(file: AccessFile | None, access: AccessSettings, *, was_used: bool) -> str | None:
     """Return why starting would admit clients that the lost ACLs denied, or None. *file* is the bucket's backup."""
     if file is None:
-        if earlier and access.authorizer and access.allow_without_acl:
+        if was_used and access.authorizer and access.allow_without_acl:
             return f"the ACLs of this archive are lost, so protected resources would be open to everyone: {_REMEDY}"
         return None
     if file.enforced and not access.authorizer:
@@ -54,7 +54,7 @@ async def restore_pending(registry: Registry, tier: AccessBackupStore, access: A
         file = await tier.newest_access()
     except CorruptFile as error:
         raise StartRefused(f"cannot restore ACLs: {error}; remove that object to use the previous backup") from error
-    if (reason := refusal_reason(file, access, earlier=pending == _EARLIER_RUN)) is not None:
+    if (reason := refusal_reason(file, access, was_used=pending == _EARLIER_RUN)) is not None:
         raise StartRefused(reason)
     await asyncio.to_thread(_apply_backup, registry, file)
 

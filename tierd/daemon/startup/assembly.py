@@ -247,7 +247,7 @@ async def _record_bucket_state(
         if report.claimed_ms is not None:
             skip_earlier_ids(registry, report.claimed_ms)
         if report.claimed_ms is not None or report.claim.state is not ClaimState.HELD:
-            acl_recovery.mark_pending(registry, earlier=report.claimed_ms is not None)
+            acl_recovery.mark_pending(registry, was_used=report.claimed_ms is not None)
         await clear_adopted_flags(
             partitions, (topic.topic_id for topic in report.topics if topic.adopted is False), tierer
         )
@@ -274,7 +274,8 @@ async def assemble_read_only(storage: LocalStorage) -> tuple[Broker, TiererClien
     It serves the bucket's topics and, in watch mode, Kafka's local segments. Only its internal topics are writable.
     Raise StartRefused or RemoteUnavailable.
     """
-    settings, registry, clock, partitions = storage.settings, storage.registry, storage.clock, _load_partitions(storage)
+    settings, registry, clock = storage.settings, storage.registry, storage.clock
+    partitions = _load_partitions(storage)
     directory = storage.directories[0]
     tierer = TiererClient(
         tierer_options(settings), clock, command=WATCH_COMMAND if settings.is_watch else storage.archive_command

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
 from tierd.storage.segment.load_progress import LoadCancelled, LoadProgress
 from tierd.web.systemd_notify import SystemdNotifier
@@ -62,7 +63,7 @@ class StartupProgress:
         )
         text = f"opening logs: {logs - logs_left} of {logs} done"
         if segments:
-            text += f", {segments} segments and {left_bytes / MIB:.0f} MiB left to recover"
+            text += f", {counted(segments, 'segment')} and {left_bytes / MIB:.0f} MiB left to recover"
         return text
 
     async def report_until_done(self, phase: "asyncio.Future[Any]") -> None:

@@ -239,7 +239,7 @@ def test_group_offsets_are_restored_and_limited_to_the_log_end(restore: RestoreC
     offsets_file = json.loads(restore("--dry-run", "--json").out)["groups"]
     assert offsets_file == {"taken_ms": 9, "groups": 1, "offsets": 2, "set_back": 1, "dropped": 1}
     result = restore()
-    assert "51.9 KiB; 2 offsets of 1 groups, 1 lowered to the log end offset" in result.out
+    assert "51.9 KiB; 2 offsets of 1 group, 1 lowered to the log end offset" in result.out
     (folder,) = restore.to.glob("__consumer_offsets-*")
     assert folder.name == f"__consumer_offsets-{partition_of('readers', 50)}"
     registry = Registry.open(restore.state / "registry.sqlite")

@@ -10,6 +10,7 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
+from tierd.base.text import counted
 from tierd.cli.commands.restore.end_offsets import check_ids, parse_request, requested_bounds, restore_warnings
 from tierd.cli.commands.restore.glacier_thaw import thaw_bucket
 from tierd.cli.commands.restore.group_offsets import format_groups, groups_document, offsets_topic, write_groups
@@ -131,8 +132,8 @@ def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> Res
     if not job.asked.cuts:
         return plan
     bounds = requested_bounds(plan, job)
-    with progress_bar("restore") as show:
-        finder = CutPointFinder(bucket, _THREADS, _progress_callback(show))
+    with progress_bar("restore") as update_progress:
+        finder = CutPointFinder(bucket, _THREADS, _progress_callback(update_progress))
         return plan.with_partitions(finder.run(plan.partitions, bounds, settled=bool(job.ends)))
 
 
@@ -145,12 +146,12 @@ def _group_offsets(bucket: Bucket, plan: RestorePlan, job: RestoreJournal) -> Re
     return clamped if clamped.groups else None
 
 
-def _open_journal(settings: Settings, to: Path, asked: RestoreRequest) -> RestoreJournal:
+def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> RestoreJournal:
     """Return the journal of an interrupted restore, or a new one. Raise StartRefused if the target is in use."""
     file = settings.state_dir / RESTORE
     saved = journal.load_journal(file)
     entries = {path.name for path in to.iterdir()} if to.exists() else set()
-    if asked.kafka:
+    if request.kafka:
         check_formatted(to)
         entries -= FORMATTED
     if saved is None:
@@ -158,8 +159,8 @@ def _open_journal(settings: Settings, to: Path, asked: RestoreRequest) -> Restor
             raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --to or --state")
         if entries - _IGNORED_FILES:
             raise StartRefused(f"{to} is not empty: restore to another directory")
-        return RestoreJournal(asked=asked)
-    if saved.asked != asked:
+        return RestoreJournal(asked=request)
+    if saved.asked != request:
         conflict = f"another restore was started in {to} ({saved.asked})"
         raise StartRefused(f"{conflict}: repeat that command, or remove {to} and {file}")
     if file_names.META_PROPERTIES in entries:
@@ -180,8 +181,10 @@ def _restore(
         journal.save_journal(disk, file, job)
         offsets = None if groups is None else offsets_topic(settings, job)
         group_log_ends = {} if groups is None or offsets is None else write_groups(disk, to, offsets, groups)
-        with progress_bar("restore") as show:
-            restored = Restorer(bucket, disk, to, plan, job, _THREADS, _progress_callback(show), group_log_ends).run()
+        with progress_bar("restore") as update_progress:
+            restored = Restorer(
+                bucket, disk, to, plan, job, _THREADS, _progress_callback(update_progress), group_log_ends
+            ).run()
         if job.asked.kafka:
             write_bootstrap(disk, to, plan, job, offsets)
         else:
@@ -195,8 +198,8 @@ def _restore(
         lock.release()
 
 
-def _progress_callback(show: Callable[[Mapping[str, Any]], None]) -> Callable[[RestoreProgress], None]:
-    return lambda progress: show(asdict(progress))
+def _progress_callback(update_progress: Callable[[Mapping[str, Any]], None]) -> Callable[[RestoreProgress], None]:
+    return lambda progress: update_progress(asdict(progress))
 
 
 def _document(
@@ -239,7 +242,7 @@ def _print_plan(plan: RestorePlan, groups: RestoredOffsets | None, *, as_json: b
         print_json(_document(plan, groups, [_planned_row(partition) for partition in plan.partitions], dry_run=True))
         return
     for partition in plan.partitions:
-        contents = f"{len(partition.segments)} segments, {size(partition.size_bytes)}"
+        contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
         reason = ", lowered to keep a transaction complete" if partition.torn else ""
         cut = f"; the bucket ends at {partition.source_end}{reason}" if partition.is_cut else ""
         click.echo(
@@ -258,7 +261,8 @@ def _print_report(
             label = "accepted as lost" if lost.accepted else "LOST"
             click.echo(f"{partition.plan.name}: {label}: offsets {lost.start} to {lost.stop - 1}: {lost.reason}")
         if unexplained := [warning for warning in partition.warnings if warning.reason != COMPACTED]:
-            first, more = unexplained[0], f" and {len(unexplained) - 1} more ranges" if len(unexplained) > 1 else ""
+            first, *others = unexplained
+            more = f" and {counted(len(others), 'more range')}" if others else ""
             where = f"offsets {first.start} to {first.stop - 1}{more}"
             click.echo(f"{partition.plan.name}: WARNING: {where}: {first.reason}", err=True)
     click.echo(f"restored to {to}: {_format_total(plan, groups)}")
@@ -266,4 +270,5 @@ def _print_report(
 
 def _format_total(plan: RestorePlan, groups: RestoredOffsets | None) -> str:
     offsets = "" if groups is None else f"; {format_groups(groups)}"
-    return f"{len(plan.topics)} topics, {len(list(plan.partitions))} partitions, {size(plan.size_bytes)}{offsets}"
+    topics, partitions = counted(len(plan.topics), "topic"), counted(len(list(plan.partitions)), "partition")
+    return f"{topics}, {partitions}, {size(plan.size_bytes)}{offsets}"

@@ -6,6 +6,7 @@ from dataclasses import asdict
 import click
 
 from tierd.base.clock import SystemClock
+from tierd.base.text import counted
 from tierd.cli.common.options import require_bucket_url
 from tierd.cli.common.output import print_json, size
 from tierd.config.model import Settings
@@ -30,11 +31,12 @@ def thaw_bucket(
     for group in classes:
         label = "would be requested" if dry_run else "requested now"
         click.echo(
-            f"{group.storage_class}: {group.objects} objects, {size(group.bytes)}: {group.readable} readable, "
-            f"{group.under_way} being retrieved, {group.asked} {label}"
+            f"{group.storage_class}: {counted(group.objects, 'object')}, {size(group.bytes)}: "
+            f"{group.readable} readable, {group.under_way} being retrieved, {group.asked} {label}"
         )
         if group.asked or group.under_way:
-            click.echo(f"  {tier} retrieval from {group.storage_class} takes {group.takes}; copies last {days} days")
+            lifetime = counted(days, "day")
+            click.echo(f"  {tier} retrieval from {group.storage_class} takes {group.takes}; copies last {lifetime}")
     click.echo("all objects are readable" if _is_ready(classes) else "repeat this command to check progress")
     return 0
 

@@ -8,6 +8,7 @@ from typing import Any
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
+from tierd.base.text import counted
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.offset_backup import to_commit
 from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key
@@ -72,4 +73,4 @@ def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
 def format_groups(clamped: RestoredOffsets) -> str:
     count = len({group.group for group in clamped.groups})
     lowered = f", {clamped.set_back} lowered to the log end offset" if clamped.set_back else ""
-    return f"{clamped.offsets} offsets of {count} groups{lowered}"
+    return f"{counted(clamped.offsets, 'offset')} of {counted(count, 'group')}{lowered}"

@@ -63,7 +63,7 @@ def clamp_offsets(file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], 
     time becomes *now_ms*, so that the offsets do not expire before the group can reconnect."""
     by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
     by_name = {(entry.name.topic, entry.name.partition): entry for entry in plan.partitions}
-    groups, set_back, dropped = list[GroupOffsets](), 0, 0
+    groups, lowered, dropped = list[GroupOffsets](), 0, 0
     for group in file.groups:
         kept = []
         for entry in group.offsets:
@@ -74,10 +74,10 @@ def clamp_offsets(file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], 
                 dropped += 1
                 continue
             kept.append(_clamped(entry, part, ids[part.source.topic_id], now_ms))
-            set_back += entry.offset > part.log_end
+            lowered += entry.offset > part.log_end
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
-    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), set_back=set_back, dropped=dropped)
+    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), set_back=lowered, dropped=dropped)
 
 
 def _clamped(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:

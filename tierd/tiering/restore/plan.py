@@ -71,7 +71,7 @@ class PartitionPlan:
         after = ((max(start, self.log_end), stop) for start, stop in self.evidence.lost if stop > self.log_end)
         return () if self.is_cut else tuple(after)
 
-    def cut_at(self, offset: int, position: int | None, *, torn: bool) -> "PartitionPlan":
+    def cut_at(self, offset: int, position: int | None, *, is_lowered: bool) -> "PartitionPlan":
         """Return the plan truncated before *offset*, which is at byte *position* of its segment."""
         end = max(offset, self.log_start)
         prefixes = [item for item in self.prefixes if item.base < end] if offset > self.log_start else []
@@ -84,7 +84,7 @@ class PartitionPlan:
             else:
                 emptied = SegmentPrefix(last.segment, end, 0)
         epochs = tuple(item for item in self.epochs if item.start < end)
-        return replace(self, log_end=end, prefixes=tuple(prefixes), epochs=epochs, torn=torn, emptied=emptied)
+        return replace(self, log_end=end, prefixes=tuple(prefixes), epochs=epochs, torn=is_lowered, emptied=emptied)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -350,4 +350,4 @@ def _truncated_plan(state: _PartitionState) -> PartitionPlan:
     if state.cut >= state.plan.log_end:
         return state.plan
     positions = {offset: position for scan in state.scans.values() for offset, position in scan.positions.items()}
-    return state.plan.cut_at(state.cut, positions.get(state.cut), torn=state.cut < state.requested)
+    return state.plan.cut_at(state.cut, positions.get(state.cut), is_lowered=state.cut < state.requested)

@@ -69,7 +69,7 @@ class RetentionPreview:
 
     def document(self) -> dict[str, Any]:
         """Return the partition's entry in `tierd retention --json`."""
-        staying = self.staying
+        retained = self.staying
         return {
             "topic": self.topic,
             "topic_id": str(self.part.topic_id),
@@ -84,14 +84,14 @@ class RetentionPreview:
             "future_segments": self.future_segments,
             "future_ms": self.future_ms,
             "stays": None
-            if staying is None
+            if retained is None
             else {
-                "start": staying.segment.base,
-                "stop": staying.segment.next_base,
-                "bytes": staying.segment.size_bytes,
-                "due_ms": staying.due_ms,
-                "rule": staying.rule,
-                "copied": staying.copied,
+                "start": retained.segment.base,
+                "stop": retained.segment.next_base,
+                "bytes": retained.segment.size_bytes,
+                "due_ms": retained.due_ms,
+                "rule": retained.rule,
+                "copied": retained.copied,
             },
         }
 
@@ -122,7 +122,7 @@ def build_preview(
 
     *remote* has the affected rows and those already released. Released objects stay for *delay_ms*.
     """
-    evicted, staying = local
+    evicted, retained = local
     rows = [*(_local_row(deletion) for deletion in evicted), *_remote_rows(view.log_start, expiring, remote, delay_ms)]
     next_log_start = expiring[-1].segment.next_base if expiring else view.log_start
     future = _future_timestamps([*view.closed, *(row.remote.view for row in remote)], now_ms)
@@ -132,7 +132,7 @@ def build_preview(
         log_start=view.log_start,
         log_start_then=next_log_start,
         log_bytes=sum(deletion.segment.size_bytes for deletion in expiring),
-        staying=staying,
+        staying=retained,
         future_segments=len(future),
         future_ms=max(future.values(), default=None),
     )

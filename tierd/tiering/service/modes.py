@@ -79,8 +79,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
         drop_cached=reader.forget,
         fatal=process.fatal,
     )
-    process.cleanup.push_async_callback(tierer.close)
-    process.cleanup.callback(resources.store.close)
+    process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
     ReadHandlers(reader).register(process.rpc)
     register_poller_handlers(process, poller)
     register_uploader_handlers(process, tierer)

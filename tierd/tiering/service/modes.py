@@ -8,12 +8,14 @@
 """
 
 import asyncio
-from dataclasses import replace
+from collections.abc import Callable
 
+from tierd.base.ids import PartitionId
 from tierd.config.state_files import CACHE, COPIES
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.bucket_poller import BucketPoller
@@ -29,20 +31,22 @@ from tierd.tiering.service.watch_handlers import WatchModeHandlers
 from tierd.tiering.watch.broker_access import open_broker_access
 from tierd.tiering.watch.watch_tierer import WatchTierer
 
+GapPredicate = Callable[[PartitionId, int, int], bool]
+"""Returns whether reads may skip the offsets [start, stop) of a partition, which no segment has."""
+
 
 async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> None:
     ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
     resources = await process.open_resources(options, ring)
-    clock, catalog, cache = process.clock, resources.catalog, options.state_dir / CACHE
-    reader = RemoteReader(resources.store, catalog, cache, clock, reader_options(options), ring, catalog.is_known_gap)
-    process.cleanup.push_async_callback(reader.close)
-    broker = BrokerProxy(process.rpc)
+    reader = _open_reader(
+        process, options, resources.bucket, resources.catalog, resources.catalog.is_known_gap, skip_gaps=False
+    )
     tierer = OwnTierer(
         options,
-        clock,
+        process.clock,
         resources.bucket,
-        catalog,
-        broker,
+        resources.catalog,
+        BrokerProxy(process.rpc),
         disk=process.disk,
         drop_cached=reader.forget,
         fatal=process.fatal,
@@ -58,30 +62,21 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     assert options.watch is not None
     ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
     resources = await process.open_resources(options, ring)
-    clock, catalog, cache = process.clock, resources.catalog, options.state_dir / CACHE
-    process.cleanup.callback(catalog.close)
     read_only = Bucket(ReadOnlyStore(resources.store), resources.bucket.keys, resources.bucket.url, ring)
-    inventory = BucketInventory(read_only, catalog)
-    read_options = replace(reader_options(options), pass_gaps=True)
-    reader = RemoteReader(read_only.store, catalog, cache, clock, read_options, ring, inventory.is_uploaded_past)
-    process.cleanup.push_async_callback(reader.close)
-    poller = BucketPoller(
-        inventory, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
-    )
+    inventory = BucketInventory(read_only, resources.catalog)
+    reader, poller = _serve_inventory(process, options, inventory, inventory.is_uploaded_past)
     tierer = WatchTierer(
         options,
-        clock,
+        process.clock,
         resources.bucket,
         open_catalog(options.state_dir / COPIES),
-        await asyncio.to_thread(open_broker_access, options.watch, options.node_id, process.disk, clock),
+        await asyncio.to_thread(open_broker_access, options.watch, options.node_id, process.disk, process.clock),
         disk=process.disk,
         inventory=inventory,
         drop_cached=reader.forget,
         fatal=process.fatal,
     )
     process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
-    ReadHandlers(reader).register(process.rpc)
-    register_poller_handlers(process, poller)
     register_uploader_handlers(process, tierer)
     WatchModeHandlers(process, tierer, poller).register()
 
@@ -89,17 +84,39 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
 async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:
     ring = load_key_ring(options.remote.encryption.key_files)
     resources = await process.open_resources(options, ring, read_only=True)
-    process.cleanup.callback(resources.catalog.close)
-    read_options = replace(reader_options(options), pass_gaps=True)
-    reader = RemoteReader(
-        resources.store, resources.catalog, options.state_dir / CACHE, process.clock, read_options, ring
-    )
-    process.cleanup.push_async_callback(reader.close)
-    process.cleanup.callback(resources.store.close)
     inventory = BucketInventory(resources.bucket, resources.catalog)
+    _, poller = _serve_inventory(process, options, inventory, lambda part, start, stop: False)
+    process.cleanup.callback(resources.store.close)
+    register_archive_handlers(process, poller)
+
+
+def _serve_inventory(
+    process: TiererProcess, options: TiererOptions, inventory: BucketInventory, is_skippable_gap: GapPredicate
+) -> tuple[RemoteReader, BucketPoller]:
+    """Serve reads of all partitions in the bucket, and create the poller that keeps *inventory* up to date."""
+    process.cleanup.callback(inventory.catalog.close)
+    reader = _open_reader(process, options, inventory.bucket, inventory.catalog, is_skippable_gap, skip_gaps=True)
     poller = BucketPoller(
         inventory, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
     )
+    # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
+    # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader).register(process.rpc)
     register_poller_handlers(process, poller)
-    register_archive_handlers(process, poller)
+    return reader, poller
+
+
+def _open_reader(
+    process: TiererProcess,
+    options: TiererOptions,
+    bucket: Bucket,
+    catalog: Catalog,
+    is_skippable_gap: GapPredicate,
+    *,
+    skip_gaps: bool,
+) -> RemoteReader:
+    """The caller must then push a cleanup that closes the store, because closing the reader waits for its requests."""
+    cache, read_options = options.state_dir / CACHE, reader_options(options, skip_gaps=skip_gaps)
+    reader = RemoteReader(bucket.store, catalog, cache, process.clock, read_options, bucket.ring, is_skippable_gap)
+    process.cleanup.push_async_callback(reader.close)
+    return reader

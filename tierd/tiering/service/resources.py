@@ -84,7 +84,7 @@ async def _take_lock(path: Path, wait_ms: int, clock: Clock) -> None:
         await asyncio.sleep(_LOCK_RETRY_S)
 
 
-def reader_options(options: TiererOptions) -> ReaderOptions:
+def reader_options(options: TiererOptions, *, skip_gaps: bool = False) -> ReaderOptions:
     remote = options.remote
     return ReaderOptions(
         first_bytes=remote.first_range_bytes,
@@ -93,4 +93,5 @@ def reader_options(options: TiererOptions) -> ReaderOptions:
         cache_bytes=remote.cache_bytes,
         memory_bytes=remote.memory_bytes,
         threads=remote.read_threads,
+        pass_gaps=skip_gaps,
     )

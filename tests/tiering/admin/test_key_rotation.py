@@ -252,12 +252,12 @@ def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(
         installation.store.put(broken, raw, crc32c=crc32c(raw))
         result = await bench.tierer.rotation.rotate(no_report)
         assert result.outcome is Outcome.FAILED
-        assert result.detail.startswith("2 segments keep their old key: ")
+        assert result.detail.startswith("the old key remains on 2 segments: ")
         assert result.segments == len(rows) - 2
         assert installation.store.get(broken) == raw
         bench.catalog.mark_delete_started(rows[0])
         result = await bench.tierer.rotation.rotate(no_report)
-        assert result.detail.startswith("1 segments keep their old key: ")
+        assert result.detail.startswith("the old key remains on 1 segment: ")
         assert broken in result.detail
 
     installation.run(ring(*BOTH, active="new"), work)

@@ -119,10 +119,10 @@ def test_backlog_time_is_estimated_per_topic() -> None:
         PartitionBacklog("clicks", 0, [600_000]),
     ]
     assert list(describe_backlog(waiting, 2_000)) == [
-        "clicks: 0 % archived, 1 segments (600000 bytes) pending; about 10 min remaining",
+        "clicks: 0 % archived, 1 segment (600000 bytes) pending; about 10 min remaining",
         "orders: 25 % archived, 3 segments (1800000 bytes) pending; about 20 min remaining",
     ]
     assert list(describe_backlog(waiting, 100_000)) == []
     assert list(describe_backlog(waiting[1:], 0)) == [
-        "clicks: 0 % archived, 1 segments (600000 bytes) pending; no recent uploads"
+        "clicks: 0 % archived, 1 segment (600000 bytes) pending; no recent uploads"
     ]

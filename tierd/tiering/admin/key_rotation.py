@@ -11,6 +11,7 @@ from functools import partial
 from itertools import groupby
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.text import counted
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.segment.manifest import parse_manifest, replace_data_key
@@ -79,7 +80,7 @@ class KeyRotation:
                 return CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
         return CommandResult(
             outcome=Outcome.FAILED if missing else Outcome.DONE,
-            detail=f"{len(missing)} segments would keep their old key: {missing[0]}" if missing else "",
+            detail=f"the old key would remain on {counted(len(missing), 'segment')}: {missing[0]}" if missing else "",
             segments=len(rows),
             bytes=sum(row.bytes for row in planned),
             planned=tuple(planned),
@@ -120,7 +121,7 @@ class KeyRotation:
             if outcome is not Outcome.DONE:
                 break
         if failed and outcome is Outcome.DONE:
-            outcome, detail = Outcome.FAILED, f"{len(failed)} segments keep their old key: {failed[0]}"
+            outcome, detail = Outcome.FAILED, f"the old key remains on {counted(len(failed), 'segment')}: {failed[0]}"
         size = sum(row.remote.log_bytes for row in done)
         log.info("rewrapped data keys", extra={"key": active, "segments": len(done), "of": len(rows)})
         return CommandResult(outcome=outcome, detail=detail, segments=len(done), bytes=size)

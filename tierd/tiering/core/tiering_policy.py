@@ -57,7 +57,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs) -> UploadPlan:
     of the disk. Nothing is uploaded before the bucket is loaded and claimed, or while compaction replaces segments.
     """
     pending = uncopied(view, inputs.copied_to)
-    blocked = _blocked(view, inputs, pausing=bool(pending) or not inputs.loaded)
+    blocked = _blocked(view, inputs, include_pauses=bool(pending) or not inputs.loaded)
     if blocked is not None:
         return UploadPlan((), blocked)
     ready: list[SegmentView] = []
@@ -129,13 +129,13 @@ def why_waiting(view: PartitionView, inputs: UploadInputs) -> Waiting | None:
     return Waiting(WaitReason.COPYING, f"segment {segment.base} is next, {len(plan.segments)} in the queue")
 
 
-def _blocked(view: PartitionView, inputs: UploadInputs, *, pausing: bool = True) -> Waiting | None:
-    """Return what blocks all uploads of the partition. A pause is reported only with *pausing*."""
+def _blocked(view: PartitionView, inputs: UploadInputs, *, include_pauses: bool = True) -> Waiting | None:
+    """Return what blocks all uploads of the partition. A pause is reported only with *include_pauses*."""
     if not view.settings.remote_storage_enable:
         return Waiting(WaitReason.UNTIERED, "remote.storage.enable=false")
-    if pausing and view.settings.remote_log_copy_disable:
+    if include_pauses and view.settings.remote_log_copy_disable:
         return Waiting(WaitReason.PAUSED, "remote.log.copy.disable=true")
-    if pausing and inputs.paused is not None:
+    if include_pauses and inputs.paused is not None:
         return Waiting(WaitReason.PAUSED, inputs.paused)
     if view.cleaning:
         return Waiting(WaitReason.CLEANING, "its closed segments are being compacted")

@@ -56,10 +56,10 @@ class OwnTierer(BaseTierer):
         self._claim_acquirer = ClaimAcquirer(
             reconciler,
             request,
-            silence_ms=options.startup_timeout_ms,
+            timeout_ms=options.startup_timeout_ms,
             retry_ms=options.retry_ms,
             blocking=context.blocking,
-            on_settled=self._on_claim_result,
+            on_result=self._on_claim_result,
             on_error=lambda error, epoch: context.claim_status.record_failure(context.bucket.url, error, epoch),
         )
         try:
@@ -91,10 +91,10 @@ class OwnTierer(BaseTierer):
         """Apply the result of a claim attempt, either at startup or when the bucket has become reachable."""
         context = self.context
         context.claim_status.run = result.run
-        for part in result.run.waiting if result.claim.state is ClaimState.HELD else ():
-            context.notify_broker(
-                part
-            )  # before the claim, on which the broker starts these logs at the remote end offset
+        if result.claim.state is ClaimState.HELD:
+            # Send these first: when the claim arrives, the broker starts these logs at the remote end offset.
+            for part in result.run.waiting:
+                context.notify_broker(part)
         context.claim_status.update(result.claim)
         if result.claim.state is not ClaimState.HELD:
             return

@@ -23,7 +23,7 @@ class WatchOptions:
     """librdkafka properties."""
     vouched: tuple[str, ...] = ()
 
-    def wants(self, topic: str) -> bool:
+    def is_selected(self, topic: str) -> bool:
         """Return whether the topic's name passes the include and exclude patterns."""
         return is_topic_selected(topic, self.include, self.exclude)
 

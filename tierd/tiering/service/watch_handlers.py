@@ -57,7 +57,7 @@ class WatchModeHandlers:
             try:
                 await tierer.join_archive()
                 await poller.initial_scan()
-                await asyncio.to_thread(require_keys_decrypt, tierer.leadership.survey.catalog, poller.bucket)
+                await asyncio.to_thread(require_keys_decrypt, tierer.leadership.inventory.catalog, poller.bucket)
             except (*BUCKET_ERRORS, ClusterUnavailable) as error:
                 log.warning("cannot open the archive; retrying", extra={"why": str(error)})
                 tierer.context.claim_status.record_failure(tierer.context.bucket.url, error)

@@ -59,17 +59,17 @@ class ClaimResult:
 
 
 class ClaimAcquirer:
-    """`acquire` returns the initial result. If that is pending, *on_settled* receives the final one later."""
+    """`acquire` returns the initial result. If that is pending, *on_result* receives the final one later."""
 
     def __init__(
         self,
         reconciler: BucketReconciler,
         request: OpenRequest,
         *,
-        silence_ms: int,
+        timeout_ms: int,
         retry_ms: int,
         blocking: Callable[[Callable[[], object]], Awaitable[object]],
-        on_settled: Callable[[ClaimResult], None],
+        on_result: Callable[[ClaimResult], None],
         on_error: Callable[[TierdError, int | None], None] = lambda error, epoch: None,
     ) -> None:
         """*on_error* receives each error. If a full bucket is all that prevents the claim, it also receives the epoch
@@ -81,15 +81,15 @@ class ClaimAcquirer:
         """Whether to start with a pending claim now, because waiting longer is pointless."""
         self._reconciler = reconciler
         self._request = request
-        self._silence_ms = silence_ms
+        self._timeout_ms = timeout_ms
         self._retry_ms = retry_ms
         self._blocking = blocking
-        self._on_settled = on_settled
+        self._on_result = on_result
         self._background: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def acquire(self) -> ClaimResult:
-        """Claim the bucket, or return a pending claim if it has not responded for *silence_ms*. Raises StartRefused.
+        """Claim the bucket, or return a pending claim if it has not responded for *timeout_ms*. Raises StartRefused.
 
         A takeover or recovery cannot proceed without reading the bucket, so it raises RemoteUnavailable instead.
         """
@@ -156,7 +156,7 @@ class ClaimAcquirer:
         """Report the decided claim. Starts over if the disk is too full to record it."""
         while True:
             try:
-                self._on_settled(await deciding)
+                self._on_result(await deciding)
             except DiskFull as error:
                 self._record_failure(error)
             else:
@@ -236,14 +236,14 @@ class ClaimAcquirer:
         elif self._permanent_since_ms is None:
             self._permanent_since_ms = now_ms
         since_ms = now_ms if self._permanent_since_ms is None else self._permanent_since_ms
-        self._blocked = full or now_ms - since_ms > self._silence_ms
+        self._blocked = full or now_ms - since_ms > self._timeout_ms
         self._on_error(error, previous_epoch if full else None)
 
     async def _wait_for(self, work: "asyncio.Future[Result]") -> bool:
         """True when *work* is done; False when the bucket has been unresponsive or failing for too long."""
         while not work.done():
             await asyncio.wait({work}, timeout=_POLL_S)
-            if not work.done() and (self._blocked or self._reconciler.timer.elapsed_ms > self._silence_ms):
+            if not work.done() and (self._blocked or self._reconciler.timer.elapsed_ms > self._timeout_ms):
                 return False
         return True
 

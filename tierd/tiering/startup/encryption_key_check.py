@@ -1,6 +1,7 @@
 """Startup checks that every encryption key that segments in the bucket use is still configured."""
 
 from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.text import counted
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.segment.chunk_decoder import create_chunk_decoder
 from tierd.remote.segment.keyring import KeyRing
@@ -15,7 +16,9 @@ def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
     """Raise StartRefused if a key id that segments use is not in the key ring."""
     missing = {key_id: uses for key_id, uses in catalog.key_uses().items() if key_id not in ring.ids}
     if missing:
-        counts = "; ".join(f"{segments} segments under {key_id!r}" for key_id, (segments, _) in sorted(missing.items()))
+        counts = "; ".join(
+            f"{counted(segments, 'segment')} under {key_id!r}" for key_id, (segments, _) in sorted(missing.items())
+        )
         raise StartRefused(
             f"remote.encryption.key.files lacks keys that the bucket still needs: {counts}. Add their files again. "
             "Before removing a key, run `tierd keys rotate` to move its segments to the active key"

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate, zip_longest
 from typing import NamedTuple
 
+from tierd.base.text import counted
+
 _WINDOW_MS = 300_000
 _MIN_REPORTED_S = 60
 """A backlog that takes less time is not reported."""
@@ -58,7 +60,7 @@ def _progress(partitions: Sequence[PartitionBacklog]) -> str:
     copied_bytes = sum(partition.copied_bytes for partition in partitions)
     waiting = [size for partition in partitions for size in partition.waiting_bytes]
     percent = 100 * copied_bytes // max(1, copied_bytes + sum(waiting))
-    return f"{percent} % archived, {len(waiting)} segments ({sum(waiting)} bytes) pending"
+    return f"{percent} % archived, {counted(len(waiting), 'segment')} ({sum(waiting)} bytes) pending"
 
 
 def _duration(seconds: float) -> str:

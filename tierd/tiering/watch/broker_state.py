@@ -15,7 +15,7 @@ class BrokerState:
     node: int | None
     """The broker id."""
     include_compacted: bool
-    wants: Callable[[str], bool] = lambda _: True
+    is_selected: Callable[[str], bool] = lambda _: True
     """Returns whether a topic name is selected for archiving."""
     last_scan: ScanResult = field(default_factory=ScanResult)
     topics: Mapping[str, ClusterTopic] = field(default_factory=dict)

@@ -16,6 +16,7 @@ from tierd.tiering.watch.cluster_client import ClusterClient, ClusterUnavailable
 from tierd.tiering.watch.kafka_checkpoints import applicable_ends, ends_from_checkpoints
 from tierd.tiering.watch.replicas import EndOffsets, Replica
 
+log = logging.getLogger(__name__)
 ActiveSegmentStat = tuple[int, int, int]
 """The base offset, size and mtime of an active segment."""
 
@@ -75,8 +76,6 @@ def _sort_key(ends: EndOffsets) -> tuple[int, int, int]:
     return ends.leader_epoch, ends.last_stable, ends.high_watermark
 
 
-log = logging.getLogger(__name__)
-
 Result = TypeVar("Result")
 
 
@@ -91,10 +90,10 @@ class ClusterPoller:
     end_offsets: EndOffsetCache = field(default_factory=EndOffsetCache)
     error: str | None = None
     """Why the last poll failed, or None."""
-    _failing: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
 
-    async def poll(self, also: Callable[[], set[PartitionId]]) -> None:
-        """Refresh the metadata, then the end offsets of the replicas being written and of those that *also* returns."""
+    async def poll(self, extra_partitions: Callable[[], set[PartitionId]]) -> None:
+        """Refresh the metadata, then the end offsets of the replicas being written and of *extra_partitions*."""
         on_disk, stale = {}, set[str]()
         for replica in self.broker.replicas.values():
             on_disk[replica.name.topic] = replica.kafka_topic_id
@@ -106,14 +105,14 @@ class ClusterPoller:
             self.broker.topics = await self.run_in_thread(lambda: self.cluster.topics(on_disk, stale))
         except ClusterUnavailable as error:
             self.error = f"cannot refresh partition leaders; using the last known ones: {error}"
-            if (times := self._failing.failed("cluster")) is not None:
+            if (times := self._log_throttle.failed("cluster")) is not None:
                 log.warning("%s", self.error, extra={"times": times})
             return
         self.error = None
-        self._failing.well("cluster")
+        self._log_throttle.well("cluster")
         replicas = self.broker.replicas
         stats = await self.run_in_thread(lambda: stat_active_segments(replicas.values()))
-        ends = await self._ends(self.end_offsets.due(stats) | also())
+        ends = await self._ends(self.end_offsets.due(stats) | extra_partitions())
         self.end_offsets.retain(replicas)
         self.end_offsets.record_response(stats, ends)
 

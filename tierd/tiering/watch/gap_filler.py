@@ -20,6 +20,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
+from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.head_pages import HeadEntry
@@ -58,7 +59,7 @@ class GapFiller:
     """Fills the gaps of one partition. Blocking. After a TierdError or OSError, a repeated call resumes."""
 
     context: TiererContext
-    parts: UploadResources
+    resources: UploadResources
     disk: Disk
     folder: Path
     """Scratch directory for partial segments."""
@@ -118,7 +119,7 @@ class GapFiller:
         settings = context.options.topics.resolve(self.name.topic, adopted=True)
         with closing(Catalog.open(Path(":memory:"))) as scratch:
             uploader = SegmentUploader(
-                replace(self.parts, catalog=scratch),
+                replace(self.resources, catalog=scratch),
                 WriterIdentity(epoch=head.epoch, incarnation=None),
                 build_view(self.name, self.part, piece, ends, settings, head.log_start),
                 segment,
@@ -225,7 +226,8 @@ class GapFillScheduler:
 
     def notes(self) -> list[str]:
         parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}
-        return [f"{len(parts)} partitions have pinned records that no leader will upload"] if parts else []
+        subject = counted(len(parts), "partition has", "partitions have")
+        return [f"{subject} pinned records that no leader will upload"] if parts else []
 
     @property
     def _may_copy(self) -> bool:
@@ -239,7 +241,7 @@ class GapFillScheduler:
         found: dict[_GapKey, Callable[[], None]] = {}
         for part, name in self.pins.names.items():
             pinned, head = self.pins.segments(part), self.inventory.heads.get(part)
-            if pinned is None or not self.broker.wants(name.topic):
+            if pinned is None or not self.broker.is_selected(name.topic):
                 continue
             pinned, is_leaderless = pinned.stable, self.broker.is_leaderless(part)
             if head is None:

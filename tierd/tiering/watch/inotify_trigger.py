@@ -53,14 +53,14 @@ class InotifyTrigger(FileSystemEventHandler):
         """Runs in the observer's thread."""
         self._loop.call_soon_threadsafe(self._created.set)
 
-    async def wait(self, longest_s: float) -> bool:
-        """Return True shortly after a file has been created since the last call, or False after *longest_s*."""
+    async def wait(self, timeout_s: float) -> bool:
+        """Return True shortly after a file has been created since the last call, or False after *timeout_s*."""
         try:
-            async with asyncio.timeout(longest_s):
+            async with asyncio.timeout(timeout_s):
                 await self._created.wait()
         except TimeoutError:
             return False
-        await asyncio.sleep(min(self._debounce_s, longest_s))
+        await asyncio.sleep(min(self._debounce_s, timeout_s))
         self._created.clear()
         return True
 

@@ -56,7 +56,7 @@ class LeadershipManager:
     pins: PinStore
     is_checked: Callable[[PartitionId, EndOffsets], bool]
     """Whether the partition's pins have been checked against the leader's log."""
-    survey: BucketInventory
+    inventory: BucketInventory
     publisher: MetadataPublisher
     scheduler: UploadScheduler
     is_confirmed: Callable[[Replica], bool]
@@ -97,7 +97,7 @@ class LeadershipManager:
             for part in list(self._view_builders):
                 await self.refresh_view(part)
                 self._update_topic(part)
-                self.ownership.observe_head(part, self.survey.heads.get(part))
+                self.ownership.observe_head(part, self.inventory.heads.get(part))
 
     async def refresh_view(self, part: PartitionId) -> None:
         """Rebuild the partition's view and wake the upload scheduler."""

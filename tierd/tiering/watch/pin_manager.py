@@ -10,6 +10,7 @@ from itertools import chain
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span
+from tierd.base.text import counted
 from tierd.remote.metadata.heads import Gap, Head
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.catalog.catalog import Catalog
@@ -23,6 +24,7 @@ from tierd.tiering.watch.log_dirs import WatchedLogDirs
 from tierd.tiering.watch.pin_store import PinStore, SoleCopy, oldest
 from tierd.tiering.watch.replicas import EndOffsets, Replica
 
+log = logging.getLogger(__name__)
 _DROPPED_KEY = "given_up"
 
 
@@ -53,8 +55,6 @@ class DroppedPins:
         self._catalog.put(_DROPPED_KEY, text)
         self._offsets.load(text)
 
-
-log = logging.getLogger(__name__)
 
 _FULL_CHECK_INTERVAL_MS = 300_000
 _MAX_NAMED_TOPICS = 5
@@ -104,7 +104,7 @@ class PinManager:
                 self._full_check_at_ms = 0
             now_ms, pin_dirs = self.context.clock.now_ms(), self.pins.pin_dirs
             broker.last_scan = scan_log_dirs(
-                broker.last_scan, pin_dirs, wanted=broker.wants, now_ms=now_ms, assigned_ids=broker.assigned_ids
+                broker.last_scan, pin_dirs, wanted=broker.is_selected, now_ms=now_ms, assigned_ids=broker.assigned_ids
             )
             self._transfer_pins(failures)
             for replica in broker.last_scan.replicas.gone:
@@ -247,8 +247,12 @@ class PinManager:
 
     def notes(self) -> Iterator[str]:
         if self._sole_copies:
-            kept = f"{len(self._sole_copies)} segments that Kafka has deleted are pinned until they are uploaded"
-            yield f"{kept}: {self.sole_copy_bytes} bytes on disk"
+            pinned = counted(
+                len(self._sole_copies),
+                "segment that Kafka has deleted is pinned until it is uploaded",
+                "segments that Kafka has deleted are pinned until they are uploaded",
+            )
+            yield f"{pinned}: {self.sole_copy_bytes} bytes on disk"
         heads = (self.durable_ranges(part)[0] for part in self._skipped)
         for topic in sorted({head.topic for head in heads if head is not None})[:_MAX_NAMED_TOPICS]:
             yield f"topic {topic} is now compacted and is no longer archived; set watch.compacted=true to archive it"

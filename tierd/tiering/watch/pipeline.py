@@ -91,7 +91,7 @@ class WatchPipeline:
         async with self._polling:
             await self.poller.poll(lambda: self.leadership.partitions_to_poll() | pins.unconfirmed_ends.keys())
             # Without a head, only the cluster can tell whether the topic should be archived.
-            await self.poller.read_local_ends(pins.unconfirmed_ends.keys() & self.gap_filler.inventory.heads.keys())
+            await self.poller.read_local_ends(pins.unconfirmed_ends.keys() & self.leadership.inventory.heads.keys())
             self.leadership.release_lost()
             if self.pin_manager.needing_update(self.poller.end_offsets.by_partition):
                 await self.update_pins()

@@ -67,7 +67,7 @@ class TopicIdResolver:
     _absent: set[Uuid] = field(default_factory=set)
     _prune_at_ms: int = 0
     _new_histories: dict[str, str] = field(default_factory=dict)
-    _failing: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
 
     def is_confirmed(self, replica: Replica) -> bool:
         """Whether this process has checked the replica's id against the bucket, which it must before writing."""
@@ -213,10 +213,10 @@ class TopicIdResolver:
                 f"topic {topic} is archived under the new id {result.topic_id} because {reason}"
             )
         self.errors.pop(topic, None)
-        self._failing.well(topic)
+        self._log_throttle.well(topic)
 
     def _log_failure(self, subject: str, error: Exception) -> None:
-        if (times := self._failing.failed(subject)) is not None:
+        if (times := self._log_throttle.failed(subject)) is not None:
             log.warning("cannot resolve topic ids: %s", error, extra={"subject": subject, "times": times})
 
 

@@ -123,6 +123,6 @@ class UnarchivedPartitions:
         for name in sorted(led - found):
             topic = self.broker.topics.get(name.topic)
             is_excluded = topic is not None and topic.compacted and not self.broker.include_compacted
-            if self.broker.wants(name.topic) and not is_excluded and name.topic not in self.poller.cluster.denied:
+            if self.broker.is_selected(name.topic) and not is_excluded and name.topic not in self.poller.cluster.denied:
                 reason = "this broker leads it, but no watched log directory has its log; check watch.log.dirs"
                 yield _Finding(name, reason, is_transient=True)

@@ -19,6 +19,8 @@ from tierd.tiering.watch.partial_segments import download_valid_prefix, extract_
 from tierd.tiering.watch.pin_store import PinStore
 from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments, Replica
 
+log = logging.getLogger(__name__)
+
 
 def segment_spanning(pinned: PinnedSegments, copied_to: int | None) -> SegmentView | None:
     """Return the segment that has records on both sides of *copied_to*, of which only the end must be uploaded."""
@@ -68,9 +70,6 @@ def build_view(
         active_append_ms=None,
         pinned_by=f"the cluster reports last stable offset {ends.last_stable}",
     )
-
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)

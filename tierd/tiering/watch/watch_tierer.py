@@ -81,44 +81,11 @@ class WatchTierer(BaseTierer):
             fatal=fatal,
             ownership=LeaderOwnership,
         )
-        assert options.watch is not None
         self.context.node = options.node_id
         self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
-        broker, dropped = (
-            BrokerState(options.node_id, options.watch.compacted, options.watch.wants),
-            DroppedPins(catalog),
-        )
-        broker.assigned_ids = load_assigned_ids(catalog)
-        ids = TopicIdResolver(self.context, broker, access.log_dirs, inventory)
-        poller = ClusterPoller(broker, access.cluster, self._watch_threads)
-        self.pin_manager = PinManager(
-            self.context,
-            broker,
-            access.log_dirs,
-            dropped,
-            options.watch.pin_max_bytes,
-            inventory.durable_ranges,
-            options.watch.is_vouched_for,
-        )
-        assert isinstance(self.context.ownership, LeaderOwnership)
-        self.leadership = LeadershipManager(
-            self.context,
-            self.context.ownership,
-            broker,
-            poller.end_offsets.by_partition,
-            self.pin_manager.pins,
-            self.pin_manager.is_checked,
-            inventory,
-            self.publisher,
-            self.scheduler,
-            ids.is_confirmed,
-        )
-        unarchived = UnarchivedPartitions(clock, broker, self.pin_manager, poller, ids, self.leadership)
-        self.context.failures.add_source(unarchived.list_failures)
-        gap_filler = GapFillScheduler(
-            self.context, broker, self.pin_manager.pins, dropped, inventory, self._create_gap_filler
-        )
-        self.pipeline = WatchPipeline(broker, self.pin_manager, poller, self.leadership, gap_filler, ids, unarchived)
+        self.pipeline = self._build_pipeline(access, inventory)
+        self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
+        self.context.failures.add_source(self.pipeline.unarchived.list_failures)
         self.gaps = ClusterGaps(self.context, self.scheduler, self.publisher, inventory, self._create_gap_filler)
         for row in catalog.partitions():  # other brokers may have led these partitions since the last run
             catalog.reset_partition(row.part)
@@ -127,6 +94,40 @@ class WatchTierer(BaseTierer):
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
         self._log_throttle = FailureLogThrottle()
+
+    def _build_pipeline(self, access: BrokerAccess, inventory: BucketInventory) -> WatchPipeline:
+        context, watch = self.context, self.context.options.watch
+        assert watch is not None
+        assert isinstance(context.ownership, LeaderOwnership)
+        broker = BrokerState(context.options.node_id, watch.compacted, watch.is_selected)
+        broker.assigned_ids = load_assigned_ids(context.catalog)
+        dropped = DroppedPins(context.catalog)
+        ids = TopicIdResolver(context, broker, access.log_dirs, inventory)
+        poller = ClusterPoller(broker, access.cluster, self._watch_threads)
+        pin_manager = PinManager(
+            context,
+            broker,
+            access.log_dirs,
+            dropped,
+            watch.pin_max_bytes,
+            inventory.durable_ranges,
+            watch.is_vouched_for,
+        )
+        leadership = LeadershipManager(
+            context,
+            context.ownership,
+            broker,
+            poller.end_offsets.by_partition,
+            pin_manager.pins,
+            pin_manager.is_checked,
+            inventory,
+            self.publisher,
+            self.scheduler,
+            ids.is_confirmed,
+        )
+        unarchived = UnarchivedPartitions(context.clock, broker, pin_manager, poller, ids, leadership)
+        gap_filler = GapFillScheduler(context, broker, pin_manager.pins, dropped, inventory, self._create_gap_filler)
+        return WatchPipeline(broker, pin_manager, poller, leadership, gap_filler, ids, unarchived)
 
     async def join_archive(self) -> None:
         """Check the bucket and enable writes to it. Nothing is uploaded before this has succeeded.
@@ -143,9 +144,8 @@ class WatchTierer(BaseTierer):
                 "supports them"
             )
         poller, log_dirs = self.pipeline.poller, self.pin_manager.log_dirs
-        log_dirs.cluster_id = cluster_id = log_dirs.cluster_id or await poller.run_in_thread(
-            poller.cluster.fetch_cluster_id
-        )
+        cluster_id = log_dirs.cluster_id or await poller.run_in_thread(poller.cluster.fetch_cluster_id)
+        log_dirs.cluster_id = cluster_id
         await context.blocking(
             lambda: join_archive(context.bucket, context.catalog, cluster_id, context.clock.now_ms())
         )
@@ -193,9 +193,8 @@ class WatchTierer(BaseTierer):
         notes = [*summarize(failures), *self.pipeline.notes()]
         summary = (len(self.leadership.ownership.terms), self.scheduler.totals.segments, notes)
         last_ms, last = self._last_report
-        if not context.held or now_ms - last_ms < (
-            _REPORT_INTERVAL_MS if summary == last else context.options.remote.head_interval_ms
-        ):
+        interval_ms = _REPORT_INTERVAL_MS if summary == last else context.options.remote.head_interval_ms
+        if not context.held or now_ms - last_ms < interval_ms:
             return
         self._last_report = now_ms, summary
         waiting = [segment for part in context.views for segment in self.scheduler.uncopied(part)]

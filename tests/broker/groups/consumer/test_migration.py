@@ -206,21 +206,29 @@ def test_incompatible_groups_and_members_are_not_migrated() -> None:
     run(scenario())
 
 
-def test_upgrade_is_attempted_while_a_join_is_waiting() -> None:
+def test_upgrade_while_a_join_is_waiting_answers_it_and_keeps_all_members() -> None:
     async def scenario() -> None:
         rig = Rig()
         one = ClassicConsumer(rig, "t1")
         await one.join()
         two = ClassicConsumer(rig, "t1")
         two.id = (await two.ask_to_join()).member_id
-        waits = rig.start(ApiKey.JOIN_GROUP, 9, join(9, two.id))  # waits for `one` to rejoin
+        waits = rig.start(ApiKey.JOIN_GROUP, 9, join(9, two.id, **two.join_fields()))  # waits for `one` to rejoin
         await rig.pass_time(0)
         assert not waits.done()
         new = Consumer(rig, "new", "t1")
-        assert await new.error() in (ErrorCode.NONE, ErrorCode.GROUP_ID_NOT_FOUND)
+        assert (await new.beat()).error_code == ErrorCode.NONE
         await rig.pass_time(0)
+        assert waits.done(), "the upgrade must answer the waiting join"
+        assert waits.result().error_code == REBALANCING
+        group = await describe_group(rig)
+        assert {member.member_id: member.member_type for member in group.members} == {one.id: 0, two.id: 0, "new": 1}
+        assert new.reads == {}, "the first member has not revoked its partitions yet"
+        assert (await two.join()).error_code == ErrorCode.NONE
+        await settle(one, two, new)
+        assert all_once(one, two, new)
+        assert [len(member.reads["t1"]) for member in (one, two, new)] == [1, 1, 1]
         rig.close()
-        waits.cancel()
 
     run(scenario())
 

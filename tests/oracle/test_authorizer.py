@@ -39,7 +39,7 @@ def test_acl_decisions_match_kafka() -> None:
     for _ in range(600):
         acls = sorted(set(rules(rng)))
         without = rng.random() < 0.3
-        index = AclIndex(acls, allow_without=without)
+        index = AclIndex(acls, allow_without_acl=without)
         lines.append(f"new\t{str(without).lower()}")
         lines += ("acl\t" + "\t".join(map(str, acl.row)) for acl in acls)
         for _ in range(25):

@@ -136,7 +136,7 @@ class Broker:
         await parts.delete_records.close()
         if parts.remote_reads is not None:
             await parts.remote_reads.close()
-        await self.stop_cleaning()
+        await self.stop_compaction()
         await self.stop_moves()
         await parts.segment_repairer.close()
         self.housekeeping.stop()
@@ -161,7 +161,7 @@ class Broker:
         self.moves.stop()
         await self._join(self.moves)
 
-    async def stop_cleaning(self) -> None:
+    async def stop_compaction(self) -> None:
         """Abort the compaction in progress. Segments that were already swapped in are kept."""
         if self.components.log_cleaner is not None:
             self.components.log_cleaner.stop()

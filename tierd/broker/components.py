@@ -75,7 +75,7 @@ class BrokerComponents:
         self.topics = TopicManager(partitions, tier, clock)
         self.moves = LogDirMover(partitions, tier)
         self.delete_records = DeleteRecords(partitions, tier)
-        self.log_cleaner = None if worker is None else self._cleaning(worker)
+        self.log_cleaner = None if worker is None else self._create_log_cleaner(worker)
 
         self.remote_reads = None if tier is None else RemoteReadManager(tier, clock, self.counters)
         self.audit = _audit(settings, clock)
@@ -115,7 +115,7 @@ class BrokerComponents:
             producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
         )
 
-    def _cleaning(self, worker: Worker) -> LogCleaner:
+    def _create_log_cleaner(self, worker: Worker) -> LogCleaner:
         cleaner = self.settings.cleaner
         limits = CleanerLimits(
             memory_bytes=cleaner.memory_bytes,
@@ -131,10 +131,13 @@ class BrokerComponents:
         if not access.authorizer:
             return None
         return Authorizer(
-            registry, super_users=access.super_users, allow_without=access.allow_without_acl, on_denied=self._denied
+            registry,
+            super_users=access.super_users,
+            allow_without_acl=access.allow_without_acl,
+            on_denied=self._on_denied,
         )
 
-    def _denied(self, denied: Denial) -> None:
+    def _on_denied(self, denied: Denial) -> None:
         self.counters.denied += 1
         if self.audit is not None:
             self.audit.denied(denied)
@@ -161,7 +164,7 @@ class BrokerComponents:
     def _expiry(self) -> OffsetExpiration:
         groups = self.settings.groups
         return OffsetExpiration(
-            self.coordinator, keep_ms=groups.retention_minutes * 60_000, every_ms=groups.expiry_check_ms
+            self.coordinator, retention_ms=groups.retention_minutes * 60_000, every_ms=groups.expiry_check_ms
         )
 
     def _markers(self) -> MarkerWriter:
@@ -187,7 +190,7 @@ class BrokerComponents:
                 max_timeout_ms=config.max_timeout_ms, unused_ms=config.unused_ms, memory_bytes=config.memory_bytes
             ),
             legacy_values=self._legacy_values,
-            broken=self.housekeeping.fail,
+            on_fatal_error=self.housekeeping.fail,
         )
 
     def _produce(self) -> ProduceHandler:

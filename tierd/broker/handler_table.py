@@ -61,14 +61,14 @@ def build_handlers(components: BrokerComponents, cluster_id: str, advertised: Ad
     }
     table |= MutationQuota(components.quotas, components.partitions, components.settings.num_partitions).wrap(table)
     if components.settings.mode != OWN:
-        table = with_read_only(table, build_guards(components))
+        table = with_read_only(table, build_authorization_checks(components))
     if components.authorizer is not None:
-        table = with_authorization(table, build_guards(components), components.authorizer)
+        table = with_authorization(table, build_authorization_checks(components), components.authorizer)
     table = OffsetTopicIdAdapter(components.partitions).wrap(table)
     return table if components.audit is None else with_auditing(table, components.audit, components.partitions)
 
 
-def build_guards(components: BrokerComponents) -> dict[ApiKey, ApiCheck]:
+def build_authorization_checks(components: BrokerComponents) -> dict[ApiKey, ApiCheck]:
     """Return the authorization check of each API."""
     topics = TopicChecks(components.partitions, auto_create=components.settings.auto_create_topics)
     return {

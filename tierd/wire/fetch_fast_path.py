@@ -50,6 +50,7 @@ class FetchTemplate:
         self.request = request
         """The request that the template was created from. Only its session and offset vary."""
         self.topic, (self.want,) = request.topics[0]
+        """`want` is the request's only partition entry."""
         self._head = _ONE + topic + _ONE
         # Length, correlation id, no tags, throttle, error, session, topic; partition, error and three offsets.
         self._response = struct.Struct(f">iiBihi{len(self._head)}sihqqq")
@@ -74,7 +75,10 @@ class FetchTemplate:
         aborted: Sequence[Aborted] | None,
         records_length: int,
     ) -> bytes:
-        """Return the response bytes that precede the records. `TAIL` follows the records."""
+        """Return the response bytes that precede the records. `TAIL` follows the records.
+
+        *asked* is the result of `match` for this request.
+        """
         rest = encode_aborted(aborted) + uvarint(records_length + 1)
         size = self._rest_bytes + len(rest) + records_length
         row = (self.want[0], 0, high_watermark, last_stable, log_start)

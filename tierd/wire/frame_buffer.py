@@ -73,7 +73,7 @@ class FrameBuffer:
         self._max = max_frame_bytes
 
     def stay(self) -> None:
-        """Cancel growth that would only improve throughput."""
+        """Keep the current capacity: cancel growth that would only improve throughput."""
         self.wanted_bytes = len(self._view)
 
     def take_whole(self) -> None:

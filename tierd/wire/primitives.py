@@ -7,6 +7,7 @@ those to BadFrame in one place. Slices past the end are checked here, because Py
 import struct
 from typing import Final
 
+from tierd.base.text import counted
 from tierd.wire.errors import BadFrame
 
 I16: Final = struct.Struct(">h")
@@ -80,7 +81,7 @@ def read_compact_topic(frame: memoryview, position: int) -> tuple[TopicKey, int]
 def read_topic_id(frame: memoryview, position: int) -> tuple[TopicKey, int]:
     stop = position + _ID_BYTES
     if stop > len(frame):
-        raise BadFrame(f"byte {position}: expected a topic id, only {len(frame) - position} bytes left")
+        raise BadFrame(f"byte {position}: expected a topic id, only {counted(len(frame) - position, 'byte')} left")
     return bytes(frame[position:stop]), stop
 
 
@@ -134,7 +135,7 @@ def deduct_rows(left: int, count: int) -> int:
 def check_at_end(frame: memoryview, position: int) -> None:
     """Reject trailing bytes, which mean that the client encoded a different schema."""
     if position != len(frame):
-        raise BadFrame(f"{len(frame) - position} bytes left after the last field")
+        raise BadFrame(f"{counted(len(frame) - position, 'byte')} left after the last field")
 
 
 def uvarint(value: int) -> bytes:

@@ -18,7 +18,7 @@ KEEP_MS = 7 * DAY_MS
 
 
 def expiry(rig: Rig) -> OffsetExpiration:
-    return OffsetExpiration(rig.coordinator, keep_ms=KEEP_MS, every_ms=600_000)
+    return OffsetExpiration(rig.coordinator, retention_ms=KEEP_MS, every_ms=600_000)
 
 
 async def offsets_after(rig: Rig, by_ms: int) -> set[tuple[str, int]]:
@@ -213,7 +213,7 @@ def test_checks_run_periodically_until_stopped() -> None:
         rig.clock.advance(KEEP_MS)
         written = asyncio.Event()
         rig.log.on_append = written.set
-        expiration = OffsetExpiration(rig.coordinator, keep_ms=KEEP_MS, every_ms=1)
+        expiration = OffsetExpiration(rig.coordinator, retention_ms=KEEP_MS, every_ms=1)
         task = asyncio.create_task(expiration.run())
         async with asyncio.timeout(60):
             await written.wait()

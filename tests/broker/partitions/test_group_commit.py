@@ -323,7 +323,7 @@ def test_disconnect_does_not_cancel_the_shared_flush_of_other_groups(tmp_path: P
     broker.start()
     rows = [{"partition_index": 0, "committed_offset": 0, "committed_metadata": None}]
     request = {"group_id": "g", "generation_id_or_member_epoch": -1, "topics": [{"name": "t", "partitions": rows}]}
-    waiting = broker.broker.components.offsets._unsettled
+    waiting = broker.broker.components.offsets._pending_flushes
     with Client(broker.address) as stays:
         stays.create("t")
         assert stays.call(8, 8, **request).topics[0].partitions[0].error_code == 0

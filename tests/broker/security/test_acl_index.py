@@ -23,7 +23,7 @@ def test_host_matches_in_every_address_form(host: str, written: set[str]) -> Non
         acl = AclBinding(
             ResourceType.TOPIC, PatternType.LITERAL, "t", "User:x", one, Operation.READ, PermissionType.ALLOW
         )
-        verdict = AclIndex([acl], allow_without=False).decide(
+        verdict = AclIndex([acl], allow_without_acl=False).decide(
             AccessRequest("User:x", host, Operation.READ, ResourceType.TOPIC, "t")
         )
         assert (verdict.allowed, verdict.acl) == (True, acl)
@@ -34,7 +34,7 @@ def test_decision_names_the_deciding_acl() -> None:
     deny = AclBinding(
         ResourceType.TOPIC, PatternType.PREFIXED, "se", "User:x", "*", Operation.READ, PermissionType.DENY
     )
-    rules = AclIndex([allow, deny], allow_without=True)
+    rules = AclIndex([allow, deny], allow_without_acl=True)
 
     def by(topic: str, operation: Operation) -> AclBinding | None:
         return rules.decide(AccessRequest("User:x", "h", operation, ResourceType.TOPIC, topic)).acl

@@ -8,7 +8,7 @@ import pytest
 
 from broker.running import Running, running
 from kit.checkers import acl_responses
-from tierd.broker.handler_table import build_guards
+from tierd.broker.handler_table import build_authorization_checks
 from tierd.config.authorization import AccessSettings
 from tierd.wire.api_versions import API, ApiKey
 
@@ -44,6 +44,6 @@ def test_all_cases_are_recorded() -> None:
 
 
 def test_every_api_has_a_check_and_a_test_case(broker: Running) -> None:
-    kept = broker.call(lambda: build_guards(broker.broker.components).keys())
+    kept = broker.call(lambda: build_authorization_checks(broker.broker.components).keys())
     assert {key.name for key in map(ApiKey, API.keys() - kept - CHECKED_IN_HANDLER)} <= OPEN
     assert {key.name for key in map(ApiKey, API.keys() - {case.key for case in acl_responses.cases()})} <= UNTRIED

@@ -48,7 +48,7 @@ def test_permission_caches_are_bounded(registry: Registry, monkeypatch: pytest.M
     async def scenario() -> None:
         monkeypatch.setattr(authorizer, "_MAX_CLIENTS", 10)
         monkeypatch.setattr(permissions, "_MAX_DECISIONS", 10)
-        subject = Authorizer(registry, super_users=(), allow_without=True)
+        subject = Authorizer(registry, super_users=(), allow_without_acl=True)
         for number in range(100):
             rights = subject.permissions(session(number))
             for topic in range(100):
@@ -62,7 +62,7 @@ def test_permission_caches_are_bounded(registry: Registry, monkeypatch: pytest.M
 
 
 def test_overlong_resource_names_are_not_cached(registry: Registry) -> None:
-    subject = Authorizer(registry, super_users=(), allow_without=True)
+    subject = Authorizer(registry, super_users=(), allow_without_acl=True)
     rights = subject.permissions(session(1))
     for length in (249, 250, 1 << 20):
         assert rights.may_read("r" * length)
@@ -75,7 +75,7 @@ def test_acl_and_quota_counts_are_limited(registry: Registry, monkeypatch: pytes
     async def scenario() -> None:
         monkeypatch.setattr(authorizer, "MAX_ACLS", 3)
         monkeypatch.setattr(manager, "MAX_ENTITIES", 3)
-        subject = Authorizer(registry, super_users=(), allow_without=True)
+        subject = Authorizer(registry, super_users=(), allow_without_acl=True)
         acls = [
             AclBinding(
                 ResourceType.TOPIC,

@@ -170,7 +170,7 @@ class Rig:
             epoch=lambda: start,
             on_disk=lambda tp: tp in self.on_disk,
             limits=TransactionLimits(unused_ms=1_000_000, memory_bytes=memory_bytes),
-            broken=self.broken.append,
+            on_fatal_error=self.broken.append,
         )
         self.running = asyncio.create_task(self.transactions.run())
 

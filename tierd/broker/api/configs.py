@@ -20,9 +20,9 @@ log = logging.getLogger(__name__)
 
 TOPIC, BROKER = 2, 4
 """Resource types on the wire."""
-_CLIENT_METRICS = 16
-_LISTABLE_TYPES = frozenset({TOPIC, BROKER, 8, _CLIENT_METRICS, 32})
-"""The types that Kafka lists. tierd has no logger (8), client metrics or group (32) resources."""
+_BROKER_LOGGER, _CLIENT_METRICS, _GROUP = 8, 16, 32
+_LISTABLE_TYPES = frozenset({TOPIC, BROKER, _BROKER_LOGGER, _CLIENT_METRICS, _GROUP})
+"""The types that Kafka lists. tierd has no logger, client metrics or group resources."""
 _RESOURCES_PER_YIELD = 10
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 _THROTTLES = ("leader.replication.throttled.replicas", "follower.replication.throttled.replicas")

@@ -65,9 +65,9 @@ class RequestDispatcher:
             return self._handle_unsupported(header)
         connection.sweep_state.api_key = key
         if key == _PRODUCE:
-            templates = connection.produce_shapes
+            templates = connection.produce_templates
             if templates is None:
-                templates = connection.produce_shapes = ProduceTemplateCache()
+                templates = connection.produce_templates = ProduceTemplateCache()
             return self._produce(header, frame, position, templates, connection.hold_frame)
         if len(frame) > LARGE_REQUEST_BYTES:
             connection.hold_frame()
@@ -81,7 +81,7 @@ class RequestDispatcher:
 
     def _try_fast_path(self, frame: memoryview, connection: Connection) -> HandlerResult:
         """Serve a request that has the shape of an earlier one on its connection; None if it needs the normal path."""
-        session, fast_fetch, templates = connection.session, connection.fetch_fast_path, connection.produce_shapes
+        session, fast_fetch, templates = connection.session, connection.fetch_fast_path, connection.produce_templates
         if fast_fetch is not None and (reply := fast_fetch.answer(frame, session)) is not None:
             self._counters.requests[_FETCH] += 1
             return reply

@@ -36,15 +36,15 @@ class FetchFastPath:
 
     def __init__(
         self,
-        shape: FetchTemplate,
+        template: FetchTemplate,
         partition: Partition,
         sessions: FetchSessionCache,
         counters: Counters,
         authorizer: Authorizer | None,
     ) -> None:
-        request, want = shape.request, shape.want
-        self._template = shape
-        self._key = shape.topic, want.partition
+        request, want = template.request, template.want
+        self._template = template
+        self._key = template.topic, want.partition
         self._sessions = sessions
         self._partition = partition
         self._counters = counters
@@ -56,8 +56,8 @@ class FetchFastPath:
 
     def answer(self, frame: memoryview, session: Session) -> Reply | None:
         """Return the response, or None if the request must take the normal path."""
-        shape = self._template
-        matched = shape.match(frame)
+        template = self._template
+        matched = template.match(frame)
         if matched is None or not self._can_serve(session):
             return None
         fetch_session = None
@@ -73,11 +73,12 @@ class FetchFastPath:
         length, high, start = records.length, local_log.high_watermark, local_log.log_start
         self._counters.fetched_bytes += length
         if fetch_session is not None:
-            want = shape.want
+            want = template.want
             updated = tuple.__new__(FetchPartition, (want[0], offset, *want[2:]))
             self._sessions.record_fast_fetch(fetch_session, self._key, updated, high, start)
         aborted = records.aborted if self._committed else None
-        return [shape.answer(matched, session_id, high, local_log.last_stable, start, aborted, length), records, TAIL]
+        head = template.answer(matched, session_id, high, local_log.last_stable, start, aborted, length)
+        return [head, records, TAIL]
 
     def _can_serve(self, session: Session) -> bool:
         partition, authorizer = self._partition, self._authorizer

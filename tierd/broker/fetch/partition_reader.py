@@ -233,7 +233,7 @@ class PartitionReader:
             # Compaction removed all remote records from here on; continue at the first local offset.
             records.release()
             beyond = FetchPartition(wanted.partition, want.stop, wanted.max_bytes)
-            return self._read_beyond(state, slot, partition, beyond, committed)
+            return self._read_after_empty_range(state, slot, partition, beyond, committed)
         self._counters.fetched_remote_bytes += records.length
         if committed and records.stop is not None:
             # The records are remote, but the marker that aborts them may still be only in the local log.
@@ -248,7 +248,7 @@ class PartitionReader:
             records.aborted = tuple(dict.fromkeys((*records.aborted, *local)))
         return self._include(state, slot, partition, wanted, committed, records)
 
-    def _read_beyond(
+    def _read_after_empty_range(
         self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         if want.offset < partition.log.local_start:

@@ -138,14 +138,14 @@ class ConsumerGroupManager:
 
         No rebalance is needed if a static member switched protocols and no assignment changed.
         """
-        settled = sender is not None and new.epoch == group.state.epoch and new.name == "Stable"
+        stable = sender is not None and new.epoch == group.state.epoch and new.name == "Stable"
         stored = downgrade_group(new, group.state.epoch, self._topics.name_of)
         record = encode_group_key(group.id), encode_group(stored, self._coordinator.wall_ms())
         if len(record[1]) > self._coordinator.max_batch_bytes:
             return False
         self._write(shard, [*diff_records(group.id, group.state, None), record])
         self._coordinator.unload(shard, group)
-        self._coordinator.install_downgraded(shard, group.id, stored, settled=settled)
+        self._coordinator.install_downgraded(shard, group.id, stored, stable=stable)
         log.info("group downgraded to the classic protocol", extra={"group": group.id, "members": len(stored.members)})
         return True
 

@@ -151,10 +151,10 @@ class GroupCoordinator:
 
     # groups
 
-    def install_downgraded(self, shard: Shard, group_id: str, record: GroupRecord, *, settled: bool) -> None:
-        """Install and persist a classic group downgraded from the consumer protocol. Rebalance unless *settled*."""
+    def install_downgraded(self, shard: Shard, group_id: str, record: GroupRecord, *, stable: bool) -> None:
+        """Install and persist a classic group downgraded from the consumer protocol. Rebalance unless *stable*."""
         group = self._restore_group(shard, group_id, record)
-        self.execute(shard, group, [] if settled else group.force_rebalance(self.now_ms()))
+        self.execute(shard, group, [] if stable else group.force_rebalance(self.now_ms()))
 
     def admit(self, shard: Shard, group_id: str, request: JoinRequest) -> ClassicGroup:
         """Return the group that *request* wants to join, creating and persisting it if it is new.

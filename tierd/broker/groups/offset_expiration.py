@@ -30,7 +30,7 @@ _YIELD_EVERY = 100
 """Groups processed before yielding to the event loop."""
 
 
-def expired_offsets(shard: Shard, group_id: str, *, now_ms: int, keep_ms: int) -> Iterator[CommitKey]:
+def expired_offsets(shard: Shard, group_id: str, *, now_ms: int, retention_ms: int) -> Iterator[CommitKey]:
     """Yield the group's offsets that have expired at wall-clock time *now_ms*."""
     group = shard.groups.get(group_id)
     if group is not None and not _may_expire(group):
@@ -39,7 +39,7 @@ def expired_offsets(shard: Shard, group_id: str, *, now_ms: int, keep_ms: int) -
     for (topic, partition), commit in shard.commits.get(group_id, {}).items():
         key = CommitKey(group_id, topic, partition)
         subscribed = shard.is_subscribed(group_id, topic)
-        if key not in shard.pending and not subscribed and _is_expired(commit, empty_ms, now_ms, keep_ms):
+        if key not in shard.pending and not subscribed and _is_expired(commit, empty_ms, now_ms, retention_ms):
             yield key
 
 
@@ -58,19 +58,19 @@ def _empty_since_ms(shard: Shard, group_id: str) -> int | None:
     return None if group is None or group.protocol_type is None or group.members else group.changed_ms
 
 
-def _is_expired(commit: OffsetCommit, empty_ms: int | None, now_ms: int, keep_ms: int) -> bool:
+def _is_expired(commit: OffsetCommit, empty_ms: int | None, now_ms: int, retention_ms: int) -> bool:
     if commit.expire_ms is not None:
         return now_ms >= commit.expire_ms
     # Kafka uses only the time the group became empty, but an administrator may have reset the offset since.
-    return now_ms - max(commit.commit_ms, empty_ms or 0) >= keep_ms
+    return now_ms - max(commit.commit_ms, empty_ms or 0) >= retention_ms
 
 
 class OffsetExpiration:
     """Checks all groups for expired offsets every *every_ms* until `stop` is called. Event loop thread only."""
 
-    def __init__(self, coordinator: GroupCoordinator, *, keep_ms: int, every_ms: int) -> None:
+    def __init__(self, coordinator: GroupCoordinator, *, retention_ms: int, every_ms: int) -> None:
         self._coordinator = coordinator
-        self._keep_ms = keep_ms
+        self._retention_ms = retention_ms
         self._every_ms = every_ms
         self._stopped = asyncio.Event()
 
@@ -103,7 +103,9 @@ class OffsetExpiration:
 
     def _expire_group(self, shard: Shard, group_id: str) -> tuple[int, int]:
         """Delete what has expired, and return the numbers of offsets and groups deleted."""
-        keys = list(expired_offsets(shard, group_id, now_ms=self._coordinator.wall_ms(), keep_ms=self._keep_ms))
+        keys = list(
+            expired_offsets(shard, group_id, now_ms=self._coordinator.wall_ms(), retention_ms=self._retention_ms)
+        )
         group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
         empty = not consumers.state.members if consumers is not None else group is not None and group.is_idle
         delete_group = empty and shard.offsets_of(group_id) <= set(keys)

@@ -33,10 +33,11 @@ class TransactionalOffsets:
         On ProducerFenced or any of the `groups.errors` exceptions, none of them is written.
         """
         self._coordinator.check_offset_count(group_id, len(commits))
+        producer_id, _ = producer
         keys = {tp: CommitKey(group_id, *tp) for tp in commits}
         new_bytes = sum(commit_bytes(tp[0], commit) for tp, commit in commits.items())
-        known = [shard.pending.get(producer[0], key) for key in keys.values()]
-        growth_bytes = new_bytes - sum(commit_bytes(p[0], c) for p, c in zip(keys, known, strict=True) if c)
+        replaced = [(key, shard.pending.get(producer_id, key)) for key in keys.values()]
+        growth_bytes = new_bytes - sum(commit_bytes(key.topic, old) for key, old in replaced if old is not None)
         self._coordinator.memory.reserve(growth_bytes, group_id)
         try:
             max_bytes = self._coordinator.max_batch_bytes
@@ -46,7 +47,8 @@ class TransactionalOffsets:
             self._coordinator.memory.held_bytes -= growth_bytes
             raise
         numbered = enumerate(commits.items(), base_offset)
-        shard.pending.put(producer[0], [(keys[p], replace(commit, record_offset=at)) for at, (p, commit) in numbered])
+        written = [(keys[tp], replace(commit, record_offset=offset)) for offset, (tp, commit) in numbered]
+        shard.pending.put(producer_id, written)
 
     async def ready(self, partition: int) -> bool:
         """Load this partition of `__consumer_offsets` if necessary. Return False if that fails."""

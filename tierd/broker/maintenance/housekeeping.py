@@ -53,8 +53,8 @@ class Housekeeping:
         self._thread = ThreadPoolExecutor(1, "flush")
         self._dirty: dict[Partition, None] = {}
         self._stopped = asyncio.Event()
-        self._woken = asyncio.Event()
-        self._stale: set[tuple[str, ...]] = set()
+        self._wakeup = asyncio.Event()
+        self._stale_checkpoints: set[tuple[str, ...]] = set()
         """Groups of checkpoint files that may have to be written."""
         self._due: dict[str, int] = {}
         self._fatal: BaseException | None = None
@@ -62,17 +62,17 @@ class Housekeeping:
     def appended(self, partition: Partition) -> None:
         """Called after every append: wake waiting fetches and mark the partition for the next step."""
         if not self._dirty:
-            self._woken.set()
+            self._wakeup.set()
         self._dirty[partition] = None
         partition.wake()
 
     def _mark_checkpoints_stale(self) -> None:
-        self._stale |= {FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS}
+        self._stale_checkpoints |= {FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS}
 
     def stop(self) -> None:
         """Make `run` return."""
         self._stopped.set()
-        self._woken.set()
+        self._wakeup.set()
 
     def fail(self, error: BaseException) -> None:
         """Make `run` raise *error*, which terminates the daemon."""
@@ -86,8 +86,8 @@ class Housekeeping:
             while not self._stopped.is_set():
                 await self.step()
                 if not self._dirty and not self._stopped.is_set():
-                    self._woken.clear()
-                    await _wait(self._woken, IDLE_TICK_S)
+                    self._wakeup.clear()
+                    await _wait(self._wakeup, IDLE_TICK_S)
                 if self._dirty:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
@@ -115,8 +115,8 @@ class Housekeeping:
 
     async def _checkpoint(self) -> None:
         for files, every_ms in ((FREQUENT_CHECKPOINTS, FREQUENT_MS), (RARE_CHECKPOINTS, RARE_MS)):
-            if files in self._stale and self._is_due(files[0], every_ms):
-                self._stale.discard(files)
+            if files in self._stale_checkpoints and self._is_due(files[0], every_ms):
+                self._stale_checkpoints.discard(files)
                 for directory in self._partitions.directories:
                     await self._in_thread(directory.checkpoint_job(files))
 

@@ -123,7 +123,7 @@ class Connection:
         "open",
         "outgoing",
         "peer",
-        "produce_shapes",
+        "produce_templates",
         "serve",
         "session",
         "sweep_state",
@@ -138,7 +138,7 @@ class Connection:
         self.session = session
         self._host = host
         self.serve = serve
-        self.incoming, self.outgoing = self._sides(sock, max_frame_bytes)
+        self.incoming, self.outgoing = self._create_streams(sock, max_frame_bytes)
         self._task: asyncio.Task[Reply | None] | None = None
         self._reading_disk = self._reading = self._writing = False
         self._yielded = self._close_when_sent = self._frame_held = False
@@ -148,13 +148,13 @@ class Connection:
         """False until SASL authentication succeeds, on listeners that require it."""
         self.by_password = False
         """Whether the client authenticated with a password stored in the registry."""
-        self.produce_shapes: ProduceTemplateCache | None = None
+        self.produce_templates: ProduceTemplateCache | None = None
         """The layouts of this client's earlier Produce requests, for the fast path."""
         self.fetch_fast_path: FastPath | None = None
         """Set if the previous Fetch qualifies for the fast path."""
         self.sweep_state = SweepState()
 
-    def _sides(self, sock: Any, max_frame_bytes: int) -> "tuple[Receiver[Connection], Sender]":
+    def _create_streams(self, sock: Any, max_frame_bytes: int) -> "tuple[Receiver[Connection], Sender]":
         return Receiver(sock, max_frame_bytes, self._host.memory_pool, self), Sender(sock)
 
     def start(self) -> None:
@@ -232,7 +232,7 @@ class Connection:
     def has_peer_closed(self) -> bool:
         """Detect a disconnect while the socket is not being read."""
         watched = self._reading and not self._host.memory_pool.is_waiting(self)
-        return not watched and self.incoming.has_peer_closed(waits_for_answer=self.waiting)
+        return not watched and self.incoming.has_peer_closed(response_pending=self.waiting)
 
     def trim(self) -> None:
         """Free the receive buffer if it is empty."""

@@ -37,7 +37,7 @@ class Listeners:
                 endpoint.sasl, users, load_token_validator(endpoint.sasl), clock, counters, log_budget, audit
             )
 
-        self._entrances = [
+        self._listeners = [
             ListenerSecurity(
                 name,
                 TlsListenerConfig(endpoint.tls, names=not endpoint.asks_sasl) if endpoint.speaks_tls else None,
@@ -53,7 +53,7 @@ class Listeners:
 
     def open(self, server: Server) -> tuple[str, int]:
         """Start listening and return the address of the first listener. Raise StartRefused."""
-        for listener in self._entrances:
+        for listener in self._listeners:
             endpoint = self._endpoints[listener.name]
             self.addresses[listener.name] = host, port = server.listen(endpoint.host, endpoint.port, listener)
             fields = {"listener": listener.name, "listening": f"{host}:{port}", "protocol": endpoint.security_protocol}
@@ -62,7 +62,7 @@ class Listeners:
                 log.warning("no user can log in yet; run `tierd users add NAME`", extra={"listener": listener.name})
         self._reloader.start()
         self._reloader.look()  # The files may have changed during log recovery, which can take minutes.
-        return self.addresses[self._entrances[0].name]
+        return self.addresses[self._listeners[0].name]
 
     def close(self) -> None:
         """Stop watching the certificate and key files. The server closes the sockets."""
@@ -70,8 +70,8 @@ class Listeners:
 
     @property
     def _reloadable(self) -> "list[TlsListenerConfig | TokenValidator]":
-        certificates = [listener.tls for listener in self._entrances if listener.tls is not None]
-        sasl_configs = [listener.sasl for listener in self._entrances if listener.sasl is not None]
+        certificates = [listener.tls for listener in self._listeners if listener.tls is not None]
+        sasl_configs = [listener.sasl for listener in self._listeners if listener.sasl is not None]
         return [*certificates, *(sasl.tokens for sasl in sasl_configs if sasl.tokens)]
 
     def _reload(self) -> None:
@@ -88,10 +88,10 @@ class Listeners:
     @property
     def expiries_ms(self) -> dict[str, int]:
         """The wall-clock expiry time of each TLS listener's certificate."""
-        return {security.name: security.tls.expires_ms for security in self._entrances if security.tls is not None}
+        return {security.name: security.tls.expires_ms for security in self._listeners if security.tls is not None}
 
     def advertised(self, name: str) -> tuple[str, int]:
         """Return the advertised address of a listener, or of the first one if *name* is unknown."""
-        known = name if name in self.addresses else self._entrances[0].name
+        known = name if name in self.addresses else self._listeners[0].name
         address = self._endpoints[known].advertise(self.addresses[known][1])
         return address.host, address.port

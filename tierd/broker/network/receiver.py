@@ -37,7 +37,7 @@ class Receiver(Generic[Owner]):
 
     has_buffered_input = False
     """Whether input is buffered in user space, where it triggers no socket event."""
-    __slots__ = ("_capacity", "_owner", "_pool", "_reserved", "_sock", "_waits_for_rest", "frames", "received_bytes")
+    __slots__ = ("_awaiting_rest", "_capacity", "_owner", "_pool", "_reserved", "_sock", "frames", "received_bytes")
 
     def __init__(self, sock: socket.socket, max_frame_bytes: int, pool: RequestMemoryPool[Owner], owner: Owner) -> None:
         self._sock = sock
@@ -47,7 +47,7 @@ class Receiver(Generic[Owner]):
         self.received_bytes = 0
         self._capacity = 0
         self._reserved = False  # Memory is reserved for the whole current request.
-        self._waits_for_rest = False
+        self._awaiting_rest = False
 
     def receive(self) -> ReceiveResult:
         """Read the available bytes. The caller then takes the frames and calls `update_reservation`."""
@@ -93,8 +93,8 @@ class Receiver(Generic[Owner]):
 
     def resume(self) -> None:
         """Restore normal reading after memory was granted."""
-        if self._waits_for_rest:
-            self._waits_for_rest = False
+        if self._awaiting_rest:
+            self._awaiting_rest = False
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
     @property
@@ -102,17 +102,17 @@ class Receiver(Generic[Owner]):
         """Bytes in the kernel's socket buffer."""
         return int.from_bytes(fcntl.ioctl(self._sock, termios.FIONREAD, bytes(4)), "little")
 
-    def has_peer_closed(self, *, waits_for_answer: bool) -> bool:
+    def has_peer_closed(self, *, response_pending: bool) -> bool:
         """Return whether the peer reset the connection, or closed it in mid-request or while a response is due."""
         state = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
         if state == _ESTABLISHED:
             return False
-        return state == _CLOSED or waits_for_answer or not self._may_have_come(self._rest_bytes)
+        return state == _CLOSED or response_pending or not self._could_have_arrived(self._rest_bytes)
 
-    def _may_have_come(self, size_bytes: int) -> bool:
+    def _could_have_arrived(self, size_bytes: int) -> bool:
         return self.unread_bytes >= size_bytes
 
-    def _is_whole(self, needed_bytes: int) -> bool:
+    def _is_frame_complete(self, needed_bytes: int) -> bool:
         """Return whether the request is small and can be received without yielding."""
         return needed_bytes <= SMALL_BYTES and self.unread_bytes >= self._rest_bytes
 
@@ -130,7 +130,7 @@ class Receiver(Generic[Owner]):
                 frames.stay()
             return True
         if not pool.grow(self._owner, wanted, needed):
-            if not self._is_whole(needed):
+            if not self._is_frame_complete(needed):
                 return False
             pool.lend(self._owner, needed)
         if pool.has_reservation(self._owner):
@@ -140,8 +140,8 @@ class Receiver(Generic[Owner]):
         return True
 
     def _wait_for_memory(self) -> ReceiveResult:
-        if self.frames.needed_bytes <= SMALL_BYTES and not self._waits_for_rest:
-            self._waits_for_rest = True
+        if self.frames.needed_bytes <= SMALL_BYTES and not self._awaiting_rest:
+            self._awaiting_rest = True
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, self._rest_bytes)
             return ReceiveResult.AWAITING_REST
-        return ReceiveResult.END if self.has_peer_closed(waits_for_answer=False) else ReceiveResult.NO_MEMORY
+        return ReceiveResult.END if self.has_peer_closed(response_pending=False) else ReceiveResult.NO_MEMORY

@@ -15,17 +15,17 @@ class RejectionLog:
     """Logs connection events up to a limit per minute. Event loop thread only."""
 
     def __init__(self, clock: Clock) -> None:
-        self._budget = LogRateLimiter(clock)
+        self._limiter = LogRateLimiter(clock)
 
     def log(self, level: int, event: str, **fields: object) -> None:
         """Log the event, or count it as suppressed."""
-        if self._budget.try_acquire():
+        if self._limiter.try_acquire():
             log.log(level, event, extra=fields)
 
     def log_suppressed(self) -> None:
         """Log the number of suppressed lines. Call periodically."""
-        if left_out := self._budget.take_suppressed():
-            log.warning("suppressed log lines about rejected or closed connections", extra={"left_out": left_out})
+        if suppressed := self._limiter.take_suppressed():
+            log.warning("suppressed log lines about rejected or closed connections", extra={"left_out": suppressed})
 
 
 class ConnectionsPerIp:

@@ -91,16 +91,16 @@ class SendSocket(Protocol):
 class Sender:
     """The send queue of one socket. Event loop thread only."""
 
-    turn_bytes = TURN_BYTES
-    __slots__ = ("_position", "_sock", "_sock_fd", "_stop", "_turn_stop", "_warm", "items", "sent_bytes")
+    bytes_per_yield = TURN_BYTES
+    __slots__ = ("_position", "_resident_end", "_sock", "_sock_fd", "_stop", "_yield_at_bytes", "items", "sent_bytes")
 
     def __init__(self, sock: SendSocket) -> None:
         self._sock = sock
         self._sock_fd = sock.fileno()
         self.items: deque[bytes | memoryview | FileSpan | LogSlice] = deque()
         # For the first queued span: the next byte, its end, and the end of the pages known to be resident.
-        self._position = self._stop = self._warm = 0
-        self.sent_bytes = self._turn_stop = 0
+        self._position = self._stop = self._resident_end = 0
+        self.sent_bytes = self._yield_at_bytes = 0
 
     def send(self, reply: Reply) -> SendResult:
         """Queue *reply* and send as much as the socket accepts. Raise OSError if the peer has disconnected."""
@@ -124,7 +124,7 @@ class Sender:
         It also returns FULL to yield; the event loop calls back immediately if the socket is still writable.
         """
         items = self.items
-        self._turn_stop = self.sent_bytes + self.turn_bytes
+        self._yield_at_bytes = self.sent_bytes + self.bytes_per_yield
         while items:
             item = items[0]
             if type(item) is FileSpan:
@@ -145,7 +145,7 @@ class Sender:
         return ColdRead(span.fd, self._position, min(COLD_BYTES, self._stop - self._position))
 
     def mark_resident(self, read: ColdRead) -> None:
-        self._warm = read.position + read.length
+        self._resident_end = read.position + read.length
 
     @property
     def held_bytes(self) -> int:
@@ -195,7 +195,7 @@ class Sender:
         span = records.spans[0]
         state = self._send_now(head, socket.MSG_MORE)
         if state is SendResult.DONE:
-            self._turn_stop = self.sent_bytes + self.turn_bytes
+            self._yield_at_bytes = self.sent_bytes + self.bytes_per_yield
             try:
                 state = self._send_span(span)
             except OSError:
@@ -233,18 +233,22 @@ class Sender:
 
     def _send_span(self, span: FileSpan) -> SendResult:
         if self._stop == 0:
-            self._position = self._warm = span.position
+            self._position = self._resident_end = span.position
             self._stop = span.position + span.length
         while self._position < self._stop:
-            left = self._turn_stop - self.sent_bytes
+            left = self._yield_at_bytes - self.sent_bytes
             if left <= 0:
                 return SendResult.FULL
-            if self._position >= self._warm:
-                self._warm = resident_until(span.fd, self._position, min(self._stop, self._position + WINDOW_BYTES))
-                if self._position >= self._warm:
+            if self._position >= self._resident_end:
+                self._resident_end = resident_until(
+                    span.fd, self._position, min(self._stop, self._position + WINDOW_BYTES)
+                )
+                if self._position >= self._resident_end:
                     return SendResult.COLD
             try:
-                sent = os.sendfile(self._sock_fd, span.fd, self._position, min(self._warm - self._position, left))
+                sent = os.sendfile(
+                    self._sock_fd, span.fd, self._position, min(self._resident_end - self._position, left)
+                )
             except (BlockingIOError, InterruptedError):
                 return SendResult.FULL
             except OSError as error:

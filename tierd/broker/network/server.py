@@ -66,14 +66,14 @@ class Server:
         self._admission_scheduled = False
         self._trimmed_s = -_TRIM_EVERY_S
         self._acceptors: list[Acceptor] = []
-        self._addresses = ConnectionsPerIp(limits.max_connections_per_ip)
+        self._connections_per_ip = ConnectionsPerIp(limits.max_connections_per_ip)
         self._rejections = RejectionLog(clock)
         self._handshakes = HandshakeRunner(self._handshake_failed, self._rejections)
         self.audit: Auditor | None = None
         """Receives rejected client certificates, if auditing is enabled."""
         self._sweeper: asyncio.TimerHandle | None = None
-        self._waits = SlowRequestLog()
-        self._emptied: asyncio.Event | None = None
+        self._slow_requests = SlowRequestLog()
+        self._all_closed: asyncio.Event | None = None
         self.accepted = 0
         self.refused = 0
         self.loop: asyncio.AbstractEventLoop
@@ -108,13 +108,13 @@ class Server:
         self._handshakes.close()
         if self._sweeper is not None:
             self._sweeper.cancel()
-        self._emptied = self._emptied or asyncio.Event()
+        self._all_closed = self._all_closed or asyncio.Event()
         for connection in list(self._connections):
             connection.finish()
         if self._connections and grace_s > 0:
             try:
                 async with asyncio.timeout(grace_s):
-                    await self._emptied.wait()
+                    await self._all_closed.wait()
             except TimeoutError:
                 log.info("closing connections that are still busy", extra={"connections": len(self._connections)})
         for connection in list(self._connections):
@@ -149,11 +149,11 @@ class Server:
 
     def closed(self, connection: Connection) -> None:
         self._connections.pop(connection, None)
-        self._addresses.remove(connection.session.host)
+        self._connections_per_ip.remove(connection.session.host)
         self.memory_pool.release(connection)
         self.memory_released()
-        if self._emptied is not None and not self._connections:
-            self._emptied.set()
+        if self._all_closed is not None and not self._connections:
+            self._all_closed.set()
 
     def _admit_waiters(self) -> None:
         self._admission_scheduled = False
@@ -184,7 +184,7 @@ class Server:
         """Return the limit that rejects a connection from *host*, or count the connection and return None."""
         if len(self._connections) + len(self._handshakes) >= self._max_connections:
             return self._max_connections
-        return None if self._addresses.try_add(host) else self._limits.max_connections_per_ip
+        return None if self._connections_per_ip.try_add(host) else self._limits.max_connections_per_ip
 
     def _connect(
         self, kind: type[Connection], sock: Sock, peer: str, session: Session, sasl: SaslListenerConfig | None
@@ -201,7 +201,7 @@ class Server:
 
     def _handshake_failed(self, peer: str, error: OSError | ValueError, times: int | None) -> None:
         self.counters.handshakes_failed += 1
-        self._addresses.remove(peer.rpartition(":")[0])
+        self._connections_per_ip.remove(peer.rpartition(":")[0])
         if self.audit is not None and times is not None and is_certificate_error(error):
             session = Session(host=peer.rpartition(":")[0], tls=True)
             self.audit.authentication_failed(session, None, describe_failure(error), times)
@@ -218,13 +218,13 @@ class Server:
         for number, connection in enumerate(remaining, 1):
             if connection.open:
                 self._check_connection(connection, now_ms)
-            result.waits.extend(_waits(connection, now_ms))
+            result.pending.extend(_pending_requests(connection, now_ms))
             if connection.open and (held_bytes := connection.outgoing.held_bytes):
                 result.unsent[connection] = held_bytes
             if number == CONNECTIONS_PER_YIELD:
                 self._sweeper = self.loop.call_later(0, self._sweep_batch, remaining, now_ms, result)
                 return
-        self._waits.report(result.waits)
+        self._slow_requests.report(result.pending)
         self._limit_unsent(result.unsent)
         self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
 
@@ -279,12 +279,12 @@ class Server:
 class _SweepResult(NamedTuple):
     """The findings of one sweep."""
 
-    waits: list[PendingRequest]
+    pending: list[PendingRequest]
     unsent: dict[Connection, int]
     """The bytes of responses that each client has not read yet."""
 
 
-def _waits(connection: Connection, now_ms: int) -> Iterator[PendingRequest]:
+def _pending_requests(connection: Connection, now_ms: int) -> Iterator[PendingRequest]:
     """Yield the connection's request in progress, if any."""
     state, task = connection.sweep_state, connection.request_task
     if state.request_task is not task:

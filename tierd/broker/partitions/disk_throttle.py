@@ -28,7 +28,7 @@ def throttle_delay_ms(free_bytes: int, limit_bytes: int, reserve_bytes: int) -> 
 @dataclass(slots=True)
 class _Sample:
     polled_ms: int
-    scarce: bool
+    is_low: bool
     pause_ms: int
 
 
@@ -49,13 +49,13 @@ class DiskThrottle:
         self.enabled = self._limit_bytes > 0
         self._samples.clear()
 
-    def wrap_append_callback(self, then: Callable[[Partition], None]) -> Callable[[Partition], None]:
-        """Return a callback that charges the directory's delay to the current request, and then calls *then*."""
+    def wrap_append_callback(self, callback: Callable[[Partition], None]) -> Callable[[Partition], None]:
+        """Return a callback that charges the directory's delay to the current request, and then calls *callback*."""
 
         def on_append(partition: Partition) -> None:
             if self.enabled:
                 self._due_ms = max(self._due_ms, self.delay_for(self._data_dirs.of(partition.log)))
-            then(partition)
+            callback(partition)
 
         return on_append
 
@@ -68,7 +68,7 @@ class DiskThrottle:
         """Return the directory's delay, or 0 if it has enough space. Free space is polled at most once a second."""
         sample, now_ms = self._samples.get(data_dir), self._clock.monotonic_ms()
         if sample is None or now_ms >= sample.polled_ms + _POLL_MS:
-            sample = self._samples[data_dir] = self._poll(data_dir, now_ms, before=sample is not None and sample.scarce)
+            sample = self._samples[data_dir] = self._poll(data_dir, now_ms, before=sample is not None and sample.is_low)
         return sample.pause_ms
 
     def _poll(self, data_dir: DataDir, now_ms: int, *, before: bool) -> _Sample:

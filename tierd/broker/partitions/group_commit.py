@@ -27,13 +27,16 @@ class GroupCommitter:
     """Routes each flush request to the flusher of its data directory. Event loop thread only."""
 
     def __init__(
-        self, counters: Counters, committed: Callable[[Partition], None], broken: Callable[[BaseException], None]
+        self,
+        counters: Counters,
+        committed: Callable[[Partition], None],
+        on_fatal_error: Callable[[BaseException], None],
     ) -> None:
-        """*committed* is called after each flush, *broken* with an unexpected error that must end the daemon."""
+        """*committed* is called after each flush, *on_fatal_error* with an error that must end the daemon."""
         self._counters = counters
         self._committed = committed
-        self._broken = broken
-        self._rounds: dict[Path, _DirectoryFlusher] = {}
+        self._on_fatal_error = on_fatal_error
+        self._flushers: dict[Path, _DirectoryFlusher] = {}
 
     def wait(self, partition: Partition) -> "asyncio.Future[None]":
         """Return a future that completes when the log is durable up to its current end, or fails with StorageFailed.
@@ -41,26 +44,31 @@ class GroupCommitter:
         The caller need not await it.
         """
         data_dir = partition.log.directory.parent
-        rounds = self._rounds.get(data_dir)
-        if rounds is None:
-            rounds = self._rounds[data_dir] = _DirectoryFlusher(self._counters, self._committed, self._broken)
-        return rounds.wait(partition)
+        flusher = self._flushers.get(data_dir)
+        if flusher is None:
+            flusher = self._flushers[data_dir] = _DirectoryFlusher(
+                self._counters, self._committed, self._on_fatal_error
+            )
+        return flusher.wait(partition)
 
     async def close(self) -> None:
         """Wait for the flushes in progress."""
-        for rounds in self._rounds.values():
-            await rounds.close()
+        for flusher in self._flushers.values():
+            await flusher.close()
 
 
 class _DirectoryFlusher:
     """Runs the flush rounds of one data directory."""
 
     def __init__(
-        self, counters: Counters, committed: Callable[[Partition], None], broken: Callable[[BaseException], None]
+        self,
+        counters: Counters,
+        committed: Callable[[Partition], None],
+        on_fatal_error: Callable[[BaseException], None],
     ) -> None:
         self._counters = counters
         self._committed = committed
-        self._broken = broken
+        self._on_fatal_error = on_fatal_error
         self._thread = ThreadPoolExecutor(1, "commit")
         self._waiting: dict[Partition, list[Waiter]] = {}
         self._task: asyncio.Task[None] | None = None
@@ -83,15 +91,15 @@ class _DirectoryFlusher:
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self._broken(error)
+            self._on_fatal_error(error)
 
     async def _run(self) -> None:
         while self._waiting:
             pending, self._waiting = self._waiting, {}
-            if not await self._round(pending):
+            if not await self._flush_batch(pending):
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _round(self, pending: dict[Partition, list[Waiter]]) -> bool:
+    async def _flush_batch(self, pending: dict[Partition, list[Waiter]]) -> bool:
         """Flush the partitions and complete their waiters. Return False if a flush was postponed to the next round."""
         loop = asyncio.get_running_loop()
         jobs: list[tuple[Partition, FlushJob | None]] = [(p, p.log.unflushed(active=True)) for p in pending]

@@ -154,7 +154,8 @@ class Partition:
         """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
         if self.remote_pending_since_ms is None:
             return False
-        return now_ms - self.remote_pending_since_ms > REMOTE_UNAVAILABLE_MS >= now_ms - self.remote_attempt_ms
+        recently_tried = now_ms - self.remote_attempt_ms <= REMOTE_UNAVAILABLE_MS
+        return recently_tried and now_ms - self.remote_pending_since_ms > REMOTE_UNAVAILABLE_MS
 
     @property
     def has_id(self) -> bool:

@@ -297,12 +297,12 @@ class Registry:
         query = "SELECT user, mechanism, salt, iterations, stored_key, server_key FROM passwords"
         return self._read(query) if user is None else self._read(f"{query} WHERE user = ?", (user,))
 
-    def change_passwords(self, kept: Iterable[PasswordRow], dropped: Iterable[tuple[str, int]]) -> None:
-        """Apply the changes atomically. *dropped* has (user, mechanism) pairs."""
+    def change_passwords(self, upserts: Iterable[PasswordRow], deletes: Iterable[tuple[str, int]]) -> None:
+        """Apply the changes atomically. *deletes* has (user, mechanism) pairs."""
         with self._writing():
             self.access_changes += 1
-            self._db.executemany("DELETE FROM passwords WHERE user = ? AND mechanism = ?", dropped)
-            self._db.executemany("INSERT OR REPLACE INTO passwords VALUES (?, ?, ?, ?, ?, ?)", kept)
+            self._db.executemany("DELETE FROM passwords WHERE user = ? AND mechanism = ?", deletes)
+            self._db.executemany("INSERT OR REPLACE INTO passwords VALUES (?, ?, ?, ?, ?, ?)", upserts)
 
     def _read(self, query: str, values: Sequence[object] = ()) -> list[Any]:
         with translate_errors(self._path):

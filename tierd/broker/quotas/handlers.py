@@ -63,7 +63,9 @@ class QuotaHandlers:
             log.error("cannot alter quotas", extra={"why": str(error)})
             code, message = ErrorCode.KAFKA_STORAGE_ERROR, str(error)
         results = [
-            _entry_result(entry, ErrorCode.INVALID_REQUEST if reason else code, reason or message)
+            _entry_result(entry, code, message)
+            if reason is None
+            else _entry_result(entry, ErrorCode.INVALID_REQUEST, reason)
             for entry, reason in rows
         ]
         return {"entries": results}

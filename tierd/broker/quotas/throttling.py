@@ -40,9 +40,11 @@ _Pending = Coroutine[Any, Any, Reply | None]
 class RequestThrottler:
     """Wraps the request dispatcher. Without quotas or low disk space, it passes requests straight through."""
 
-    def __init__(self, serve: FrameHandler, quotas: ClientQuotaManager, counters: Counters, slow: DiskThrottle) -> None:
+    def __init__(
+        self, serve: FrameHandler, quotas: ClientQuotaManager, counters: Counters, disk_throttle: DiskThrottle
+    ) -> None:
         self._serve = serve
-        self._disk_throttle = slow
+        self._disk_throttle = disk_throttle
         self._quotas = quotas
         self._counters = counters
 

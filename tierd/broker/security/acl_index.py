@@ -60,9 +60,9 @@ class _TypeIndex:
 class AclIndex:
     """An immutable, indexed set of ACLs."""
 
-    def __init__(self, acls: Iterable[AclBinding], *, allow_without: bool) -> None:
-        """If *allow_without* is set, a resource that has no ACLs at all is open to every client."""
-        self._allow_without = allow_without
+    def __init__(self, acls: Iterable[AclBinding], *, allow_without_acl: bool) -> None:
+        """If *allow_without_acl* is set, a resource that has no ACLs at all is open to every client."""
+        self._allow_without_acl = allow_without_acl
         self._by_kind: dict[ResourceType, _TypeIndex] = defaultdict(_TypeIndex)
         for acl in acls:
             index = self._by_kind[acl.kind]
@@ -83,7 +83,7 @@ class AclIndex:
             allowed = allowed or acl
         if allowed is not None:
             return Decision(True, allowed)
-        return Decision(self._allow_without and not has_acls, None)
+        return Decision(self._allow_without_acl and not has_acls, None)
 
     def decide_any(self, principal: str, host: str, operation: Operation, kind: ResourceType) -> bool:
         """Return whether the operation may be allowed on at least one resource of this type.

@@ -31,13 +31,13 @@ class Authorizer:
         registry: Registry,
         *,
         super_users: Collection[Principal],
-        allow_without: bool,
+        allow_without_acl: bool,
         on_denied: Callable[[Denial], None] = lambda denied: None,
     ) -> None:
-        """*allow_without* is allow.everyone.if.no.acl.found. *on_denied* is called for every reported denial."""
+        """*allow_without_acl* is allow.everyone.if.no.acl.found. *on_denied* is called for every reported denial."""
         self._registry = registry
         self._super_users = frozenset(super_users)
-        self._allow_without = allow_without
+        self._allow_without_acl = allow_without_acl
         self._on_denied = on_denied
         self._changing = asyncio.Lock()
         self._tasks = BackgroundTasks()
@@ -110,4 +110,4 @@ class Authorizer:
         self._clear_cache()
 
     def _build_index(self, acls: Collection[AclBinding]) -> AclIndex:
-        return AclIndex(acls, allow_without=self._allow_without)
+        return AclIndex(acls, allow_without_acl=self._allow_without_acl)

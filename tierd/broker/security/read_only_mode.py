@@ -71,4 +71,4 @@ class _ReadOnlyPermissions(ClientPermissions):
         return self.decide(operation, kind, "").allowed
 
 
-_NO_RULES: Final = AclIndex((), allow_without=True)
+_NO_RULES: Final = AclIndex((), allow_without_acl=True)

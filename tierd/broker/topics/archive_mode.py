@@ -35,10 +35,10 @@ class ArchivedTopics:
         self._make_log = make_log
         self._served: dict[Uuid, ArchivedTopic] = {}
 
-    def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
-        """Add or update *topics*, and remove the topics whose ids are in *gone*."""
+    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+        """Add or update *topics*, and remove the topics whose ids are in *removed*."""
         topics = tuple(topics)
-        for topic_id in gone:
+        for topic_id in removed:
             self._remove(topic_id)
         for topic in topics:  # Close renamed topics first, because other topics may take their names.
             known = self._served.get(topic.topic_id)

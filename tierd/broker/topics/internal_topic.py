@@ -46,7 +46,7 @@ class InternalTopic:
         self._readers = readers
         self._appended = appended
         self._commits = commits
-        self._unsettled: set[asyncio.Future[None]] = set()
+        self._pending_flushes: set[asyncio.Future[None]] = set()
         self._default_partitions = default_partitions
 
     @property
@@ -72,8 +72,8 @@ class InternalTopic:
         if not durable and not (target.log.commits and target.log.commit_due):
             return None
         committed = self._commits.wait(target)
-        self._unsettled.add(committed)
-        committed.add_done_callback(self._unsettled.discard)
+        self._pending_flushes.add(committed)
+        committed.add_done_callback(self._pending_flushes.discard)
         return committed
 
     def end(self, partition: int) -> int:
@@ -82,9 +82,9 @@ class InternalTopic:
 
     async def wait_durable(self) -> None:
         """Wait until all appends are as durable as the topic's settings require. Raise StorageFailed."""
-        if self._unsettled:
+        if self._pending_flushes:
             # The futures are shared: `gather` would cancel them for all waiters if one client disconnected.
-            done, _ = await asyncio.wait(self._unsettled)
+            done, _ = await asyncio.wait(self._pending_flushes)
             for committed in done:
                 committed.result()
 

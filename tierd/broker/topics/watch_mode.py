@@ -76,9 +76,9 @@ class WatchedTopics:
         self._served: dict[Uuid, ArchivedTopic] = {}
         self.tails = TailReaders()
 
-    def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
-        """Add or update the remote state of *topics*, and remove that of the ids in *gone*."""
-        changed = set(gone)
+    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+        """Add or update the remote state of *topics*, and remove that of the ids in *removed*."""
+        changed = set(removed)
         for topic_id in changed:
             self._bucket.pop(topic_id, None)
         for topic in topics:
@@ -86,10 +86,10 @@ class WatchedTopics:
             changed.add(topic.topic_id)
         self._join(changed)
 
-    def follow(self, partitions: Iterable[FollowedPartition], gone: Iterable[PartitionId]) -> None:
-        """Add or update the local replicas *partitions*, and remove those in *gone*."""
+    def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:
+        """Add or update the local replicas *partitions*, and remove those in *removed*."""
         changed: set[Uuid] = set()
-        for part in gone:
+        for part in removed:
             if self._local[part.topic_id].pop(part.partition, None) is not None:
                 self._update_log(part, None)
             if not self._local[part.topic_id]:
@@ -118,10 +118,10 @@ class WatchedTopics:
     def _join(self, changed: set[Uuid]) -> None:
         names = self._names()
         changed |= {topic_id for topic_id, topic in self._served.items() if names.get(topic_id) != topic.name}
-        gone = [topic_id for topic_id in changed if topic_id not in names]
+        removed = [topic_id for topic_id in changed if topic_id not in names]
         topics = [self._joined(topic_id, names[topic_id]) for topic_id in changed if topic_id in names]
-        self._archived.show(topics, gone)
-        for topic_id in gone:
+        self._archived.show(topics, removed)
+        for topic_id in removed:
             self._served.pop(topic_id, None)
         self._served.update((topic.topic_id, topic) for topic in topics)
 

@@ -32,7 +32,9 @@ MARKERS_WAIT_S: Final = 0.1
 """How long EndTxn waits for the markers, so that the next transaction does not get CONCURRENT_TRANSACTIONS."""
 _MARKER_BACKOFF: Final = Backoff(initial_ms=100, max_ms=10_000)
 
-_FINAL_CODES: Final = {ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH}
+_FINAL_CODES: Final = frozenset(
+    {ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH}
+)
 """Marker results that need no retry, as in Kafka. A newer epoch means the transaction has already ended there."""
 
 
@@ -58,12 +60,13 @@ class TransactionCoordinator:
         epoch: Callable[[], int],
         on_disk: Callable[[TopicPartition], bool],
         limits: TransactionLimits | None = None,
-        broken: Callable[[BaseException], None],
+        on_fatal_error: Callable[[BaseException], None],
         legacy_values: bool = False,
     ) -> None:
-        """*epoch* returns the coordinator epoch, which increases at each startup. *broken* receives unexpected errors.
+        """*epoch* returns the coordinator epoch, which increases at each startup.
 
-        See `TransactionStore` for *on_disk*. *legacy_values* selects records that a ZooKeeper-mode Kafka can load.
+        *on_fatal_error* receives unexpected errors. See `TransactionStore` for *on_disk*.
+        *legacy_values* selects records that a ZooKeeper-mode Kafka can load.
         """
         self.limits = limits or TransactionLimits()
         self._store = TransactionStore(
@@ -72,7 +75,7 @@ class TransactionCoordinator:
             memory_bytes=self.limits.memory_bytes,
             on_disk=on_disk,
             changed=self._on_changed,
-            broken=broken,
+            on_fatal_error=on_fatal_error,
             legacy_values=legacy_values,
         )
         self._markers = markers
@@ -82,7 +85,7 @@ class TransactionCoordinator:
         self._ongoing: dict[Entry, None] = {}
         self._failures = FailureLogThrottle()
         self._stopped = asyncio.Event()
-        self._woken = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._expiry_due_ms = 0
 
     def wall_ms(self) -> int:
@@ -160,7 +163,7 @@ class TransactionCoordinator:
     def _on_changed(self, entry: Entry, value: TransactionMetadata) -> None:
         if value.state is State.ONGOING:
             self._ongoing[entry] = None
-            self._woken.set()
+            self._wakeup.set()
         else:
             self._ongoing.pop(entry, None)
         if value.is_prepared:
@@ -204,9 +207,9 @@ class TransactionCoordinator:
         """Load all partitions, which resumes prepared transactions, then check for timeouts until `close`."""
         loaded = await self._try_load_all()
         while not self._stopped.is_set():
-            self._woken.clear()
+            self._wakeup.clear()
             await self.step()
-            await _wait(*((self._stopped, CHECK_S) if self._ongoing or not loaded else (self._woken, IDLE_CHECK_S)))
+            await _wait(*((self._stopped, CHECK_S) if self._ongoing or not loaded else (self._wakeup, IDLE_CHECK_S)))
             loaded = loaded or await self._try_load_all()
 
     async def _try_load_all(self) -> bool:
@@ -253,7 +256,7 @@ class TransactionCoordinator:
     async def close(self) -> None:
         """Stop retries and timeout checks, and wait for writes in progress."""
         self._stopped.set()
-        self._woken.set()
+        self._wakeup.set()
         await self._store.close()
 
 

@@ -51,15 +51,15 @@ class TransactionHandlers:
         topics: TopicLookup,
         fresh_id: ProducerIdSource,
         offsets_partitions: Callable[[], Awaitable[int]],
-        ids_ready: Callable[[], Awaitable[None]],
+        wait_for_ids: Callable[[], Awaitable[None]],
     ) -> None:
         """*offsets_partitions* returns the partition count of `__consumer_offsets`, or raises TierdError or OSError.
-        *ids_ready* returns once *fresh_id* can be called without blocking on the disk."""
+        *wait_for_ids* returns once *fresh_id* can be called without blocking on the disk."""
         self._transactions = transactions
         self._topics = topics
         self._fresh_id = fresh_id
         self._offsets_partitions = offsets_partitions
-        self._ids_ready = ids_ready
+        self._wait_for_ids = wait_for_ids
 
     def table(self) -> dict[ApiKey, Handler]:
         return {
@@ -74,7 +74,7 @@ class TransactionHandlers:
     async def init_producer_id(self, header: RequestHeader, request: Any) -> Fields:
         """Return a producer id and epoch. An idempotent producer without a transactional id always gets a new id."""
         try:
-            await self._ids_ready()
+            await self._wait_for_ids()
             if request.transactional_id is None:
                 producer_id, epoch = self._fresh_id(), 0
             else:

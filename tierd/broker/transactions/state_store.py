@@ -107,11 +107,11 @@ class TransactionStore:
         memory_bytes: int,
         on_disk: Callable[[TopicPartition], bool],
         changed: Callable[[Entry, TransactionMetadata], None],
-        broken: Callable[[BaseException], None],
+        on_fatal_error: Callable[[BaseException], None],
         legacy_values: bool = False,
     ) -> None:
         """*memory_bytes* limits the estimated memory of all ids. *on_disk* returns whether a partition fsyncs before it
-        acknowledges. *changed* receives every new or loaded value, and *broken* any unexpected error."""
+        acknowledges. *changed* receives every new or loaded value, and *on_fatal_error* any unexpected error."""
         self.entries: dict[str, Entry] = {}
         self._damaged: dict[str, str] = {}
         """The error for each id that is unavailable because its latest record cannot be decoded."""
@@ -124,7 +124,7 @@ class TransactionStore:
         self._on_disk = on_disk
         self._on_changed = changed
         self._loading = LazyLoader(self._load, clock)
-        self._tasks = BackgroundTasks(broken, expected=(TransactionError,))
+        self._tasks = BackgroundTasks(on_fatal_error, expected=(TransactionError,))
 
     async def find(self, transactional_id: str) -> TransactionMetadata | None:
         """Return the id's metadata, if it exists. May raise StateLogUnavailable."""

@@ -204,7 +204,7 @@ UNSIGNED = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJjYXJvbCIsImV4cCI6NDAwMDAwMDAwMCwiaWF0
 
 def test_reloaded_keys_apply_immediately(rig: Pair) -> None:
     broker, issuer = rig
-    (listener,) = broker.broker.listeners._entrances
+    (listener,) = broker.broker.listeners._listeners
     assert listener.sasl is not None
     assert listener.sasl.tokens is not None
     issuer.publish("rsa")

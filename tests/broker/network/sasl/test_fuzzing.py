@@ -61,7 +61,7 @@ def test_mutated_requests_do_not_break_the_listener(tmp_path: Path, seed: int) -
 def test_mutated_tokens_never_authenticate(tmp_path: Path) -> None:
     random = Random(5)
     with sasl_broker(tmp_path) as (broker, issuer):
-        (entrance,) = broker.broker.listeners._entrances
+        (entrance,) = broker.broker.listeners._listeners
         assert entrance.sasl is not None
         assert entrance.sasl.tokens is not None
         good = bearer(issuer.token())

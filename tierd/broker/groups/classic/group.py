@@ -33,7 +33,11 @@ from tierd.wire.errors import ErrorCode
 
 _MAX_FOLLOWER_ASSIGNMENT_BYTES = 4096
 # Memory estimates: the measured sizes of the Python objects, rounded up.
-_GROUP_BYTES, _MEMBER_BYTES, _PENDING_BYTES, _PROTOCOL_BYTES = 1024, 640, 256, 160
+_GROUP_BYTES = 1024
+_MEMBER_BYTES = 640
+_PENDING_BYTES = 256
+_PROTOCOL_BYTES = 160
+
 _STORED_MEMBER_BYTES = 24
 """Size of a member's length prefixes and timeouts in the group metadata record."""
 
@@ -235,9 +239,13 @@ class ClassicGroup:
 
     def subscribed_topics(self) -> frozenset[str] | None:
         """Return the union of the members' subscriptions, or None if it cannot be determined."""
-        if self.protocol_type != CONSUMER or (self.members and self.protocol is None):
+        if self.protocol_type != CONSUMER:
             return None
-        subscriptions = (member.metadata(self.protocol or "") for member in self.members.values())
+        if not self.members:
+            return frozenset()
+        if self.protocol is None:
+            return None
+        subscriptions = (member.metadata(self.protocol) for member in self.members.values())
         try:
             return frozenset(topic for raw in subscriptions for topic in read_subscription(raw).topics)
         except ConsumerProtocolError:

@@ -43,18 +43,19 @@ def _subscribers(members: Members, layouts: LayoutLookup) -> Subscribers:
 def _uniform(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
     """Balance the partitions as evenly as the subscriptions allow, and otherwise keep the previous assignment."""
     homogeneous = len({member.subscribed for member in members.values()}) <= 1
-    assignment = (_keep_shares if homogeneous else _keep_subscribed)(members, previous, subscribers)
+    keep_previous = _keep_even_shares if homogeneous else _keep_subscribed
+    assignment = keep_previous(members, previous, subscribers)
     taken = set().union(*assignment.values())
     for tps, eligible in subscribers.items():
         _distribute([tp for tp in tps if tp not in taken], eligible, assignment)
     # This terminates because every move reduces the imbalance.
     moved = not homogeneous
     while moved:
-        moved = any([_even_out(frozenset(tps), eligible, assignment) for tps, eligible in subscribers.items()])
+        moved = any([_rebalance_topic(frozenset(tps), eligible, assignment) for tps, eligible in subscribers.items()])
     return assignment
 
 
-def _keep_shares(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
+def _keep_even_shares(members: Members, previous: Mapping[str, PartitionSet], subscribers: Subscribers) -> Draft:
     """When all subscriptions are equal, let each member keep its previous partitions up to its even share."""
     all_partitions = {tp for tps in subscribers for tp in tps}
     share, extra = divmod(len(all_partitions), max(len(members), 1))
@@ -88,7 +89,7 @@ def _distribute(free: list[TopicIdPartition], eligible: list[str], assignment: D
         heapq.heapreplace(loads, (load + 1, member_id))
 
 
-def _even_out(topic: PartitionSet, eligible: list[str], assignment: Draft) -> bool:
+def _rebalance_topic(topic: PartitionSet, eligible: list[str], assignment: Draft) -> bool:
     """Move a topic's partitions between subscribers until their loads differ by at most one. Return True if any
     partition was moved."""
     changed = False

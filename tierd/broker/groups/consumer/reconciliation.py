@@ -3,7 +3,13 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from tierd.broker.groups.consumer.model import NO_PARTITIONS, ConsumerMember, MemberState, PartitionSet
+from tierd.broker.groups.consumer.model import (
+    NO_PARTITIONS,
+    ConsumerMember,
+    MemberState,
+    PartitionSet,
+    TopicIdPartition,
+)
 
 
 def reconcile_member(
@@ -38,8 +44,12 @@ def reconcile_member(
 
 def still_owned(partitions: PartitionSet, others: Iterable[ConsumerMember]) -> PartitionSet:
     """Return those of *partitions* that one of *others* may still be consuming."""
-    owned = (tps for other in others for tps in (other.assigned, other.revoking) if not tps.isdisjoint(partitions))
-    return NO_PARTITIONS.union(*(tps & partitions for tps in owned))
+    owned: set[TopicIdPartition] = set()
+    for other in others:
+        for tps in (other.assigned, other.revoking):
+            if not tps.isdisjoint(partitions):
+                owned |= tps & partitions
+    return frozenset(owned)
 
 
 def _updated(

@@ -7,6 +7,7 @@ computes the target assignment for that epoch, and each member converges on it t
 import hashlib
 from dataclasses import replace
 
+from tierd.base.text import counted
 from tierd.broker.common.coordinator_ports import ApiError, LayoutLookup
 from tierd.broker.groups.consumer.assignors import ASSIGNORS, assign
 from tierd.broker.groups.consumer.model import (
@@ -138,7 +139,7 @@ def _join(state: ConsumerState, beat: Heartbeat, max_members: int) -> ConsumerSt
     old = static or state.members.get(beat.member_id)
     if old is None:
         if len(state.members) >= max_members:
-            raise ApiError(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group is full ({max_members} members).")
+            raise ApiError(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group is full ({counted(max_members, 'member')}).")
         new = ConsumerMember(id=beat.member_id, instance_id=beat.instance_id)
         return replace(state, members={**state.members, new.id: new})
     instance_id = old.instance_id if beat.instance_id is None else beat.instance_id

@@ -56,7 +56,7 @@ class TlsSocket:
         self.tls.close()
 
 
-class TlsIncoming(Receiver[Owner]):
+class TlsReceiver(Receiver[Owner]):
     """The receive side of a TLS connection. Event loop thread only."""
 
     __slots__ = ("_tls",)
@@ -73,7 +73,7 @@ class TlsIncoming(Receiver[Owner]):
     def receive(self) -> ReceiveResult:
         frames = self.frames
         if frames.wanted_bytes > self._capacity and not self._may_grow():
-            return ReceiveResult.END if self.has_peer_closed(waits_for_answer=False) else ReceiveResult.NO_MEMORY
+            return ReceiveResult.END if self.has_peer_closed(response_pending=False) else ReceiveResult.NO_MEMORY
         space = frames.space()
         filled, end = self._fill(space)
         if filled == 0:
@@ -107,35 +107,37 @@ class TlsIncoming(Receiver[Owner]):
     def unread_bytes(self) -> int:
         return super().unread_bytes + self._tls.pending()
 
-    def _may_have_come(self, size_bytes: int) -> bool:
+    def _could_have_arrived(self, size_bytes: int) -> bool:
         return super().unread_bytes + _MAX_BUFFERED_BYTES >= size_bytes
 
-    def _is_whole(self, needed_bytes: int) -> bool:
+    def _is_frame_complete(self, needed_bytes: int) -> bool:
         """The decrypted size of pending data is unknown, so the request waits for memory as a large one does."""
         return False
 
 
-class TlsOutgoing(Sender):
+class TlsSender(Sender):
     """The send side of a TLS connection. Event loop thread only."""
 
     __slots__ = ()
 
-    turn_bytes = 1024 * 1024
+    bytes_per_yield = 1024 * 1024
     """Encryption is slower than `sendfile`; this many bytes take about as long as one plaintext turn."""
 
     def _send_span(self, span: FileSpan) -> SendResult:
         if self._stop == 0:
-            self._position = self._warm = span.position
+            self._position = self._resident_end = span.position
             self._stop = span.position + span.length
         while self._position < self._stop:
             # OpenSSL forbids a retry shorter than the failed write, so yield only here and never shrink the window.
-            if self.sent_bytes >= self._turn_stop:
+            if self.sent_bytes >= self._yield_at_bytes:
                 return SendResult.FULL
-            if self._position >= self._warm:
-                self._warm = resident_until(span.fd, self._position, min(self._stop, self._position + WINDOW_BYTES))
-                if self._position >= self._warm:
+            if self._position >= self._resident_end:
+                self._resident_end = resident_until(
+                    span.fd, self._position, min(self._stop, self._position + WINDOW_BYTES)
+                )
+                if self._position >= self._resident_end:
                     return SendResult.COLD
-            buffer = _SCRATCH[: self._warm - self._position]
+            buffer = _SCRATCH[: self._resident_end - self._position]
             try:
                 count = os.preadv(span.fd, [buffer], self._position)
             except OSError as error:
@@ -156,5 +158,5 @@ class TlsConnection(Connection):
 
     __slots__ = ()
 
-    def _sides(self, sock: TlsSocket, max_frame_bytes: int) -> "tuple[TlsIncoming[Connection], TlsOutgoing]":
-        return TlsIncoming(sock.tls, max_frame_bytes, self._host.memory_pool, self), TlsOutgoing(sock)
+    def _create_streams(self, sock: TlsSocket, max_frame_bytes: int) -> "tuple[TlsReceiver[Connection], TlsSender]":
+        return TlsReceiver(sock.tls, max_frame_bytes, self._host.memory_pool, self), TlsSender(sock)

@@ -32,10 +32,12 @@ class Handshake:
 class HandshakeRunner:
     """Runs handshakes, and owns each socket until it is passed to `done`. Event loop thread only."""
 
-    def __init__(self, failed: Callable[[str, OSError | ValueError, int | None], None], refusals: RejectionLog) -> None:
+    def __init__(
+        self, failed: Callable[[str, OSError | ValueError, int | None], None], rejections: RejectionLog
+    ) -> None:
         """*failed* gets each failure's peer and error, and the repeat count if this occurrence is to be logged."""
         self._failed = failed
-        self._rejections = refusals
+        self._rejections = rejections
         self._failures = FailureLogThrottle()  # failing clients retry many times a second
         self._loop: asyncio.AbstractEventLoop
         self._open: dict[Handshake, None] = {}

@@ -133,12 +133,12 @@ def lacks_only_manifest(row: CatalogSegment, why: str, view: PartitionView) -> b
 
 def rewrite_manifest(context: TiererContext, row: CatalogSegment) -> None:
     """Blocking. Raises PreconditionFailed if the manifest exists, ClaimLost, RemoteUnavailable, RequestRefused."""
-    remote, run = row.remote, context.claim_status.run
+    remote = row.remote
     manifest = build_manifest(
         remote, plain_chunks(remote.size_bytes), node_id=context.options.node_id, written_ms=context.clock.now_ms()
     )
     epoch = context.ownership.leader_epoch(remote.part)
-    owner = WriterIdentity(epoch=epoch, incarnation=None if run is None else run.incarnation)
+    owner = WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation)
     raw = encode_manifest(manifest)
     metadata = build_object_metadata(row, owner)
     context.ownership.require_can_commit(remote.part, epoch)

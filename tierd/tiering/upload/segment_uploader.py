@@ -367,9 +367,8 @@ class UploadRunner:
 
     def _upload(self, view: PartitionView, segment: SegmentView) -> None:
         context = self._context
-        run = context.claim_status.run
         epoch = context.ownership.leader_epoch(view.id)
-        owner = WriterIdentity(epoch=epoch, incarnation=run.incarnation if run else None)
+        owner = WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation)
         SegmentUploader(
             self.resources(),
             owner,

@@ -1,6 +1,7 @@
 """Two RPC peers in one event loop: replies, errors, progress, cancellation and lost connections."""
 
 import asyncio
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -109,3 +110,26 @@ def test_reply_to_an_exited_process_is_not_delivered_to_its_successor() -> None:
         assert sent == [b'["reply",1,10]']
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("order", [("reply", "cancel"), ("cancel", "reply")], ids="-then-".join)
+def test_cancelled_call_closes_the_descriptors_of_its_reply(order: tuple[str, str]) -> None:
+    read_end, write_end = os.pipe2(os.O_NONBLOCK)
+
+    async def run() -> None:
+        sent: list[bytes] = []
+        client = RpcPeer("the server", lambda body, fds: sent.append(body), RemoteUnavailable)
+        call = asyncio.create_task(client.call_for_fds(Double(1)))
+        await asyncio.sleep(0)
+        for event in order:  # both happen before the caller resumes
+            if event == "reply":
+                client.receive(b'["reply",1,2]', [write_end])
+            else:
+                call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        assert sent[-1] == b'["Cancel",0,{"call_id":1}]'
+
+    asyncio.run(run())
+    with open(read_end, "rb", buffering=0) as pipe:
+        assert pipe.read() == b"", "the write end is still open"

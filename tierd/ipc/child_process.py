@@ -89,14 +89,13 @@ class ChildProcess:
             self._process.kill()
 
     async def reap(self) -> None:
-        """Wait for a disconnected child to exit, and kill it after STOP_S. May be called again if cancelled."""
+        """Wait for a disconnected child to exit; kill it after STOP_TIMEOUT_S. May be called again if cancelled."""
         process = self._process
         if process is None:
             return
         try:
-            async with asyncio.timeout(
-                STOP_TIMEOUT_S
-            ):  # in Python 3.11, `wait_for` can swallow a simultaneous cancellation
+            # In Python 3.11, `wait_for` can swallow a simultaneous cancellation.
+            async with asyncio.timeout(STOP_TIMEOUT_S):
                 await process.wait()
         except TimeoutError:
             process.kill()

@@ -171,6 +171,8 @@ class RpcPeer:
         except ChannelClosed as error:
             raise self._unavailable(f"{self._peer_name} is not running") from error
         except asyncio.CancelledError:
+            if future.done() and not future.cancelled() and future.exception() is None:
+                _close_all(future.result()[1])  # the reply arrived, but the caller was cancelled before it resumed
             self.notify(Cancel(call_id))
             raise
         finally:
@@ -208,8 +210,7 @@ class RpcPeer:
     def _receive_response(self, kind: str, call_id: int, body: Any, fds: list[int]) -> None:
         pending = self._pending.get(call_id)
         if pending is None or pending.future.done():
-            for fd in fds:
-                os.close(fd)
+            _close_all(fds)
         elif kind == "error":
             pending.future.set_exception(decode(ErrorReply, body).to_error())
         elif kind == "reply":
@@ -264,11 +265,16 @@ class RpcPeer:
 
     def connection_lost(self) -> None:
         """Fail all outgoing calls. Running handlers finish, but their replies are discarded."""
-        self._handling.clear()
+        self._handling.clear()  # running handlers keep this table, while the next connection gets a new one
         self._handling = {}
         for pending in self._pending.values():
             if not pending.future.done():
                 pending.future.set_exception(self._unavailable(f"{self._peer_name} exited before it replied"))
+
+
+def _close_all(fds: Sequence[int]) -> None:
+    for fd in fds:
+        os.close(fd)
 
 
 def response_types(request: Request[Any]) -> tuple[Any, ...]:

@@ -92,7 +92,7 @@ remote.renewal files_of=find_credential_files Renewal=CredentialReloader
 remote.reread remote.metadata.corrupt_read_retry reread=retry_if_corrupt
 remote.retry remote.s3.retry
 remote.s3 T=remote.s3.store.T NOTHING=remote.s3.store.NO_PARAMS S3Features=remote.s3.store.S3Features
-remote.s3 S3Store=remote.s3.store.S3Store
+remote.s3 S3Store=remote.s3.store.S3Store S3Options=remote.s3.client.S3Options
 remote.s3_asked remote.s3.request_defaults Asked=RequestDefaults kind_of=object_kind
 remote.s3_body remote.s3.request_body body_of=create_body size_of=body_size
 remote.s3_checksums remote.s3.checksums
@@ -268,8 +268,9 @@ def _resolve(old_module: str, name: str) -> object:
     if name in names:
         module, _, new_name = names[name].rpartition(".")
         return getattr(importlib.import_module(module), new_name)
-    if replacement and name == "__all__":
-        return [*names, *(key for key in vars(importlib.import_module(replacement)) if not key.startswith("_"))]
+    if name == "__all__":
+        current = vars(importlib.import_module(replacement or old_module))
+        return [*names, *(key for key in current if not key.startswith("_"))]
     if replacement and not name.startswith("__"):
         return getattr(importlib.import_module(replacement), name)
     raise AttributeError(f"module {old_module!r} has no attribute {name!r}")

@@ -401,17 +401,22 @@ class S3Store:
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
         return self.delete_versions([(key, None) for key in keys])
 
-    def delete_versions(self, targets: Sequence[DeleteTarget]) -> tuple[DeleteOutcome, ...]:
-        """Return one outcome per target, in order. Raise RemoteUnavailable if any target has a transient error."""
+    def delete_versions(
+        self, targets: Sequence[DeleteTarget], *, retrier: Retrier | None = None
+    ) -> tuple[DeleteOutcome, ...]:
+        """Return one outcome per target, in order. Raise RemoteUnavailable if any target has a transient error.
+
+        *retrier* replaces the store's own for the DeleteObjects requests.
+        """
         outcomes = []
         for start in range(0, len(targets), _DELETE_BATCH_KEYS):
             batch = targets[start : start + _DELETE_BATCH_KEYS]
-            refused = self._delete_batch(batch)
+            refused = self._delete_batch(batch, retrier or self.retrier)
             expiry = {target: self._lock_expiry_ms(target) for target in islice(refused, _MAX_LOCK_LOOKUPS)}
             outcomes += [DeleteOutcome(target[0], refused.get(target), expiry.get(target)) for target in batch]
         return tuple(outcomes)
 
-    def _delete_batch(self, targets: Sequence[DeleteTarget]) -> dict[DeleteTarget, str]:
+    def _delete_batch(self, targets: Sequence[DeleteTarget], retrier: Retrier) -> dict[DeleteTarget, str]:
         """Return the error text of each target that the server refused to delete."""
         request = {"Objects": [_target_params(target) for target in targets], "Quiet": True}
 
@@ -419,7 +424,7 @@ class S3Store:
             return parse_delete_errors(targets, self.call(targets[0][0], self.client.delete_objects, Delete=request))
 
         try:
-            return self.retrier.run(attempt)
+            return retrier.run(attempt)
         except AccessRefused as error:
             if not error.denied:
                 raise
@@ -714,11 +719,11 @@ def send(store: S3Store, request: PutRequest, features: S3Features, *, confirm_c
 
 
 def delete(store: S3Store, retrier: Retrier, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
-    return store.delete(keys)
+    return store.delete_versions([(key, None) for key in keys], retrier=retrier)
 
 
 def delete_versions(store: S3Store, retrier: Retrier, targets: Sequence[DeleteTarget]) -> tuple[DeleteOutcome, ...]:
-    return store.delete_versions(targets)
+    return store.delete_versions(targets, retrier=retrier)
 
 
 def list_versions(store: S3Store, prefix: str) -> Iterator[tuple[ObjectVersion, ...]]:

@@ -22,6 +22,14 @@ def test_old_import_path_gives_the_current_object(old_module):
     assert not hasattr(old, "no_such_name")
 
 
+@pytest.mark.parametrize("old_module", MOVED_NAMES)
+def test_star_import_includes_the_old_names_and_the_current_ones(old_module):
+    imported = {}
+    exec(f"from {old_module} import *", imported)
+    current = vars(importlib.import_module(MOVED_MODULES.get(old_module, old_module)))
+    assert {*MOVED_NAMES[old_module], *(name for name in current if not name.startswith("_"))} <= set(imported)
+
+
 def test_old_import_statements_work_in_a_new_process_and_load_lazily():
     script = """
 import sys
@@ -29,7 +37,7 @@ import tierd.remote.s3, tierd.storage.log, tierd.storage.doomed
 assert not {"boto3", "tierd.storage.log.log"} & set(sys.modules)
 from tierd.base.errors import Usage, UsageError
 from tierd.remote import heads
-from tierd.remote.s3 import S3Store
+from tierd.remote.s3 import S3Options, S3Store
 from tierd.storage.log import Log
 from tierd.storage.names import *
 assert Usage is UsageError

@@ -167,10 +167,12 @@ class Endpoint(Section):
 
     @property
     def speaks_tls(self) -> bool:
+        """Whether the security protocol is SSL or SASL_SSL."""
         return self.security_protocol.endswith("SSL")
 
     @property
     def asks_sasl(self) -> bool:
+        """Whether clients must authenticate with SASL."""
         return self.security_protocol.startswith("SASL_")
 
     @property
@@ -226,4 +228,5 @@ class Listener(Endpoint):
 
     @property
     def named(self) -> str:
+        """The listener's effective name in upper case. It defaults to the security protocol."""
         return (self.name or self.security_protocol).upper()

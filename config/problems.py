@@ -46,4 +46,5 @@ class SettingsDraft:
     problems: list[SettingProblem] = field(default_factory=list)
 
     def wrong(self, path: str, given: object, reason: str) -> None:
+        """Record that the setting at *path* is invalid. If *given* is None, the message omits the value."""
         self.problems.append(SettingProblem(path, None if given is None else quote_value(given), reason))

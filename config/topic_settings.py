@@ -80,4 +80,5 @@ class TopicSettings:
 
     @property
     def deletes(self) -> bool:
+        """Whether cleanup.policy includes `delete`, so that retention applies."""
         return "delete" in self.cleanup_policy

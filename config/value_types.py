@@ -35,6 +35,8 @@ class ValueType(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Unit:
+    """The unit of a `Number`. *parse* converts text such as *example* to an integer, and *show* formats one."""
+
     name: str
     example: str
     parse: Callable[[str], int]

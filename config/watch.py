@@ -133,7 +133,7 @@ class Watch(Section):
         Setting(
             "watch.pin.max.bytes",
             Number(0, unit=BYTES, none=0),
-            "Maximum disk space for pinned segments that Kafka has deleted and that are not uploaded yet.",
+            "Maximum disk space for pinned segments that Kafka has deleted and that are not uploaded yet. 0: no limit.",
         ),
     ] = None
     vouched: Annotated[
@@ -156,6 +156,7 @@ class Watch(Section):
     ] = 10_000
 
     def wants(self, topic: str) -> bool:
+        """Return whether the include and exclude patterns select *topic* for archiving."""
         return is_topic_selected(topic, self.include, self.exclude)
 
     def client_properties(self) -> dict[str, str]:

@@ -141,10 +141,12 @@ class Keys:
 
     @property
     def own_folder(self) -> str:
+        """The prefix of tierd's metadata objects."""
         return f"{self.prefix}{OWN_FOLDER}"
 
     @property
     def archive(self) -> str:
+        """The key of the object that identifies the archive."""
         return f"{self.own_folder}archive.json"
 
     @property
@@ -184,6 +186,7 @@ class Keys:
         return f"{self.own_folder}owner/"
 
     def owner(self, epoch: int) -> str:
+        """Return the key of the claim on *epoch*."""
         return f"{self.owner_folder}{epoch:0{EPOCH_DIGITS}d}.json"
 
     @property
@@ -197,6 +200,7 @@ class Keys:
         return f"{self.own_folder}{series}/"
 
     def numbered(self, series: Series, epoch: int, sequence: int) -> str:
+        """Return the key of a file in *series*. These keys sort by epoch, then by sequence number."""
         return f"{self.numbered_folder(series)}{epoch:0{EPOCH_DIGITS}d}-{sequence:0{SEQUENCE_DIGITS}d}.zst"
 
     def parse(self, key: str) -> Key | None:

@@ -31,6 +31,7 @@ class DumpLine:
 
     kind: str
     facts: dict[str, DumpValue]
+    """The entry's fields by name."""
 
     @property
     def is_problem(self) -> bool:

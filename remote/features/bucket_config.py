@@ -26,7 +26,9 @@ class LifecycleRule:
     moves_to: tuple[str, ...]
     """The storage classes that the rule moves current objects to."""
     old_versions_go: bool
+    """The rule expires noncurrent versions."""
     aborts_uploads: bool
+    """The rule aborts incomplete multipart uploads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -63,10 +63,12 @@ class BucketDirectory:
         self._swept = False
 
     def data(self, key: str) -> Path:
+        """Return the path of the object's file."""
         with map_os_errors(key):
             return locate(self.root, key)
 
     def meta(self, key: str) -> Path:
+        """Return the path of the file that stores the object's metadata."""
         path = self.root.joinpath(META_FOLDER, "objects", *path_parts(key))
         return path.with_name(path.name + ".json")
 

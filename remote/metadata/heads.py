@@ -32,6 +32,7 @@ class Gap:
     stop: int
     reason: str
     who: str = ""
+    """The operator who accepted the loss, or the name of the setting that allowed it."""
     accepted_ms: int | None = None
 
 
@@ -45,6 +46,7 @@ class Head:
     epoch: int
     """The writer's leader epoch. A segment of an older epoch is authoritative only if it is in `entries`."""
     incarnation: Id
+    """A random id of the daemon run that wrote this head."""
     updated_ms: int
     lineage: tuple[EpochStart, ...] = ()
     """The partition's leader epochs and their start offsets."""

@@ -32,6 +32,7 @@ class NodeReport:
     only_here_bytes: int
     """The size of the pinned segments that Kafka has deleted and that are not in the bucket yet."""
     trouble: str | None = None
+    """A summary of the instance's archiving failures and warnings, or None if there are none."""
 
 
 NODE = DocumentCodec(NodeReport)

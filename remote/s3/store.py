@@ -513,6 +513,7 @@ class S3Store:
         return response
 
     def list_cold(self, prefix: str) -> Iterator[ColdObject]:
+        """Yield the objects whose storage class may require an S3 restore."""
         for page in self.pages(prefix):
             for entry in page.get("Contents", ()):
                 storage_class = entry.get("StorageClass", "STANDARD")
@@ -520,6 +521,7 @@ class S3Store:
                     yield ColdObject(key=entry["Key"], size=entry["Size"], storage_class=storage_class)
 
     def thawing(self, key: str) -> GlacierStatus:
+        """Return the object's S3 restore status."""
         response = self.head_object(key)
         storage_class = response.get("StorageClass", "STANDARD")
         if storage_class not in FROZEN and "ArchiveStatus" not in response:
@@ -531,6 +533,7 @@ class S3Store:
         return GlacierStatus(state, storage_class, deep_tier=response.get("ArchiveStatus") == "DEEP_ARCHIVE_ACCESS")
 
     def thaw(self, key: str, storage_class: str, days: int, tier: str) -> None:
+        """Request an S3 restore of an object in an archive storage class."""
         request: dict[str, Any] = {"GlacierJobParameters": {"Tier": tier}}
         if storage_class != _INTELLIGENT_TIERING:
             request["Days"] = days

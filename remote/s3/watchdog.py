@@ -37,6 +37,7 @@ class WatchedRequest:
 
     begun_ms: int
     may_be_quiet: bool
+    """Whether the request is exempt from the progress check."""
     connection: socket.socket | None = None
     size_bytes: int = 0
     """The size of the request body or of the piece."""

@@ -27,6 +27,7 @@ class SegmentCipher:
     aad: bytes = field(repr=False)
 
     def seal(self, plain: Bytes) -> bytes:
+        """Encrypt *plain* with AES-GCM and prepend the random nonce."""
         nonce = os.urandom(_NONCE_BYTES)
         return nonce + AESGCM(self.key).encrypt(nonce, plain, self.aad)
 
@@ -72,6 +73,7 @@ class Transform:
         return part if self.secret is None or not part else self.secret.seal(part)
 
     def restore_index(self, stored: bytes, where: str, at: int) -> bytes:
+        """Decrypt a stored index if necessary. Indexes are never compressed."""
         return stored if self.secret is None or not stored else self.secret.unseal(stored, where, at)
 
 

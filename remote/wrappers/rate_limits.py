@@ -85,6 +85,7 @@ class ByteRateLimit:
 
     @property
     def is_holding(self) -> bool:
+        """Whether the limit is delaying transfers right now."""
         return self._rate.free_ms(self._clock.monotonic_ms()) > 0
 
     def wait(self, size_bytes: int, waited: Callable[[int], None]) -> None:
@@ -123,6 +124,7 @@ class RequestRateLimit:
 
     @property
     def is_holding(self) -> bool:
+        """Whether any request is waiting for its turn."""
         return any(self._waiting.values())
 
     def wait(self, waited: Callable[[int], None]) -> None:
@@ -230,6 +232,7 @@ class RateLimits:
 
     @property
     def any(self) -> bool:
+        """Whether any limit is configured."""
         return any((self._upload, self._download, self._requests))
 
     def close(self) -> None:

@@ -35,6 +35,7 @@ class RetainedRecords:
 
     @classmethod
     def of(cls, records: Sequence[RawRecord]) -> "RetainedRecords":
+        """Build the columns from parsed records."""
         return cls(
             [record[1] for record in records],
             [record[4] for record in records],

@@ -65,6 +65,7 @@ class FollowedLogPool:
             next(iter(self._open)).rest()
 
     def rests(self, log: "FollowedLog") -> None:
+        """Stop counting *log* as open, because it is closing its files."""
         self._open.pop(log, None)
 
 
@@ -79,6 +80,7 @@ class RemoteLogState:
     """Below `end` if a transaction's outcome has not been uploaded yet."""
     epochs: tuple[EpochEntry, ...] = ()
     awaited: tuple[PendingGap, ...] = ()
+    """Ranges that the bucket lacks and that another instance may still upload."""
 
 
 class FollowedLog(Log):

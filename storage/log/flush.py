@@ -145,6 +145,7 @@ class FlushState:
         self._is_name_durable, self._parent = True, None
 
     def done(self, job: FlushJob, now_ms: int) -> None:
+        """Advance the recovery point after *job* has succeeded."""
         self.point = max(self.point, job.upto)
         if job.sealed >= self.sealed:
             self.sealed = job.sealed

@@ -40,7 +40,9 @@ class ValidationResult:
     """The largest record timestamp, or -1 if no record has one."""
     out_of_range: tuple[RecordError, ...] = ()
     broken: str | None = None
+    """The error message if the records cannot be decoded."""
     keyless: int = 0
+    """The number of records without a key, which a compacted topic rejects."""
     keyless_errors: tuple[RecordError, ...] = ()
 
     def check(self) -> None:
@@ -65,6 +67,7 @@ class ValidationDeferred(TierdError):
     def __init__(self, look: RecordChecks) -> None:
         super().__init__(f"{look.where}: the batch is too large to validate on the event loop")
         self.look = look
+        """The checks to apply to the batch."""
 
 
 def validate_records(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:

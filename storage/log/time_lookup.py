@@ -37,6 +37,7 @@ class TimestampScan:
     end: int
     where: str
     look: Callable[[Batches], OffsetAndTimestamp | None]
+    """The search to apply to the batches in the range."""
 
     def run(self) -> OffsetAndTimestamp | None:
         """Safe in any thread. Raises CorruptFile, OSError."""

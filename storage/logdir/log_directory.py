@@ -92,7 +92,9 @@ class LogDirectory:
         self._fds = FdCache()
         self.set_aside = Quarantine(set_aside, disk)
         self.trash = DelayedFileDeleter(disk, clock)
+        """Deletes segment files after their delay."""
         self.doomed = PartitionDeleter(path, disk, clock)
+        """Deletes the directories of deleted partitions."""
         self.repairs = RepairQueue()
         self.context = LogContext(
             disk=disk,

@@ -114,6 +114,7 @@ class LogStartCheckpoint:
         self._durable = dict(rows)
 
     def lists(self, tp: TopicPartition, start: int) -> bool:
+        """Return whether the checkpoint on disk is known to have exactly *start* for *tp*."""
         return self._durable.get(tp) == start
 
     def forget(self, tp: TopicPartition) -> None:
@@ -139,6 +140,7 @@ class LogStartCheckpoint:
         return self._files.prepare(LOG_START_CHECKPOINT, {**self.kept, **rows})
 
     def moved(self, targets: Mapping[TopicPartition, int], *, durable: bool) -> None:
+        """Finish an update of log start offsets. *durable* is whether the checkpoint write succeeded."""
         for tp, start in targets.items():
             if self._moving.pop(tp, None) is not None:  # otherwise the partition was deleted or moved meanwhile
                 self._durable.pop(tp, None)

@@ -57,6 +57,7 @@ class PartitionFiles:
     """The offsets in a partition's file names, by suffix."""
 
     of: dict[Suffix, set[int]] = field(default_factory=lambda: {suffix: set() for suffix in Suffix})
+    """For each suffix, the offsets that have such a file."""
     vanished: set[int] = field(default_factory=set)
     """The base offsets that have used indexes but no `.log`, which means that it was lost."""
 

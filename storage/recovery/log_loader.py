@@ -55,12 +55,15 @@ class LoadedLog:
     segments: SegmentList
     producers: ProducerStateManager
     lineage: LeaderEpochCache
+    """The leader epoch history."""
     snapshots: ProducerSnapshots
     log_start: int
     log_end: int
     recovery_point: int
     listed: TxnIndexInventory
+    """The record of which segments have a transaction index."""
     cuts: list[Truncation] = field(default_factory=list)
+    """The truncations that recovery made."""
     start_known: bool = True
     """False if only the bucket may have the log start offset."""
     forgetful: bool = False

@@ -121,6 +121,7 @@ class IndexCache:
         self._add((segment, False), loaded.size_bytes)
 
     def keep_aborted(self, segment: Segment, entries: AbortedTransactions) -> None:
+        """Cache *entries* as the aborted transactions of *segment*."""
         self._remove((segment, True))
         self._aborted[segment] = entries
         self._add((segment, True), entries.size_bytes)

@@ -100,6 +100,7 @@ class Segment:
         return str(self.handle.path)
 
     def hint(self, offset: int, position: int) -> None:
+        """Remember that a read from *offset* starts at file position *position*."""
         if len(self.hints) >= _MAX_HINTS:
             self.hints.clear()
         self.hints[offset] = position
@@ -161,6 +162,7 @@ class Segment:
             self.first_append_ms = now_ms
 
     def note_aborted(self, entry: AbortedEntry) -> None:
+        """Add an aborted transaction to the segment's in-memory transaction index."""
         assert self.aborted is not None
         self.aborted.add(entry)
         self.has_txn_index = True

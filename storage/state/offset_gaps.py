@@ -44,6 +44,7 @@ class RecordedGaps:
         return any(start <= gap[0] and gap[1] <= stop for start, stop in self.lost)
 
     def holds(self, gap: Gap) -> bool:
+        """Return whether any recorded range contains *gap*."""
         return any(start <= gap[0] and gap[1] <= stop for start, stop in (*self.found, *self.lost))
 
 

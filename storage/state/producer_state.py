@@ -64,11 +64,13 @@ class ProducerState:
         """The wall clock time of its last activity. Record timestamps are not used, because they may be old."""
 
     def enter_epoch(self, epoch: int) -> None:
+        """Switch to *epoch*. If it differs, forget the batches that are kept for duplicate detection."""
         if epoch != self.epoch:
             self.epoch = epoch
             self.batches.clear()
 
     def find(self, first_sequence: int, last_sequence: int) -> BatchMetadata | None:
+        """Return the retained batch with these sequence numbers, or None if the batch is not a known duplicate."""
         for batch in self.batches:
             if batch.first_sequence == first_sequence and batch.last_sequence == last_sequence:
                 return batch

@@ -43,23 +43,23 @@ class WorkerClient:
     def pid(self) -> int | None:
         return self._child.pid
 
-    async def clean(self, job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:
+    async def clean(self, job: CleanJob, on_group: Callable[[CleanedGroup], bool]) -> CleanReport:
         """Run a compaction job. Cancelling the call stops the job shortly after.
 
-        *take* receives each cleaned group in offset order and swaps it in; it returns False to abandon the job.
+        *on_group* receives each cleaned group in offset order and swaps it in; it returns False to abandon the job.
         Raises CorruptFile, DiskFull, WorkerGone or CallFailed.
         """
         await self._ensure_started()
-        return await self._child.rpc.stream(Clean(job), take)
+        return await self._child.rpc.stream(Clean(job), on_group)
 
-    async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
+    async def look(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
         """Validate the records of *batch* in the worker. Raises WorkerGone or CallFailed."""
         await self._ensure_started()
         try:
             with _open_shared_file() as shared:
                 shared.write(batch)
                 shared.seek(0)
-                return await self._call_with_pings(ValidateBatch(look), shared.fileno())
+                return await self._call_with_pings(ValidateBatch(checks), shared.fileno())
         except OSError as error:
             raise WorkerGone(f"cannot pass the batch to the worker in shared memory: {error}") from error
 

@@ -174,7 +174,7 @@ def _check_watch_directories(settings: Settings) -> Iterator[SettingProblem]:
     """Check that tierd writes nothing into Kafka's log directories, where foreign files prevent Kafka from starting."""
     watch, url = settings.watch, settings.remote.url or ""
     if len(watch.pin_dirs) != len(watch.log_dirs):
-        why = f"list one directory for each of the {len(watch.log_dirs)} log directories, in the same order"
+        why = f"list one directory per log directory ({len(watch.log_dirs)} in total), in the same order"
         yield SettingProblem("watch.pin.dir", quote_value(len(watch.pin_dirs)), why)
     own_dirs = [("state", settings.state_dir), *(("watch.pin.dir", pin_dir) for pin_dir in watch.pin_dirs)]
     if url.startswith("file:"):

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import zstandard
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 from tierd.remote.metadata.json_document import VERSION, check_version
 from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, read_lines, write_lines
 
@@ -61,7 +62,8 @@ def parse_access(raw: bytes, where: str) -> AccessFile:
         for line in lines:
             if "rows" in line:
                 if line["rows"] != len(acls) + len(quotas) or next(lines, None) is not None:
-                    raise CorruptFile(where, 0, f"found {len(acls) + len(quotas)} rows, expected {line['rows']}")
+                    found = counted(len(acls) + len(quotas), "row")
+                    raise CorruptFile(where, 0, f"found {found}, expected {line['rows']}")
                 return AccessFile(
                     taken_ms=int(head["taken_ms"]),
                     enforced=bool(head["enforced"]),

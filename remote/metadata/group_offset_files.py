@@ -12,6 +12,7 @@ import zstandard
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
+from tierd.base.text import counted
 from tierd.remote.metadata.json_document import VERSION, check_version
 from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, read_lines, write_lines
 
@@ -81,7 +82,7 @@ def parse_groups(raw: bytes, where: str) -> GroupFile:
         for line in lines:
             if "group" not in line:
                 if line["offsets"] != count or next(lines, None) is not None:
-                    raise CorruptFile(where, 0, f"found {count} offsets, expected {line['offsets']}")
+                    raise CorruptFile(where, 0, f"found {counted(count, 'offset')}, expected {line['offsets']}")
                 return GroupFile(taken_ms, tuple(groups))
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(row) for row in line["offsets"])))
             count += len(groups[-1].offsets)

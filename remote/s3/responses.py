@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+from tierd.base.text import counted
 from tierd.remote import crc
 from tierd.remote.errors import RemoteUnavailable
 from tierd.remote.features.bucket_config import LifecycleRule
@@ -142,7 +143,7 @@ def describe_object_lock(response: Mapping[str, Any]) -> str:
     rule = response.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention")
     if not rule:
         return ""
-    period = f"{rule['Days']} days" if "Days" in rule else f"{rule.get('Years', '?')} years"
+    period = counted(rule["Days"], "day") if "Days" in rule else counted(rule.get("Years", "?"), "year")
     return f"each version is kept for {period} ({rule.get('Mode', '?').lower()})"
 
 

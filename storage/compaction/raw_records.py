@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import decompress
 
@@ -25,7 +26,7 @@ def parse_raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]
     records: list[RawRecord] = []
     end = _parse_checked(payload, range(count), records, where)
     if end != len(payload):
-        raise CorruptFile(where, 0, f"{len(payload) - end} extra bytes after {count} records")
+        raise CorruptFile(where, 0, f"{counted(len(payload) - end, 'extra byte')} after {counted(count, 'record')}")
     return records
 
 
@@ -41,7 +42,7 @@ def _parse_checked(payload: bytes, numbers: Iterable[int], found: list[RawRecord
     try:
         return _parse(payload, numbers, found)
     except (IndexError, ValueError) as error:
-        raise CorruptFile(where, 0, f"invalid record after {len(found)} valid ones: {error}") from error
+        raise CorruptFile(where, 0, f"invalid record after {counted(len(found), 'valid one')}: {error}") from error
 
 
 def skip_records(payload: bytes, begin: int, count: int) -> int:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 from tierd.storage.compaction.raw_records import RawRecord, read_long_varint, skip_records
 from tierd.storage.format import varint
 
@@ -82,7 +83,7 @@ def locate_retained_records(payload: bytes, count: int, numbers: Sequence[int], 
     try:
         _find(payload, count, numbers, kept)
     except (IndexError, ValueError) as error:
-        raise CorruptFile(where, 0, f"invalid record after {len(kept.times)} valid ones: {error}") from error
+        raise CorruptFile(where, 0, f"invalid record after {counted(len(kept.times), 'valid one')}: {error}") from error
     if kept.ends and kept.ends[-1] > len(payload):
         raise CorruptFile(where, 0, f"record {numbers[-1]} extends beyond the batch")
     return kept

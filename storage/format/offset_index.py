@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeVar
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 
 _ENTRY = struct.Struct(">ii")  # last offset of the batch - segment base, file position of its first byte
 ENTRY_BYTES = 8
@@ -87,7 +88,9 @@ class IndexView(ABC, Generic[Entry]):
             raise CorruptFile(where, len(entries) * self.entry_bytes, f"entry {self[len(entries)]} {reason}")
         torn = len(self.raw) % self.entry_bytes
         if torn:
-            raise CorruptFile(where, len(self.raw) - torn, f"{torn} stray bytes after the last complete entry")
+            raise CorruptFile(
+                where, len(self.raw) - torn, f"{counted(torn, 'stray byte')} after the last complete entry"
+            )
         if any(bytes(self.raw[self.count * self.entry_bytes :])):
             raise CorruptFile(where, self.count * self.entry_bytes, "an empty entry precedes a used one")
         return entries

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 from tierd.storage.format import varint
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import LIMIT_BYTES, Codec, decompress_chunks
@@ -58,7 +59,8 @@ def _iter_uncompressed(payload: memoryview, header: BatchHeader, where: str) -> 
         yield record
         at = stop
     if at != payload.nbytes:
-        raise CorruptFile(where, HEADER_BYTES + at, f"{payload.nbytes - at} extra bytes after {header.count} records")
+        reason = f"{counted(payload.nbytes - at, 'extra byte')} after {counted(header.count, 'record')}"
+        raise CorruptFile(where, HEADER_BYTES + at, reason)
 
 
 def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit_bytes: int) -> Iterator[Record]:
@@ -89,11 +91,12 @@ def _iter_compressed(payload: memoryview, header: BatchHeader, where: str, limit
             at += need
             need = 1
         if not left and at < len(buffer):
-            raise CorruptFile(where, 0, f"extra bytes after {header.count} records")
+            raise CorruptFile(where, 0, f"extra bytes after {counted(header.count, 'record')}")
         del buffer[:at]
         at = 0
     if left:
-        raise CorruptFile(where, 0, f"found {header.count - left} records, but the header declares {header.count}")
+        reason = f"found {counted(header.count - left, 'record')}, but the header declares {header.count}"
+        raise CorruptFile(where, 0, reason)
 
 
 def _parse(buf: memoryview | bytearray, position: int, stop: int, header: BatchHeader) -> Record:

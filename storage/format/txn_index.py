@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 
 _ENTRY = struct.Struct(">hqqqq")
 ENTRY_BYTES = 34
@@ -26,7 +27,7 @@ def parse_txn_index(raw: bytes | bytearray | memoryview, where: str = "") -> lis
     """Return all entries. Raise CorruptFile for stray bytes, an unknown version or markers out of order."""
     torn = len(raw) % ENTRY_BYTES
     if torn:
-        raise CorruptFile(where, len(raw) - torn, f"{torn} stray bytes after the last complete entry")
+        raise CorruptFile(where, len(raw) - torn, f"{counted(torn, 'stray byte')} after the last complete entry")
     entries: list[AbortedEntry] = []
     for i, (version, producer_id, first, marker, stable) in enumerate(_ENTRY.iter_unpack(raw)):
         at = i * ENTRY_BYTES

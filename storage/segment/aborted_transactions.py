@@ -5,6 +5,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.format.txn_index import ENTRY_BYTES, AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.view import AbortedTxn
@@ -37,7 +38,9 @@ class AbortedTransactions:
         entries = parse_txn_index(raw, where)
         if not entries or entries[0].marker_offset < base:
             raise CorruptFile(
-                where, 0, f"the index is empty or starts below base offset {base} ({len(entries)} entries)"
+                where,
+                0,
+                f"the index is empty or starts below base offset {base} ({counted(len(entries), 'entry', 'entries')})",
             )
         if next_base is not None and entries[-1].marker_offset >= next_base:
             raise CorruptFile(where, len(raw) - ENTRY_BYTES, f"a marker is beyond the segment's end offset {next_base}")

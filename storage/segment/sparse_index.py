@@ -9,6 +9,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 
 from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
 from tierd.storage.format.batch_header import NO_TIMESTAMP as NO_TIMESTAMP
 from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.format.time_index import ENTRY_BYTES as TIME_ENTRY_BYTES
@@ -160,7 +161,7 @@ def _words(raw: bytes, entry_bytes: int, where: str) -> "array[int]":
     """Return the file as 32-bit words without its zero padding. No real entry is all zeros."""
     torn = len(raw) % entry_bytes
     if torn:
-        raise CorruptFile(where, len(raw) - torn, f"{torn} stray bytes after the last complete entry")
+        raise CorruptFile(where, len(raw) - torn, f"{counted(torn, 'stray byte')} after the last complete entry")
     used = len(raw.rstrip(b"\0"))
     used += -used % entry_bytes
     words = array(_U32, raw[:used])

@@ -85,5 +85,5 @@ def test_unordered_time_entries_are_rejected(entries: list[tuple[int, int]], rea
 def test_stray_bytes_are_rejected() -> None:
     with pytest.raises(CorruptFile, match="byte 8: 3 stray bytes"):
         parse_index(encode_entry(BASE + 5, 60, BASE) + b"abc", BASE)
-    with pytest.raises(CorruptFile, match="byte 12: 1 stray bytes"):
+    with pytest.raises(CorruptFile, match="byte 12: 1 stray byte after"):
         parse_time_index(encode_time_entry(9, BASE + 5, BASE) + b"a", BASE)

@@ -71,7 +71,7 @@ class ValidationDeferred(TierdError):
 
 
 def validate_records(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:
-    """Validate all records, however long that takes."""
+    """Validate all records against the checks in *look*, however long that takes."""
     try:
         return _validate(batch, header, look, LIMIT_BYTES)
     except CorruptFile as error:

@@ -36,7 +36,7 @@ class PartitionDeleter:
         self._waiting.append((0, directory))
 
     def doom(self, leaving: PendingDeletion) -> None:
-        """Durably rename the directory and queue it for `purge`. Raises DiskFull, OSError."""
+        """Durably rename the directory of *leaving* and queue it for `purge`. Raises DiskFull, OSError."""
         self._rename(leaving)
         self._disk.fsync_dir(self._path)
 

@@ -60,8 +60,10 @@ def validate_closed_segment(
 
     Lost offsets are recorded first. Then a torn or overlapping tail is truncated, and later segments contained in this
     one are quarantined. A hole before the next segment is a loss only if the indexes mention its offsets: compaction
-    leaves holes, and an adopted topic may have been compacted earlier, whatever its settings are now. Raises
-    RepairInProgress, CorruptFile, DiskFull, OSError; the call can then be retried.
+    leaves holes, and an adopted topic may have been compacted earlier, whatever its settings are now.
+
+    *told* is called when a repair is complete.
+    Raises RepairInProgress, CorruptFile, DiskFull, OSError; the call can then be retried.
     """
     first = at
     while first and not segments[first - 1].checked and _has_lost_all_batches(context, segments, first):

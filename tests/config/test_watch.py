@@ -117,7 +117,7 @@ def test_client_passwords_are_rejected_in_set_and_never_printed(tmp_path: Path) 
         ({"state": "a/tierd"}, "must not be inside Kafka's log directory"),
         ({"state": "s", "remote": "file:a/bucket"}, "must not be inside Kafka's log directory"),
         ({"state": "s", "node_id": 8}, "differs from node id 7"),
-        ({"state": "s", "sets": ("watch.pin.dir=pins",)}, "each of the 2 log directories"),
+        ({"state": "s", "sets": ("watch.pin.dir=pins",)}, "per log directory (2 in total)"),
         ({"state": "s", "kafka_config": "nowhere"}, "cannot read the file"),
     ],
 )

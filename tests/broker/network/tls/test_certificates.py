@@ -134,3 +134,10 @@ def test_error_names_the_unusable_file(authority: CertificateAuthority, own: Iss
     tls_config(locked, key_password="secret")
     with pytest.raises(StartRefused, match="no valid PEM CA certificate"):
         tls_config(own, ca=own.key)
+
+
+def test_missing_file_error_omits_unset_paths(own: IssuedCertificate, tmp_path: Path) -> None:
+    missing = tmp_path / "none.pem"
+    with pytest.raises(StartRefused) as raised:
+        tls_config(IssuedCertificate(missing, own.key))
+    assert str(raised.value) == f"cannot enable TLS: {missing} or {own.key}: No such file or directory"

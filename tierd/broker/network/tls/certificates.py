@@ -68,7 +68,7 @@ def make_context(settings: Tls) -> ssl.SSLContext:
     except ssl.SSLError as error:
         raise CertificateError(_diagnose(settings)) from error
     except OSError as error:
-        files = f"{settings.certificate}, {settings.key} or {settings.ca}"
+        files = " or ".join(str(path) for path in (settings.certificate, settings.key, settings.ca) if path is not None)
         raise CertificateError(f"{error.filename or files}: {error.strerror}") from error
     return context
 

@@ -38,10 +38,10 @@ class VerifyHarness:
         return Verifier(
             self.bucket,
             FakeClock(),
-            starting_checkpoint(self.kept, fresh, anew=anew),
+            starting_checkpoint(self.kept, fresh, start_over=anew),
             budget=budget or Budget(),
             threads=threads,
-            keep=keep_it,
+            save=keep_it,
             report=self.seen.append,
         ).run()
 

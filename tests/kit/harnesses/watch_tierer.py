@@ -73,7 +73,7 @@ class WatchTiererHarness:
         await tierer.pipeline.run_once()
         copied = await tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
         assert copied.outcome in (Outcome.DONE, Outcome.PINNED), copied
-        await asyncio.to_thread(self.survey.scan, by_heads=True)
+        await asyncio.to_thread(self.survey.scan, incremental=True)
         await tierer.pipeline.gap_filler.run_once()
         await tierer.pipeline.run_once()
 

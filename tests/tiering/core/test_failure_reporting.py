@@ -98,7 +98,7 @@ def test_locked_object_is_reported_but_does_not_fail_copy(tmp_path):
         bench.tierer.retention.record_log_start(view.id, view.closed[1].base)
         bench.store.delete = lambda keys: tuple(DeleteOutcome(key, "WORM protected") for key in keys)
         await bench.tierer.retention.deleter.tick()
-        assert reported(bench) == [(Operation.REFUSED_DELETE, "codec-none-0", "1 segments: WORM protected")]
+        assert reported(bench) == [(Operation.REFUSED_DELETE, "codec-none-0", "1 segment: WORM protected")]
         assert (await bench.copy()).outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)

@@ -130,7 +130,7 @@ def assert_one_history(owner: TiererHarness, part: PartitionId, end: int) -> Non
     bucket = Bucket(owner.store, owner.keys, "memory:", NO_KEYS)
     fresh = VerifyCheckpoint(url="memory:", deep=True, percent=100)
     report = Verifier(
-        bucket, SystemClock(), fresh, budget=Budget(), threads=1, keep=lambda _: None, report=lambda _: None
+        bucket, SystemClock(), fresh, budget=Budget(), threads=1, save=lambda _: None, report=lambda _: None
     ).run()
     assert report.verdict is not Verdict.FAILURE, report
 

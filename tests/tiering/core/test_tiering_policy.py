@@ -281,5 +281,5 @@ def test_segment_smaller_than_its_remote_copy_is_evicted() -> None:
     assert truncated_segments_end(without, copies(100, 100, 100)) == 20
     assert truncated_segments_end(without, copies(100)) == 0
     everywhere = [(0, 30)]
-    assert local_start_target(log_view, everywhere, now_ms=NOW_MS, given_up=20) == 20
-    assert local_start_target(log_view, [(10, 30)], now_ms=NOW_MS, given_up=20) == 0
+    assert local_start_target(log_view, everywhere, now_ms=NOW_MS, truncated_end=20) == 20
+    assert local_start_target(log_view, [(10, 30)], now_ms=NOW_MS, truncated_end=20) == 0

@@ -84,7 +84,7 @@ def verified(bench: TiererHarness) -> VerifyReport:
         VerifyCheckpoint(url="memory:", deep=True, percent=100.0),
         budget=Budget(),
         threads=2,
-        keep=lambda _: None,
+        save=lambda _: None,
         report=lambda _: None,
     ).run()
 

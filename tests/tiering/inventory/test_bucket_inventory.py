@@ -312,9 +312,9 @@ def test_scan_by_heads_skips_partitions_with_an_unchanged_head(looking: Inventor
     looking.look()
     head, key = head_of(looking), KEYS.head("plain", PLAIN, 0)
     looking.put(key, HEAD.encode(head))
-    before, requested = looking.survey.scan(by_heads=True), list[str]()
+    before, requested = looking.survey.scan(incremental=True), list[str]()
     looking.store.before = lambda _, key: requested.append(key)
-    assert looking.survey.scan(by_heads=True) == before
+    assert looking.survey.scan(incremental=True) == before
     assert all(key.startswith(KEYS.own_folder) for key in requested)
     looking.put(key, HEAD.encode(replace(head, log_start=60)))
-    assert looking.survey.scan(by_heads=True)[PLAIN].partitions[0].log_start == 60
+    assert looking.survey.scan(incremental=True)[PLAIN].partitions[0].log_start == 60

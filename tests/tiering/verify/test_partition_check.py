@@ -228,9 +228,9 @@ def test_only_an_unfinished_pass_with_the_same_parameters_is_resumed() -> None:
     fresh = VerifyCheckpoint(url="u", deep=True, percent=10.0)
     cursor = Cursor(topic="t", topic_id=uuid(1), partition=0, offset=5)
     half, whole = replace(fresh, turn=3, cursor=cursor), replace(fresh, turn=3)
-    assert starting_checkpoint(None, fresh, anew=False) == fresh
-    assert starting_checkpoint(half, fresh, anew=False) == half
-    assert starting_checkpoint(half, fresh, anew=True) == replace(fresh, turn=3)
-    assert starting_checkpoint(whole, fresh, anew=False) == replace(fresh, turn=4)
+    assert starting_checkpoint(None, fresh, start_over=False) == fresh
+    assert starting_checkpoint(half, fresh, start_over=False) == half
+    assert starting_checkpoint(half, fresh, start_over=True) == replace(fresh, turn=3)
+    assert starting_checkpoint(whole, fresh, start_over=False) == replace(fresh, turn=4)
     for other in (replace(fresh, url="v"), replace(fresh, deep=False), replace(fresh, percent=5.0)):
-        assert starting_checkpoint(half, other, anew=False) == other
+        assert starting_checkpoint(half, other, start_over=False) == other

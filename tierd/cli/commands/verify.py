@@ -174,14 +174,14 @@ def _run_verification(
     bucket = replace(open_store(fresh.url, settings.remote, disk=disk, clock=clock), ring=ring)
     try:
         with progress_bar("verify") as update_progress:
-            initial = starting_checkpoint(saved, fresh, anew=start_over)
+            initial = starting_checkpoint(saved, fresh, start_over=start_over)
             return Verifier(
                 bucket,
                 clock,
                 initial,
                 budget=budget,
                 threads=_THREADS,
-                keep=save,
+                save=save,
                 report=_progress_callback(update_progress),
                 local=local,
             ).run()

@@ -52,12 +52,12 @@ class PartitionLoader:
         runs: Sequence[RunStart] = (),
         *,
         faults: Mapping[Uuid, str] | None = None,
-        rotten: bool = False,
+        is_head_corrupt: bool = False,
     ) -> LoadedPartition:
         """Add the partition's new segments to the catalog and resolve overlaps.
 
         *runs* comes from the claims. *faults* are the known faults; if it is None, *listed* must be the complete
-        listing, from which they are derived. *rotten* means that the head is corrupt.
+        listing, from which they are derived. *is_head_corrupt* means that the head cannot be parsed.
         """
         rows = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         known = {key for key, row in rows.items() if row.state is not CopyState.COPY_STARTED}
@@ -77,7 +77,7 @@ class PartitionLoader:
         needed = [row for row in resolution.authoritative if head is None or row.remote.next_base > head.log_start]
         faulty = [FaultySegment(row, why) for row in needed if (why := faults.get(row.remote.segment_id)) is not None]
         # A corrupt head may have listed the apparent losers, so delete only those that this catalog already had.
-        superseded = [row for row in resolution.superseded if not rotten or row.remote.segment_id in rows]
+        superseded = [row for row in resolution.superseded if not is_head_corrupt or row.remote.segment_id in rows]
         return LoadedPartition(resolution.authoritative, tuple(superseded), tuple(faulty))
 
     def _new_rows(

@@ -8,6 +8,7 @@ from typing import Any
 
 from tierd.base.clock import format_utc
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
+from tierd.base.text import counted
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.catalog.catalog import Catalog
@@ -107,7 +108,7 @@ class RefusedDeletes:
             return None
         return RefusedDelete(
             where=f"{rows[0].remote.topic}-{part.partition}",
-            objects=f"{len(rows)} segments",
+            objects=counted(len(rows), "segment"),
             bytes=sum(row.remote.size_bytes for row in rows),
             why=record["why"],
             until_ms=record["until_ms"],

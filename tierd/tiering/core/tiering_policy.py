@@ -212,10 +212,10 @@ def local_start_target(
     *,
     now_ms: int,
     everything: bool = False,
-    given_up: int = 0,
+    truncated_end: int = 0,
 ) -> int:
     """Return the local start offset after the evictions that local retention allows now."""
-    evictions, _ = plan_local_retention(view, committed, now_ms=now_ms, everything=everything, given_up=given_up)
+    evictions, _ = plan_local_retention(view, committed, now_ms=now_ms, everything=everything, given_up=truncated_end)
     return max(view.local_start, evictions[-1].segment.next_base if evictions else 0)
 
 

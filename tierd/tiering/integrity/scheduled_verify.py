@@ -61,7 +61,7 @@ class ScheduledVerifier:
     def _verify(self, settings: VerifySchedule, window: DayWindow) -> VerifyReport:
         context = self._context
         fresh = VerifyCheckpoint(url=context.bucket.url, deep=settings.deep, percent=settings.sample_percent)
-        checkpoint = starting_checkpoint(load_checkpoint(self._file), fresh, anew=False)
+        checkpoint = starting_checkpoint(load_checkpoint(self._file), fresh, start_over=False)
 
         def is_open() -> bool:
             return not context.stopping and window.left_ms(context.clock.now_ms()) > 0
@@ -73,7 +73,7 @@ class ScheduledVerifier:
             checkpoint,
             budget=budget,
             threads=_THREADS,
-            keep=partial(save_checkpoint, self._disk, self._file),
+            save=partial(save_checkpoint, self._disk, self._file),
             report=lambda progress: None,
             local=read_local_state(context.catalog, is_owner=context.node is None),
         ).run()

@@ -102,10 +102,10 @@ class BucketInventory:
         found, self._changes = self._changes, InventoryChanges()
         return found
 
-    def scan(self, *, by_heads: bool = False) -> dict[Uuid, ArchivedTopic]:
+    def scan(self, *, incremental: bool = False) -> dict[Uuid, ArchivedTopic]:
         """Scan the bucket and return all topics.
 
-        With *by_heads*, partitions with an unchanged head are not listed again, provided that every partition has a
+        With *incremental*, partitions with an unchanged head are not listed again, provided that every partition has a
         head. Raises WrongBucket, RemoteUnavailable, DiskFull; the previous results then remain valid.
         """
         self._check_archive()
@@ -118,7 +118,7 @@ class BucketInventory:
             for key, head in heads.items()
             if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
         }
-        unchanged = self._unchanged(by_head) if by_heads else {}
+        unchanged = self._unchanged(by_head) if incremental else {}
         changed = [head for part, head in by_head.items() if part not in unchanged]
         by_part = self._segments(changed if unchanged else None)
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]

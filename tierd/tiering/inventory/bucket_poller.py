@@ -97,10 +97,10 @@ class BucketPoller:
         await self._scan()
         self._set_error(self._inventory.error)
 
-    async def run(self, *, by_heads: bool = False) -> None:
+    async def run(self, *, incremental: bool = False) -> None:
         """Rescan at the configured interval. Only unexpected errors are raised.
 
-        With *by_heads*, a scan relies on the partition heads to find changes, and lists all objects only once a day.
+        With *incremental*, a scan relies on the partition heads to find changes, and lists all objects only once a day.
         """
         scans_per_day = max(1, round(_DAY_S / self._interval_s))
         for scans in count():
@@ -108,7 +108,7 @@ class BucketPoller:
                 await asyncio.to_thread(self.log_config_warnings)
             await asyncio.sleep(self._interval_s)
             try:
-                await self._scan(by_heads=by_heads and (scans + 1) % scans_per_day > 0)
+                await self._scan(incremental=incremental and (scans + 1) % scans_per_day > 0)
             except TierdError as error:
                 self._on_scan_failed(error)
             else:
@@ -138,9 +138,9 @@ class BucketPoller:
             self._has_changes.clear()
         return topics, removed, self._error
 
-    async def _scan(self, *, by_heads: bool = False) -> None:
+    async def _scan(self, *, incremental: bool = False) -> None:
         try:
-            topics = await asyncio.to_thread(self._inventory.scan, by_heads=by_heads)
+            topics = await asyncio.to_thread(self._inventory.scan, incremental=incremental)
         finally:
             changes = self._inventory.take_changes()
             for segment_id in changes.removed:

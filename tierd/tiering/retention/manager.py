@@ -189,7 +189,7 @@ class RetentionManager:
         ranges = [(copy.base, copy.next_base) for copy in copies]
         now_ms = self._context.clock.now_ms()
         truncated_end = self._truncated_end(view, copies)
-        return local_start_target(view, ranges, now_ms=now_ms, everything=everything, given_up=truncated_end)
+        return local_start_target(view, ranges, now_ms=now_ms, everything=everything, truncated_end=truncated_end)
 
     def evictable_unchecked(self, view: PartitionView) -> list[SegmentView]:
         """Return the segments that have an intact remote copy according to the catalog, without asking the bucket."""
@@ -244,7 +244,7 @@ class RetentionManager:
     def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
         catalog, copies, now_ms = self._context.catalog, self._intact_copies(view), self._context.clock.now_ms()
         truncated_end = self._truncated_end(view, copies)
-        return preview_partition(catalog, view, copies, now_ms=now_ms, within_ms=within_ms, given_up=truncated_end)
+        return preview_partition(catalog, view, copies, now_ms=now_ms, within_ms=within_ms, truncated_end=truncated_end)
 
     async def _verified_evictable(self, view: PartitionView, *, everything: bool) -> list[SegmentView]:
         """Return the segments that the policy evicts and whose remote copies a new listing shows to be intact."""

@@ -228,7 +228,7 @@ def preview_partition(
     *,
     now_ms: int,
     within_ms: int,
-    given_up: int = 0,
+    truncated_end: int = 0,
 ) -> RetentionPreview:
     """Preview a partition that has a local log. *copied* is the result of `intact_copies`."""
     settings, until_ms = view.settings, now_ms + within_ms
@@ -237,7 +237,9 @@ def preview_partition(
     committed = [row.remote.view for row in rows if row.state is CopyState.COPY_FINISHED]
     expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=until_ms)
     ranges = [(segment.base, segment.next_base) for segment in copied]
-    local = plan_local_retention(view, ranges, now_ms=now_ms, until_ms=until_ms, given_up=given_up, leaving=expiring)
+    local = plan_local_retention(
+        view, ranges, now_ms=now_ms, until_ms=until_ms, given_up=truncated_end, leaving=expiring
+    )
     delay_ms = delete_delay_ms(catalog.partition(view.id))
     return build_preview(view, expiring, local, rows, delay_ms=delay_ms, now_ms=now_ms)
 

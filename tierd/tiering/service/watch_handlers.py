@@ -65,7 +65,7 @@ class WatchModeHandlers:
             else:
                 break
         tierer.context.failures.succeeded(Operation.CLAIM)
-        self._process.spawn(poller.run(by_heads=True))
+        self._process.spawn(poller.run(incremental=True))
         self._pipeline.polled.set()
 
     async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:

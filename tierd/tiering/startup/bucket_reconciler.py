@@ -298,7 +298,7 @@ class BucketReconciler:
 
         def load(part: PartitionId) -> LoadedPartition:
             runs, is_corrupt = _run_starts(claims, part), part in self._corrupt_heads
-            return self._loader.load(part, by_part[part], heads.get(part), runs, rotten=is_corrupt)
+            return self._loader.load(part, by_part[part], heads.get(part), runs, is_head_corrupt=is_corrupt)
 
         return self._map_parallel(load, by_part, lambda done: self.on_progress(done, len(by_part)))
 

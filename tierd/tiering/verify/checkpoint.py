@@ -70,13 +70,15 @@ def save_checkpoint(disk: Disk, path: Path, checkpoint: VerifyCheckpoint) -> Non
     write_atomically(disk, path, CHECKPOINT.encode(checkpoint))
 
 
-def starting_checkpoint(saved: VerifyCheckpoint | None, fresh: VerifyCheckpoint, *, anew: bool) -> VerifyCheckpoint:
+def starting_checkpoint(
+    saved: VerifyCheckpoint | None, fresh: VerifyCheckpoint, *, start_over: bool
+) -> VerifyCheckpoint:
     """Resume the *saved* pass if it has the same parameters and is unfinished; otherwise start the next one. With
-    *anew*, an unfinished pass starts again from the beginning."""
+    *start_over*, an unfinished pass starts again from the beginning."""
     same = saved is not None and (saved.url, saved.deep, saved.percent) == (fresh.url, fresh.deep, fresh.percent)
     if saved is None or not same:
         return fresh
-    if saved.cursor is not None and not anew:
+    if saved.cursor is not None and not start_over:
         return saved
     turn = saved.turn if saved.cursor is not None else saved.turn + 1
     return VerifyCheckpoint(url=fresh.url, deep=fresh.deep, percent=fresh.percent, turn=turn)

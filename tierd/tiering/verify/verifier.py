@@ -71,11 +71,11 @@ class Verifier:
         *,
         budget: Budget,
         threads: int,
-        keep: Callable[[VerifyCheckpoint], None],
+        save: Callable[[VerifyCheckpoint], None],
         report: Callable[[VerifyProgress], None],
         local: LocalState | None = None,
     ) -> None:
-        """*keep* is called to save the checkpoint. The bucket is also compared with *local*."""
+        """*save* is called to save the checkpoint. The bucket is also compared with *local*."""
         self._local = local or LocalState()
         self._missing_heads: dict[PartitionKey, str] = {}
         self._store = CountedStore(bucket.store)
@@ -85,7 +85,7 @@ class Verifier:
         self._spent = Cost(checkpoint.requests, checkpoint.bytes)
         self._budget = budget
         self._threads = threads
-        self._save = keep
+        self._save = save
         self._saved_ms = clock.monotonic_ms()
         self._report = report
         self._planned = Cost()

@@ -98,7 +98,7 @@ class LeaderTakeover:
         bucket, catalog = self.bucket, self.catalog
         folder = bucket.keys.partition_folder(name.topic, part.topic_id, part.partition)
         listed = list_segments(bucket.store, bucket.keys, folder)
-        found = PartitionLoader(bucket, catalog, self.now_ms).load(part, listed, head, rotten=is_head_corrupt)
+        found = PartitionLoader(bucket, catalog, self.now_ms).load(part, listed, head, is_head_corrupt=is_head_corrupt)
         catalog.ensure_partition(part, name.topic)
         diverges_at = first_divergent_offset(epochs, (row.remote for row in found.authoritative), _END)
         rows = found.authoritative

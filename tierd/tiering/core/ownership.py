@@ -66,6 +66,7 @@ class ClaimStatus:
     on_change: Callable[[Claim], None]
     claim: Claim = UNCLAIMED
     run: Run | None = None
+    """Own mode only. Set once the first attempt to claim the bucket has a result."""
     verify_error: str | None = None
     """Why the last ownership check failed; None after a successful one."""
     full_bucket_epoch: int | None = None
@@ -83,9 +84,8 @@ class ClaimStatus:
             self.claim = claim
             self.on_change(claim)
 
-    def record_failure(self, url: str, error: BaseException, full_bucket_epoch: int | None = None) -> None:
+    def record_failure(self, url: str, error: BaseException) -> None:
         """Record a failed attempt to claim or join the bucket. A pending claim shows *error* as its detail."""
-        self.full_bucket_epoch = full_bucket_epoch
         self.failures.failed(Operation.CLAIM, error)
-        if self.claim.state is ClaimState.PENDING and self.run is not None:  # before that, `open` reports it
+        if self.claim.state is ClaimState.PENDING:
             self.update(replace(self.claim, detail=pending_detail(url, error)))

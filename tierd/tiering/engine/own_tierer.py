@@ -60,7 +60,7 @@ class OwnTierer(BaseTierer):
             retry_ms=options.retry_ms,
             blocking=context.blocking,
             on_result=self._on_claim_result,
-            on_error=lambda error, epoch: context.claim_status.record_failure(context.bucket.url, error, epoch),
+            on_error=self._on_claim_error,
         )
         try:
             result = await self._claim_acquirer.acquire()
@@ -86,6 +86,14 @@ class OwnTierer(BaseTierer):
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=result.reconciliation.claimed_ms if result.reconciliation is not None else None,
         )
+
+    def _on_claim_error(self, error: BaseException, full_bucket_epoch: int | None) -> None:
+        context = self.context
+        context.claim_status.full_bucket_epoch = full_bucket_epoch
+        if context.claim_status.run is None:  # do not notify the broker yet: `open` reports the claim
+            context.failures.failed(Operation.CLAIM, error)
+        else:
+            context.claim_status.record_failure(context.bucket.url, error)
 
     def _on_claim_result(self, result: ClaimResult) -> None:
         """Apply the result of a claim attempt, either at startup or when the bucket has become reachable."""

@@ -28,7 +28,6 @@ from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.model.local_tier import ExternalLocalTier
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.startup.encryption_key_check import require_key_ids
-from tierd.tiering.startup.run_record import Run
 from tierd.tiering.watch.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
 from tierd.tiering.watch.broker_access import BrokerAccess
 from tierd.tiering.watch.broker_state import BrokerState
@@ -136,7 +135,6 @@ class WatchTierer(BaseTierer):
         """
         context = self.context
         require_key_ids(context.catalog, context.bucket.ring)
-        context.claim_status.run = Run(epoch=0, incarnation=self.leadership.ownership.incarnation, topics=(), held=True)
         if context.bucket.url.startswith("s3:") and not await has_conditional_writes(context):
             raise StartRefused(
                 f"{context.bucket.url} does not support conditional writes (If-Match, If-None-Match), so the tierd "

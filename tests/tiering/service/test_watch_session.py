@@ -32,11 +32,11 @@ class FakeReplicaSink:
         self.tails = Tails()
         self.ends: dict[int, int] = {}
 
-    def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
+    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
         raise AssertionError("no topic changes are expected")
 
-    def follow(self, partitions: Iterable[FollowedPartition], gone: Iterable[PartitionId]) -> None:
-        for part in gone:
+    def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:
+        for part in removed:
             del self.ends[part.partition]
         self.ends.update((one.id.partition, one.high_watermark) for one in partitions)
 

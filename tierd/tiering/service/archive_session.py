@@ -12,8 +12,8 @@ from tierd.tiering.service.client import TiererClient
 class TopicSink(Protocol):
     """The broker component that serves the bucket's topics to clients."""
 
-    def show(self, topics: Iterable[ArchivedTopic], gone: Iterable[Uuid]) -> None:
-        """Add or update *topics*, and remove the topics whose ids are in *gone*."""
+    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+        """Add or update *topics*, and remove the topics whose ids are in *removed*."""
 
 
 class TopicMirror:

@@ -25,8 +25,8 @@ class ReplicaSink(TopicSink, Protocol):
     @property
     def tails(self) -> TailTracker: ...
 
-    def follow(self, partitions: Iterable[FollowedPartition], gone: Iterable[PartitionId]) -> None:
-        """Add or update the local replicas *partitions*, and remove those in *gone*."""
+    def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:
+        """Add or update the local replicas *partitions*, and remove those in *removed*."""
 
 
 class WatchSession:

@@ -45,7 +45,7 @@ class Running:
         self.clock = clock
         self.disk: Disk = PosixDisk()
         self.unusable: list[DataDir] = []
-        self.looker: BatchValidator | None = None
+        self.validator: BatchValidator | None = None
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker", daemon=True)
         self.problems: list[dict[str, Any]] = []
@@ -90,7 +90,7 @@ class Running:
             self.tier,
             self.clock,
             cluster_id=self.directories[0].cluster_id,
-            looker=self.looker,
+            validator=self.validator,
         )
         self.address = await self.broker.start()
 
@@ -143,11 +143,11 @@ def running(
     tier: FileTier | None = None,
     *,
     clock: Clock | None = None,
-    looker: BatchValidator | None = None,
+    validator: BatchValidator | None = None,
     **overrides: Any,
 ) -> Iterator[Running]:
     broker = Running(settings(root, remote=tier is not None, **overrides), tier, clock or SystemClock())
-    broker.looker = looker
+    broker.validator = validator
     broker.start()
     try:
         yield broker

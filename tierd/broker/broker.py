@@ -41,13 +41,13 @@ class Broker:
         *,
         cluster_id: str,
         worker: Worker | None = None,
-        looker: BatchValidator | None = None,
-        files: MetadataBackupTier | None = None,
+        validator: BatchValidator | None = None,
+        backup_tier: MetadataBackupTier | None = None,
     ) -> None:
-        """Without a *worker*, nothing is compacted. Without a *looker*, large batches are validated in a thread.
-        *files* stores backups of group offsets, ACLs and quotas in the bucket."""
+        """Without a *worker*, nothing is compacted. Without a *validator*, large batches are validated in a thread.
+        *backup_tier* stores backups of group offsets, ACLs and quotas in the bucket."""
         parts = self.components = BrokerComponents(
-            settings, registry, partitions, tier, clock, worker=worker, looker=looker, files=files
+            settings, registry, partitions, tier, clock, worker=worker, validator=validator, backup_tier=backup_tier
         )
         self.settings, self.partitions, self.tier = settings, partitions, tier
         self.counters, self.commits = parts.counters, parts.commits

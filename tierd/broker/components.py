@@ -60,8 +60,8 @@ class BrokerComponents:
         clock: Clock,
         *,
         worker: Worker | None,
-        looker: BatchValidator | None,
-        files: MetadataBackupTier | None = None,
+        validator: BatchValidator | None,
+        backup_tier: MetadataBackupTier | None = None,
     ) -> None:
         self.settings, self.partitions, self.tier, self._clock = settings, partitions, tier, clock
         self.counters = Counters()
@@ -94,13 +94,13 @@ class BrokerComponents:
         )
         self.consumer_groups = ConsumerGroupManager(self.coordinator, self.topic_ids)
         self.expiry = self._expiry()
-        self.exports = () if files is None else self._exports(registry, files)
+        self.exports = () if backup_tier is None else self._exports(registry, backup_tier)
 
         self.producer_ids = ProducerIdManager(registry, clock, self._largest_producer_id)
         self.markers = self._markers()
         self.transactions = self._transactions()
 
-        self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(looker or ThreadValidator())
+        self.deferred_appends: DeferredAppendQueue[DeferredResult] = DeferredAppendQueue(validator or ThreadValidator())
         self.disk_throttle = DiskThrottle(
             partitions.data_dirs, clock, settings.disk_slow_bytes, settings.disk_reserve_bytes
         )
@@ -154,11 +154,11 @@ class BrokerComponents:
             default_partitions=default_partitions,
         )
 
-    def _exports(self, registry: Registry, files: MetadataBackupTier) -> tuple[OffsetBackup | AccessBackup, ...]:
+    def _exports(self, registry: Registry, backup_tier: MetadataBackupTier) -> tuple[OffsetBackup | AccessBackup, ...]:
         every_ms, enforced = self.settings.remote.groups_interval_ms, self.settings.access.authorizer
         return (
-            OffsetBackup(self.coordinator, self.offsets, files, every_ms),
-            AccessBackup(registry, files, self._clock, every_ms, enforced=enforced),
+            OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms),
+            AccessBackup(registry, backup_tier, self._clock, every_ms, enforced=enforced),
         )
 
     def _expiry(self) -> OffsetExpiration:

@@ -33,7 +33,7 @@ class Tier:
     answers: list[bool | None] = field(default_factory=list)
     asked: list[Gap] = field(default_factory=list)
 
-    async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
+    async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
         self.asked.append((start, stop))
         answer = self.answers.pop(0) if self.answers else True
         if answer is None:
@@ -169,11 +169,11 @@ def test_gap_found_during_the_list_is_resolved_too(tmp_path: Path, fast_retries:
     local_log = partition.log
 
     class Slow(Tier):
-        async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
+        async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
             if not self.asked:
                 assert slice_bytes(local_log, second[0]) == b""
                 assert local_log.found_gaps == (first, second)
-            return await super().whole(part, start, stop)
+            return await super().verify_remote_range(part, start, stop)
 
     async def run() -> None:
         await begin_partition(partition, 3, Slow(), diverged=False, start_known=True)  # type: ignore[arg-type]
@@ -189,8 +189,8 @@ def test_evicted_gap_is_resolved_without_the_bucket(tmp_path: Path, fast_retries
     local_log = partition.log
 
     class Unavailable(Tier):
-        async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
-            await super().whole(part, start, stop)
+        async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
+            await super().verify_remote_range(part, start, stop)
             if len(self.asked) > 1:
                 return start < stop
             local_log.evict(second[1])
@@ -249,7 +249,7 @@ def test_unexpected_error_during_resolution_is_reported(tmp_path: Path) -> None:
     partition, (first, _) = _two_torn(tmp_path)
 
     class Broken(Tier):
-        async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
+        async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
             raise ZeroDivisionError("a bug")
 
     async def run() -> None:

@@ -199,7 +199,7 @@ def test_divergent_log_retries_the_seed_a_limited_number_of_times(
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two_partitions}
 
     async def run() -> None:
-        await two_partitions.begin(3, remotes, tier, outside=set(remotes))  # type: ignore[arg-type]
+        await two_partitions.begin(3, remotes, tier, diverged=set(remotes))  # type: ignore[arg-type]
 
     if failures == 2:
         asyncio.run(run())

@@ -71,7 +71,7 @@ def validator() -> BlockingValidator:
 
 @pytest.fixture
 def broker(tmp_path: Path, validator: BlockingValidator) -> Iterator[Running]:
-    with running(tmp_path, looker=validator) as started:
+    with running(tmp_path, validator=validator) as started:
         yield started
         started.call(validator.released.set)
 
@@ -113,7 +113,7 @@ def test_other_clients_are_served_during_a_long_validation(
     tmp_path: Path, many: dict[int, bytes], config: dict[str, str], t0: int, error: ErrorCode
 ) -> None:
     link = WorkerClient(SystemClock())
-    with running(tmp_path, looker=link) as broker, Client(broker.address) as first, Client(broker.address) as other:
+    with running(tmp_path, validator=link) as broker, Client(broker.address) as first, Client(broker.address) as other:
         first.create("t", **config)
         first.produce("t", batch(MAX_INLINE_RECORDS + 1))  # starts the worker
         end = broker.call(lambda: broker.log("t").log_end)
@@ -167,7 +167,7 @@ def test_received_batch_is_appended_after_its_client_disconnects(broker: Running
 
 def test_shutdown_waits_for_queued_batches(tmp_path: Path) -> None:
     validator = BlockingValidator()
-    with running(tmp_path, looker=validator) as broker, Client(broker.address) as client:
+    with running(tmp_path, validator=validator) as broker, Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
         send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
         wait_for_validation(broker, validator)
@@ -272,7 +272,7 @@ def test_worker_failure_is_a_retriable_error(broker: Running, validator: Blockin
 
 def test_killed_worker_is_restarted(tmp_path: Path, many: dict[int, bytes]) -> None:
     link = WorkerClient(SystemClock())
-    with running(tmp_path, looker=link) as broker, Client(broker.address) as client:
+    with running(tmp_path, validator=link) as broker, Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
         client.produce("t", batch(MAX_INLINE_RECORDS + 1))
         send_produce(client, "t", many[T0])
@@ -286,7 +286,7 @@ def test_killed_worker_is_restarted(tmp_path: Path, many: dict[int, bytes]) -> N
 
 def test_hung_worker_is_killed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     link = WorkerClient(SystemClock())
-    with running(tmp_path, looker=link) as broker, Client(broker.address) as first, Client(broker.address) as second:
+    with running(tmp_path, validator=link) as broker, Client(broker.address) as first, Client(broker.address) as second:
         first.create("t", cleanup_policy="compact")
         assert first.produce("t", batch(MAX_INLINE_RECORDS + 1)).base_offset == 0
         link.ping_after_s, link.ping_timeout_s = 0.1, 0.5

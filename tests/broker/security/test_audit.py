@@ -141,7 +141,7 @@ def test_startup_fails_if_the_audit_file_cannot_be_opened(broker: Running, tmp_p
     with pytest.raises(StartRefused, match=r"tierd\.audit\.file"):
         broker.call(
             lambda: BrokerComponents(
-                wanted, broker.registry, broker.partitions, None, broker.clock, worker=None, looker=None
+                wanted, broker.registry, broker.partitions, None, broker.clock, worker=None, validator=None
             )
         )
 

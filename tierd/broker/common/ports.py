@@ -13,8 +13,8 @@ from tierd.storage.view import LogSeed, LogSlice, PartitionView, TimestampOffset
 class Worker(Protocol):
     """The worker process that compacts logs. Event loop thread only."""
 
-    async def clean(self, job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:
-        """Run *job*, calling *take* for each cleaned segment in offset order until it returns False.
+    async def clean(self, job: CleanJob, on_group: Callable[[CleanedGroup], bool]) -> CleanReport:
+        """Run *job*, calling *on_group* for each cleaned segment in offset order until it returns False.
 
         Raise CorruptFile, DiskFull, WorkerGone or another TierdError.
         """
@@ -25,8 +25,8 @@ class Worker(Protocol):
 class BatchValidator(Protocol):
     """Validates the records of large batches off the event loop, normally in a worker process."""
 
-    async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
-        """Check the records of *batch* against *look*. Raise WorkerGone or another TierdError."""
+    async def look(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
+        """Check the records of *batch* against *checks*. Raise WorkerGone or another TierdError."""
 
     async def close(self) -> None: ...
 
@@ -60,7 +60,7 @@ class RemoteTier(Protocol):
     async def publish_head(self, part: PartitionId) -> None:
         """Wait until the head in the bucket has the log start offset of the last `partition_changed`."""
 
-    async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
+    async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether a fresh LIST shows intact copies of all offsets in [start, stop)."""
 
     async def check_topic_name(self, topic: str) -> str | None:

@@ -171,14 +171,14 @@ class LogCleaner:
         )
         rejected: list[CleanedGroup] = []
 
-        def take(group: CleanedGroup) -> bool:
+        def on_group(group: CleanedGroup) -> bool:
             swapped = self._swap_in(partition, group)
             if not swapped:
                 rejected.append(group)
             return swapped
 
         try:
-            report = await self._await_or_stop(self._worker.clean(job, take))
+            report = await self._await_or_stop(self._worker.clean(job, on_group))
         except TierdError:
             if rejected:
                 return  # The reason was already logged; the remaining segments are planned again.

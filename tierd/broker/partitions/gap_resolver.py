@@ -43,7 +43,7 @@ class GapResolver:
         assert self._tier is not None
         stop = candidates[-1][1]
         try:
-            intact = await self._tier.whole(partition.id, local_log.local_start, stop)
+            intact = await self._tier.verify_remote_range(partition.id, local_log.local_start, stop)
         except (RemoteUnavailable, CorruptFile) as error:
             log.warning("cannot check the bucket for a gap", extra={"partition": str(partition), "why": str(error)})
             return False

@@ -240,12 +240,12 @@ class PartitionManager:
         tier: RemoteTier | None,
         *,
         waiting: Iterable[PartitionId] = (),
-        outside: Collection[PartitionId] = (),
+        diverged: Collection[PartitionId] = (),
     ) -> None:
         """Begin leader epoch *epoch* in every partition, at or above its remote end offset. Logs then accept appends.
 
         The *waiting* partitions, and those for which the bucket fails now, are left to `begin_waiting`. The local log
-        of an *outside* partition has diverged and is discarded; for these, a bucket failure raises RemoteUnavailable.
+        of a *diverged* partition is discarded; for these, a bucket failure raises RemoteUnavailable.
         Also raise StartRefused.
         """
         async with self._begin_lock:
@@ -259,7 +259,7 @@ class PartitionManager:
                 if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind_remote(partition):
                     self.waiting.add(partition.id)  # Its producer state must come from the bucket.
                 if partition.id not in self.waiting:
-                    await self._begin_now(partition, tier, diverged=partition.id in outside)
+                    await self._begin_now(partition, tier, diverged=partition.id in diverged)
                 if partition.id in self.waiting:
                     defer_startup(partition)
                     partition.notify_tierer(tier)

@@ -197,7 +197,7 @@ async def assemble_own_mode(
             await recovering.create_topics(partitions, report)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
-            report.claim.epoch, report.remotes, tierer, waiting=report.waiting, outside=report.diverged
+            report.claim.epoch, report.remotes, tierer, waiting=report.waiting, diverged=report.diverged
         )
         broker = _build_broker(storage, partitions, tierer)
         if recovering is not None:
@@ -319,8 +319,8 @@ def _build_broker(storage: LocalStorage, partitions: PartitionManager, tierer: T
         clock,
         cluster_id=storage.cluster_id,
         worker=worker,
-        looker=WorkerClient(clock),
-        files=None if tierer is None else MetadataBackupClient(tierer),
+        validator=WorkerClient(clock),
+        backup_tier=None if tierer is None else MetadataBackupClient(tierer),
     )
 
 

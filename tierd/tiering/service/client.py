@@ -227,7 +227,7 @@ class TiererClient:
         await self.call(m.HoldUploads(part))
         return self.remotes.get(part)
 
-    async def whole(self, part: PartitionId, start: int, stop: int) -> bool:
+    async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
         return await self.call_if_responsive(m.VerifyRange(part, start, stop))
 
     async def check_topic_name(self, topic: str) -> str | None:

@@ -23,7 +23,7 @@ def local(
     partition: PartitionView, committed: list[tuple[int, int]] = ALL, **conditions: Waiting | None
 ) -> Explanation | None:
     return explain_local_segment(
-        partition, committed, now_ms=NOW_MS, **{"trouble": None, "waiting": None, **conditions}
+        partition, committed, now_ms=NOW_MS, **{"blocker": None, "waiting": None, **conditions}
     )
 
 
@@ -39,7 +39,7 @@ def test_explains_why_a_segment_is_not_evicted() -> None:
     due = view(100, settings=settings(local_retention_ms=1))
     assert local(due) == replace(kept, reason="due", detail="the segment has exceeded local.retention.ms")
     jumped = Waiting("clock", "the wall clock has jumped")
-    assert local(due, trouble=jumped) == replace(kept, reason="clock", detail=jumped.detail)
+    assert local(due, blocker=jumped) == replace(kept, reason="clock", detail=jumped.detail)
     pinned = Waiting("pinned", "producer 7")
     assert local(due, [], waiting=pinned) == replace(
         kept, reason="pinned", detail="the segment is not in the bucket: producer 7"

@@ -72,7 +72,9 @@ def _rebuild_catalog(
     try:
         with TemporaryDirectory(prefix="rebuild-", dir=None if dry_run else settings.state_dir) as directory:
             new = Path(directory) / CATALOG
-            rebuilt = rebuild_catalog(bucket, clock, old=old, new=new, archive_id=archive_id, on_part=update_progress)
+            rebuilt = rebuild_catalog(
+                bucket, clock, old=old, new=new, archive_id=archive_id, on_progress=update_progress
+            )
             kept = None if dry_run else install_catalog(disk, new, old)
     finally:
         bucket.store.close()

@@ -144,7 +144,7 @@ class QueryCommands:
         """Explain the partition from the broker's state alone, without the tierer."""
         view = partition.view()
         local = explain_local_segment(
-            view, (), now_ms=self._broker.partitions.clock.now_ms(), trouble=None, waiting=waiting
+            view, (), now_ms=self._broker.partitions.clock.now_ms(), blocker=None, waiting=waiting
         )
         return explain_upload(view, waiting, view.closed), local, None
 

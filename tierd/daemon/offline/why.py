@@ -32,9 +32,9 @@ def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
     is_lagging = bool(segments) or view.log_end > (stored.copied_to or 0)
     answers = {
         "copy": explain_upload(view, waiting if is_lagging else None, segments),
-        "local": explain_local_segment(view, committed, now_ms=now_ms, trouble=STOPPED, waiting=waiting),
+        "local": explain_local_segment(view, committed, now_ms=now_ms, blocker=STOPPED, waiting=waiting),
         "remote": explain_remote_segment(
-            view, rows, now_ms=now_ms, bucket_ms=now_ms, delay_ms=delay_ms, trouble=STOPPED
+            view, rows, now_ms=now_ms, bucket_ms=now_ms, delay_ms=delay_ms, blocker=STOPPED
         ),
     }
     return {question: explanation_document(why) for question, why in answers.items()}

@@ -57,12 +57,12 @@ def explain_local_segment(
     committed: Iterable[tuple[int, int]],
     *,
     now_ms: int,
-    trouble: Waiting | None,
+    blocker: Waiting | None,
     waiting: Waiting | None,
 ) -> Explanation | None:
     """Explain why the oldest local segment has not been evicted. Returns None if the local log is empty.
 
-    *trouble* is the condition that suspends all evictions, and *waiting* the one that delays the next upload.
+    *blocker* is the condition that suspends all evictions, and *waiting* the one that delays the next upload.
     """
     expiring, retained = plan_local_retention(view, committed, now_ms=now_ms, until_ms=_FOREVER_MS)
     if not view.closed:
@@ -81,8 +81,8 @@ def explain_local_segment(
     first = expiring[0]
     if first.at_ms > now_ms:
         return _for_segment(first.segment, "kept", _describe_expiry(view, first))
-    if trouble is not None:
-        return _for_segment(first.segment, trouble.reason, trouble.detail)
+    if blocker is not None:
+        return _for_segment(first.segment, blocker.reason, blocker.detail)
     return _for_segment(first.segment, "due", f"the segment has exceeded {first.rule}")
 
 
@@ -93,7 +93,7 @@ def explain_remote_segment(
     now_ms: int,
     bucket_ms: int,
     delay_ms: int,
-    trouble: Waiting | None,
+    blocker: Waiting | None,
 ) -> Explanation | None:
     """Explain why the oldest remote segment has not been deleted, if there is one. *bucket_ms* is the server's time."""
     stored = sorted((row for row in rows if row.state is not CopyState.COPY_STARTED), key=lambda row: row.remote.base)
@@ -102,7 +102,7 @@ def explain_remote_segment(
     first = stored[0]
     segment = first.remote.view
     if first.state is CopyState.DELETE_STARTED or first.released_ms is not None:
-        return _explain_pending_delete(first, bucket_ms, delay_ms, trouble)
+        return _explain_pending_delete(first, bucket_ms, delay_ms, blocker)
     if view is None:
         return _for_segment(segment, "due", "the topic has been deleted")
     committed = [row.remote.view for row in stored if row.state is CopyState.COPY_FINISHED and row.released_ms is None]
@@ -111,11 +111,11 @@ def explain_remote_segment(
         return _for_segment(segment, "within limits", _describe_total_limits(view))
     if expiring[0].at_ms > now_ms:
         return _for_segment(segment, "within limits", _describe_expiry(view, expiring[0]))
-    due = Waiting(WaitReason.DUE, f"the segment has exceeded {expiring[0].rule}") if trouble is None else trouble
+    due = Waiting(WaitReason.DUE, f"the segment has exceeded {expiring[0].rule}") if blocker is None else blocker
     return _for_segment(segment, due.reason, due.detail)
 
 
-def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, trouble: Waiting | None) -> Explanation:
+def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, blocker: Waiting | None) -> Explanation:
     """Explain a segment that has expired or whose deletion has started."""
     segment = row.remote.view
     if row.state is CopyState.DELETE_STARTED and row.due_ms is not None and row.due_ms > bucket_ms:
@@ -129,8 +129,8 @@ def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, 
     if row.released_ms is not None and row.released_ms + delay_ms > bucket_ms:
         until = f"tierd.delete.delay.ms ({show_ms(delay_ms)}) keeps it until {_format_time(row.released_ms + delay_ms)}"
         return _for_segment(segment, "delayed", f"{since}, {until}")
-    if trouble is not None:
-        return _for_segment(segment, trouble.reason, trouble.detail)
+    if blocker is not None:
+        return _for_segment(segment, blocker.reason, blocker.detail)
     return _for_segment(segment, "due", since or "deletion has started")
 
 

@@ -90,14 +90,14 @@ def explain_partition(
         )
         lost = {loss.segment_id for loss in context.losses.of(part)}
         committed = [(segment.base, segment.next_base) for segment in preview.intact_copies(catalog, view, lost)]
-        local = explain_local_segment(view, committed, now_ms=now_ms, trouble=blocked, waiting=waiting)
+        local = explain_local_segment(view, committed, now_ms=now_ms, blocker=blocked, waiting=waiting)
     remote = explain_remote_segment(
         view,
         catalog.segments(part),
         now_ms=now_ms,
         bucket_ms=context.now_ms(),
         delay_ms=preview.delete_delay_ms(row),
-        trouble=blocked,
+        blocker=blocked,
     )
     return copy, local, remote
 

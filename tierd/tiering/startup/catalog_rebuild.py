@@ -48,14 +48,16 @@ def rebuild_catalog(
     old: Path,
     new: Path,
     archive_id: Uuid | None,
-    on_part: Callable[[int, int], None] = lambda done, total: None,
+    on_progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> RebuildResult:
     """Create the catalog *new* from the bucket and the local-only state in *old*, which must not be in use.
 
     Nothing is written to the bucket. Raises WrongBucket, RemoteUnavailable, DiskFull, StartRefused (newer format).
     """
     with closing(Catalog.open(new)) as catalog:
-        reconciler = BucketReconciler(bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_part)
+        reconciler = BucketReconciler(
+            bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_progress
+        )
         reconciler.load_all(archive_id)
         old_catalog, old_state = _open_old(old)
         differences: tuple[Difference, ...] = ()

@@ -180,7 +180,7 @@ def test_validation_in_the_worker_matches_local_validation(memfd: bool, monkeypa
 
     async def work(client: WorkerClient) -> None:
         requests = [(memoryview(raw), look) for raw in (good, bad, broken) for look in checks]
-        found = await asyncio.gather(*(client.look(*request) for request in requests))
+        found = await asyncio.gather(*(client.validate(*request) for request in requests))
         assert list(found) == [validate_batch_bytes(*request) for request in requests]
         assert len({verdict.keyless for verdict in found}) == 2
         assert any(verdict.out_of_range for verdict in found)

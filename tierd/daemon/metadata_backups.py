@@ -18,7 +18,7 @@ class MetadataBackupClient:
     def claim(self) -> Claim:
         return self._tierer.claim
 
-    async def keep_groups(self, raw: bytes) -> None:
+    async def save_groups(self, raw: bytes) -> None:
         await self._tierer.call(m.WriteBackup(Series.GROUPS, raw))
 
     async def newest_groups(self) -> GroupFile | None:
@@ -26,7 +26,7 @@ class MetadataBackupClient:
         raw = await self._tierer.call(m.ReadBackup(Series.GROUPS))
         return None if raw is None else parse_groups(raw, "the newest group file")
 
-    async def keep_access(self, raw: bytes) -> None:
+    async def save_access(self, raw: bytes) -> None:
         await self._tierer.call(m.WriteBackup(Series.ACCESS, raw))
 
     async def newest_access(self) -> AccessFile | None:

@@ -52,7 +52,7 @@ class WorkerClient:
         await self._ensure_started()
         return await self._child.rpc.stream(Clean(job), on_group)
 
-    async def look(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
+    async def validate(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
         """Validate the records of *batch* in the worker. Raises WorkerGone or CallFailed."""
         await self._ensure_started()
         try:

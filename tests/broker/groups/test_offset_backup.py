@@ -19,7 +19,7 @@ class Tier:
     kept: list[bytes] = field(default_factory=list)
     unavailable: bool = False
 
-    async def keep_groups(self, raw: bytes) -> None:
+    async def save_groups(self, raw: bytes) -> None:
         if self.unavailable:
             raise RemoteUnavailable("unavailable")
         self.kept.append(raw)

@@ -44,7 +44,7 @@ class BlockingValidator:
         self.validations = 0
         self.error: Exception | None = None
 
-    async def look(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
+    async def validate(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
         self.validations += 1
         await self.released.wait()
         if self.error is not None:

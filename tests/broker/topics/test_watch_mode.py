@@ -66,7 +66,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
 
 def test_local_replica_and_bucket_are_joined(served: Served) -> None:
     fill(served.writer, 20)
-    served.watched.show([archived(30)], ())
+    served.watched.update_topics([archived(30)], ())
     assert served.ends() == (0, 30, 30)
     served.follow()
     assert served.ends() == (0, 0, 40)
@@ -75,13 +75,13 @@ def test_local_replica_and_bucket_are_joined(served: Served) -> None:
     assert served.ends() == (0, 0, 50)
     served.watched.follow((), [PartitionId(TOPIC_ID, 0)])
     assert served.ends() == (0, 50, 50)
-    served.watched.show([archived(60)], ())
+    served.watched.update_topics([archived(60)], ())
     assert served.ends() == (0, 60, 60)
 
 
 def test_transaction_without_a_remote_end_marker_is_open(served: Served) -> None:
     topic = archived(30)
-    served.watched.show([replace(topic, partitions=(replace(topic.partitions[0], open_from=24),))], ())
+    served.watched.update_topics([replace(topic, partitions=(replace(topic.partitions[0], open_from=24),))], ())
     partition = served.partitions.get("t", 0)
     assert partition is not None
     assert (partition.log.last_stable, partition.log.high_watermark) == (24, 30)
@@ -96,16 +96,16 @@ def test_topic_not_yet_in_the_bucket_is_served(served: Served) -> None:
     assert served.ends() == (0, 0, 10)
     assert served.ends(number=2) == (0, 0, 0)
     partition = served.partitions.get("t", 0)
-    served.watched.show([archived(6)], ())
+    served.watched.update_topics([archived(6)], ())
     assert served.partitions.get("t", 0) is partition, "the partition must not be reopened"
     assert served.ends() == (0, 0, 10)
     served.watched.follow((), [PartitionId(TOPIC_ID, 0)])
-    served.watched.show((), [TOPIC_ID])
+    served.watched.update_topics((), [TOPIC_ID])
     assert served.partitions.get("t", 0) is None
 
 
 def test_recreated_topic_takes_the_name_and_the_old_one_gets_a_suffix(served: Served) -> None:
-    served.watched.show([archived(30, topic_id=OTHER)], ())
+    served.watched.update_topics([archived(30, topic_id=OTHER)], ())
     assert served.ends() == (0, 30, 30)
     fill(served.writer, 5)
     served.follow()
@@ -129,10 +129,10 @@ def test_waiters_are_woken_when_the_log_end_moves(served: Served) -> None:
 
 
 def test_new_partitions_and_settings_apply_without_reopening(served: Served) -> None:
-    served.watched.show([archived(30)], ())
+    served.watched.update_topics([archived(30)], ())
     partition = served.partitions.get("t", 0)
     more = archived(30, partitions=2)
-    served.watched.show([replace(more, config={"retention.ms": "5000"})], ())
+    served.watched.update_topics([replace(more, config={"retention.ms": "5000"})], ())
     assert served.partitions.get("t", 0) is partition
     assert served.partitions.get("t", 1) is not None
     topic = served.partitions.topic("t")

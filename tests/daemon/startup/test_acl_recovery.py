@@ -30,7 +30,7 @@ class FakeBackupStore:
     kept: list[AccessFile] = field(default_factory=list)
     error: Exception | None = None
 
-    async def keep_access(self, raw: bytes) -> None:
+    async def save_access(self, raw: bytes) -> None:
         if self.error is not None:
             raise self.error
         self.kept.append(parse_access(raw, "x"))

@@ -61,7 +61,7 @@ def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
     )
     file = GroupFile(7, (GroupOffsets("g", rows), GroupOffsets("h", rows[-1:])))
     found = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000)
-    assert (found.set_back, found.dropped, found.offsets, found.taken_ms) == (1, 4, 3, 7)
+    assert (found.lowered, found.dropped, found.offsets, found.taken_ms) == (1, 4, 3, 7)
     (group,) = found.groups
     moved = replace(COMMITTED, topic_id=NEW, commit_ms=9_000)
     assert group.offsets == (

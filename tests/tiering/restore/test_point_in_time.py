@@ -115,7 +115,7 @@ def test_cut_is_before_the_first_batch_that_reaches_the_time(tmp_path: Path) -> 
     bucket = bucket_of([(part, [(0, 6), (6, 14)])])
     for until_ms, end in ((0, 0), (100, 0), (101, 2), (200, 2), (201, 6), (300, 6), (301, 12), (400, 12), (401, 14)):
         (plan,) = RestoreHarness(bucket, tmp_path).plan(until_ms=until_ms).partitions
-        assert (plan.log_end, plan.source_end, plan.torn) == (end, 14, False), until_ms
+        assert (plan.log_end, plan.source_end, plan.is_end_lowered) == (end, 14, False), until_ms
     (restored,) = RestoreHarness(bucket, tmp_path)(until_ms=301)
     assert (restored.log_start, restored.log_end) == (0, 12)
     assert logs_of(tmp_path / "restored" / "t-0") == part.log(0, 12)
@@ -165,7 +165,10 @@ def test_transaction_cut_in_one_partition_is_cut_in_all(tmp_path: Path) -> None:
     one, two = two_logs()
     bucket = bucket_of([(one, [(0, 1), (1, 2), (2, one.end)]), (two, [(0, 3), (3, 6), (6, two.end)])])
     plan = {str(one.name): one for one in RestoreHarness(bucket, tmp_path).plan(until_ms=8 * 60_000).partitions}
-    assert {name: (one.log_end, one.torn) for name, one in plan.items()} == {"one-0": (1, False), "two-0": (1, True)}
+    assert {name: (one.log_end, one.is_end_lowered) for name, one in plan.items()} == {
+        "one-0": (1, False),
+        "two-0": (1, True),
+    }
     restored = {str(one.plan.name): one for one in RestoreHarness(bucket, tmp_path)(until_ms=8 * 60_000)}
     assert {name: one.log_end for name, one in restored.items()} == {"one-0": 1, "two-0": 1}
     assert logs_of(tmp_path / "restored" / "two-0") == two.log(0, 1)
@@ -179,7 +182,7 @@ def test_hanging_transaction_is_removed_only_by_a_point_in_time_restore(tmp_path
     part.data(3)
     bucket = bucket_of([(part, [(0, part.end)])])
     (plan,) = RestoreHarness(bucket, tmp_path).plan(until_ms=1_000).partitions
-    assert (plan.log_end, plan.torn) == (1, True)
+    assert (plan.log_end, plan.is_end_lowered) == (1, True)
     (plan,) = RestoreHarness(bucket, tmp_path).plan().partitions
     assert plan.log_end == 3, "a full restore keeps it"
 

@@ -75,7 +75,7 @@ STAYING = RetainedSegment(
 )
 GOES = PreviewRow(tier="local", start=1, stop=2, bytes=3, rule="retention.ms", at_ms=None)
 OUTLOOK = RetentionPreview(
-    part=PART, topic="t", log_start=1, log_start_then=2, log_bytes=3, rows=(GOES,), more=4, staying=STAYING
+    part=PART, topic="t", log_start=1, log_start_then=2, log_bytes=3, rows=(GOES,), more=4, first_retained=STAYING
 )
 REFUSED = RefusedDelete(where="t-0", objects="1 segment", bytes=1, why="locked", until_ms=None, again_ms=2)
 FOLLOWED = FollowedPartition(
@@ -94,7 +94,7 @@ RESULT = CommandResult(outcome=Outcome.PINNED, left=(UnfinishedPartition(PART, "
 PROGRESS = CommandProgress(1, 2, 3, 4)
 FAILURE = Failure(operation=Operation.HEAD, error="denied", topic="orders", partition=0, attempts=2)
 WHY = Explanation(reason="pinned", detail="x", start=1, stop=2, bytes=3)
-PAUSED = PauseResult(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, under_way=7)
+PAUSED = PauseResult(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, in_progress=7)
 
 
 def samples() -> list[tuple[Any, ...]]:

@@ -32,7 +32,7 @@ class FakeReplicaSink:
         self.tails = Tails()
         self.ends: dict[int, int] = {}
 
-    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+    def update_topics(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
         raise AssertionError("no topic changes are expected")
 
     def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:

@@ -25,7 +25,7 @@ class Worker(Protocol):
 class BatchValidator(Protocol):
     """Validates the records of large batches off the event loop, normally in a worker process."""
 
-    async def look(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
+    async def validate(self, batch: memoryview, checks: RecordChecks) -> ValidationResult:
         """Check the records of *batch* against *checks*. Raise WorkerGone or another TierdError."""
 
     async def close(self) -> None: ...

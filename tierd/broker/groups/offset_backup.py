@@ -33,7 +33,7 @@ class OffsetBackupStore(Protocol):
     @property
     def claim(self) -> Claim: ...
 
-    async def keep_groups(self, raw: bytes) -> None: ...
+    async def save_groups(self, raw: bytes) -> None: ...
 
 
 class OffsetBackup:
@@ -80,7 +80,7 @@ class OffsetBackup:
             error = f"the offsets take {len(raw)} bytes and the limit is {MAX_BYTES}; delete unused consumer groups"
             self.failure = Failure(operation=Operation.GROUP_FILE, error=error)
         else:
-            await self._tier.keep_groups(raw)
+            await self._tier.save_groups(raw)
             self.failure = None
         self._exported_ends = ends
 

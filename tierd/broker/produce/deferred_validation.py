@@ -36,7 +36,7 @@ class AppendQueueFull(TierdError):
 class ThreadValidator:
     """Validates in a thread. It needs no worker process, but competes with the event loop for the GIL."""
 
-    async def look(self, batch: memoryview, rules: RecordChecks) -> ValidationResult:
+    async def validate(self, batch: memoryview, rules: RecordChecks) -> ValidationResult:
         return await asyncio.to_thread(validate_batch_bytes, batch, rules)
 
     async def close(self) -> None:
@@ -82,7 +82,7 @@ class DeferredAppendQueue(Generic[_Result]):
         validate: RecordValidator = validate_records_inline
         try:
             if rules is not None:
-                validate = _cached_verdict(rules, await self._validator.look(batch, rules))
+                validate = _cached_verdict(rules, await self._validator.validate(batch, rules))
         finally:
             if previous is not None:
                 await asyncio.wait({previous})
@@ -90,7 +90,7 @@ class DeferredAppendQueue(Generic[_Result]):
             try:
                 return await append(batch, validate)
             except ValidationDeferred as error:  # It was queued only for ordering, or the settings have changed.
-                validate = _cached_verdict(error.look, await self._validator.look(batch, error.look))
+                validate = _cached_verdict(error.look, await self._validator.validate(batch, error.look))
 
     def _on_done(self, partition: Partition, task: "asyncio.Task[_Result]", size_bytes: int) -> None:
         self._queued_bytes -= size_bytes

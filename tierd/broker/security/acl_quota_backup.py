@@ -24,7 +24,7 @@ class AccessBackupStore(Protocol):
     @property
     def claim(self) -> Claim: ...
 
-    async def keep_access(self, raw: bytes) -> None: ...
+    async def save_access(self, raw: bytes) -> None: ...
 
     async def newest_access(self) -> AccessFile | None: ...
 
@@ -75,7 +75,7 @@ class AccessBackup:
             self.failure = None if file.is_empty else Failure(operation=Operation.ACCESS_FILE, error=_NOT_LOADED)
             return
         if self._exported_changes is not None or not file.is_empty or await self._tier.newest_access() is not None:
-            await self._tier.keep_access(await asyncio.to_thread(encode_access, file))
+            await self._tier.save_access(await asyncio.to_thread(encode_access, file))
         self._exported_changes, self.failure = changes, None
 
     def _snapshot(self) -> AccessFile:

@@ -35,7 +35,7 @@ class ArchivedTopics:
         self._make_log = make_log
         self._served: dict[Uuid, ArchivedTopic] = {}
 
-    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+    def update_topics(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
         """Add or update *topics*, and remove the topics whose ids are in *removed*."""
         topics = tuple(topics)
         for topic_id in removed:

@@ -76,7 +76,7 @@ class WatchedTopics:
         self._served: dict[Uuid, ArchivedTopic] = {}
         self.tails = TailReaders()
 
-    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+    def update_topics(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
         """Add or update the remote state of *topics*, and remove that of the ids in *removed*."""
         changed = set(removed)
         for topic_id in changed:
@@ -120,7 +120,7 @@ class WatchedTopics:
         changed |= {topic_id for topic_id, topic in self._served.items() if names.get(topic_id) != topic.name}
         removed = [topic_id for topic_id in changed if topic_id not in names]
         topics = [self._joined(topic_id, names[topic_id]) for topic_id in changed if topic_id in names]
-        self._archived.show(topics, removed)
+        self._archived.update_topics(topics, removed)
         for topic_id in removed:
             self._served.pop(topic_id, None)
         self._served.update((topic.topic_id, topic) for topic in topics)

@@ -126,7 +126,7 @@ class BucketCommands:
                 "changed": reply.before != reply.after,
                 "segments": reply.segments,
                 "bytes": reply.bytes,
-                "under_way": reply.under_way,
+                "under_way": reply.in_progress,
             }
         )
 

@@ -31,7 +31,7 @@ class PauseResult:
     segments: int
     """The number of closed segments that are not uploaded yet. `bytes` is their size."""
     bytes: int
-    under_way: int
+    in_progress: int
     """The number of uploads that were in progress. A pause cancels them, and they restart from the beginning."""
 
 

@@ -194,7 +194,7 @@ class BaseTierer:
                 await context.blocking(lambda: save_pause(path, after, self._disk))
                 context.paused = after
                 self.scheduler.wake_all()
-        return PauseResult(before=before, after=after, segments=len(waiting), bytes=size_bytes, under_way=in_progress)
+        return PauseResult(before=before, after=after, segments=len(waiting), bytes=size_bytes, in_progress=in_progress)
 
     async def status(self) -> list[RemoteStatus]:
         return await partition_statuses(self.context, self.scheduler, self.retention.blocking_reason())

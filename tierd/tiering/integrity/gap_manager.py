@@ -102,7 +102,7 @@ class GapManager:
             accepted = merge_gaps(accepted or self._publisher.known_gaps(row.part), dropped_of(row.part))
             rows += [accepted_row(row.topic, row.part.partition, gap) for gap in accepted]
             unaccepted = subtract_accepted(self._missing(row), accepted)
-            rows += [open_row(row.topic, row.part.partition, lost) for lost in unaccepted]
+            rows += [unaccepted_row(row.topic, row.part.partition, lost) for lost in unaccepted]
         return tuple(rows)
 
     async def accept(
@@ -220,5 +220,5 @@ def accepted_row(topic: str, partition: int, gap: Gap) -> GapRow:
     )
 
 
-def open_row(topic: str, partition: int, lost: MissingRange) -> GapRow:
+def unaccepted_row(topic: str, partition: int, lost: MissingRange) -> GapRow:
     return GapRow(topic=topic, partition=partition, start=lost.start, stop=lost.stop, accepted=False, why=lost.why)

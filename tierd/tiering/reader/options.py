@@ -33,5 +33,5 @@ class ReaderOptions:
     """The maximum number of files in one response."""
     streams: int = 4096
     """The maximum number of readers that are tracked between requests."""
-    pass_gaps: bool = False
+    skip_gaps: bool = False
     """Whether reads skip offsets that no segment has. If false, such a gap is an error."""

@@ -144,7 +144,7 @@ class RemoteReader:
         self._pool.forget(segment_id)
         self._indexes.forget(segment_id)
 
-    def rearranged(self, part: PartitionId) -> None:
+    def invalidate_partition(self, part: PartitionId) -> None:
         """Invalidate cached metadata after the partition's segments changed other than by appending."""
         self._txn_segments.forget(part)
 
@@ -184,7 +184,7 @@ class RemoteReader:
         """Return the segment with *offset*, or None past the end. A gap is skipped if allowed, else CorruptFile."""
         segment = self._source.covering(part, offset)
         if segment is None and (segment := self._source.next_after(part, offset)) is not None:
-            if self._options.pass_gaps or self._is_skippable_gap(part, offset, segment.base):
+            if self._options.skip_gaps or self._is_skippable_gap(part, offset, segment.base):
                 return segment
             reason = f"offsets [{offset}, {segment.base}) before this segment are missing from the bucket"
             raise CorruptFile(segment.log_key, 0, reason)

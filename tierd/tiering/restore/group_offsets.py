@@ -23,7 +23,7 @@ class RestoredOffsets:
     """When the backup was taken."""
     groups: tuple[GroupOffsets, ...]
     """With the names and ids of the restored topics."""
-    set_back: int
+    lowered: int
     """The number of offsets that were after the restored log end offset and were reset to it."""
     dropped: int
     """The number of offsets for partitions that are not restored."""
@@ -77,7 +77,7 @@ def clamp_offsets(file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], 
             lowered += entry.offset > part.log_end
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
-    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), set_back=lowered, dropped=dropped)
+    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), lowered=lowered, dropped=dropped)
 
 
 def _clamped(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:

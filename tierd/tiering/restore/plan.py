@@ -36,7 +36,7 @@ class PartitionPlan:
     """In offset order. Empty ones have no objects."""
     source_end: int
     """The remote end offset."""
-    torn: bool = False
+    is_end_lowered: bool = False
     """Whether the end was moved back from the requested point because a transaction is open there."""
     open_from: int | None = None
     """The first offset of the oldest transaction that is still open at the remote end offset."""
@@ -84,7 +84,9 @@ class PartitionPlan:
             else:
                 emptied = SegmentPrefix(last.segment, end, 0)
         epochs = tuple(item for item in self.epochs if item.start < end)
-        return replace(self, log_end=end, prefixes=tuple(prefixes), epochs=epochs, torn=is_lowered, emptied=emptied)
+        return replace(
+            self, log_end=end, prefixes=tuple(prefixes), epochs=epochs, is_end_lowered=is_lowered, emptied=emptied
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +98,7 @@ class TopicPlan:
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
     url: str
-    by_tierd: bool
+    is_written_by_tierd: bool
     """Whether tierd wrote the bucket, which then also has the topic settings."""
     topics: tuple[TopicPlan, ...]
     unreadable: tuple[str, ...] = ()

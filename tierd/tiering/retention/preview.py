@@ -61,7 +61,7 @@ class RetentionPreview:
     """The number of omitted rows."""
     local_bytes: int = 0
     remote_bytes: int = 0
-    staying: RetainedSegment | None = None
+    first_retained: RetainedSegment | None = None
     future_segments: int = 0
     """Segments with a timestamp in the future. They expire by their last append time instead."""
     future_ms: int | None = None
@@ -69,7 +69,7 @@ class RetentionPreview:
 
     def document(self) -> dict[str, Any]:
         """Return the partition's entry in `tierd retention --json`."""
-        retained = self.staying
+        retained = self.first_retained
         return {
             "topic": self.topic,
             "topic_id": str(self.part.topic_id),
@@ -98,7 +98,11 @@ class RetentionPreview:
     @property
     def is_stuck(self) -> bool:
         """Whether the oldest local segment is past local retention but cannot be evicted because it is not uploaded."""
-        return self.staying is not None and self.staying.due_ms is not None and not self.staying.copied
+        return (
+            self.first_retained is not None
+            and self.first_retained.due_ms is not None
+            and not self.first_retained.copied
+        )
 
     @property
     def is_empty(self) -> bool:
@@ -132,7 +136,7 @@ def build_preview(
         log_start=view.log_start,
         log_start_then=next_log_start,
         log_bytes=sum(deletion.segment.size_bytes for deletion in expiring),
-        staying=retained,
+        first_retained=retained,
         future_segments=len(future),
         future_ms=max(future.values(), default=None),
     )

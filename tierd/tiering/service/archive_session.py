@@ -12,7 +12,7 @@ from tierd.tiering.service.client import TiererClient
 class TopicSink(Protocol):
     """The broker component that serves the bucket's topics to clients."""
 
-    def show(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
+    def update_topics(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
         """Add or update *topics*, and remove the topics whose ids are in *removed*."""
 
 
@@ -37,7 +37,7 @@ class TopicMirror:
         for topic in changes.changed:
             self.topics[topic.topic_id] = topic
             remotes.update((partition.remote.id, partition.remote) for partition in topic.partitions)
-        self._sink.show(changes.changed, changes.removed)
+        self._sink.update_topics(changes.changed, changes.removed)
 
     def status(self) -> dict[PartitionId, RemoteStatus]:
         remotes = self._client.remotes.items()

@@ -97,7 +97,7 @@ def _serve_inventory(
     process.cleanup.callback(inventory.catalog.close)
     reader = _open_reader(process, options, inventory.bucket, inventory.catalog, is_skippable_gap, skip_gaps=True)
     poller = BucketPoller(
-        inventory, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.rearranged
+        inventory, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.invalidate_partition
     )
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.

@@ -93,5 +93,5 @@ def reader_options(options: TiererOptions, *, skip_gaps: bool = False) -> Reader
         cache_bytes=remote.cache_bytes,
         memory_bytes=remote.memory_bytes,
         threads=remote.read_threads,
-        pass_gaps=skip_gaps,
+        skip_gaps=skip_gaps,
     )

@@ -11,9 +11,9 @@ from tierd.tiering.integrity.gap_manager import (
     MissingRange,
     accepted_row,
     find_holes,
-    open_row,
     select_ranges,
     subtract_accepted,
+    unaccepted_row,
 )
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.metadata.publisher import MetadataPublisher
@@ -40,7 +40,7 @@ class ClusterGaps(GapManager):
         rows = list(await super().list_gaps())
         for _, head in self._unled_heads():
             rows += [accepted_row(head.topic, head.partition, gap) for gap in head.gaps]
-            rows += [open_row(head.topic, head.partition, span) for span in _open_gaps(head)]
+            rows += [unaccepted_row(head.topic, head.partition, span) for span in _open_gaps(head)]
         return tuple(rows)
 
     async def accept(

@@ -223,7 +223,7 @@ def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
         "log_start": partition.log_start,
         "log_end": partition.log_end,
         "source_end": partition.source_end,
-        "torn": partition.torn,
+        "torn": partition.is_end_lowered,
         "segments": len(partition.segments),
         "bytes": partition.size_bytes,
         "missing": partition.missing,
@@ -243,7 +243,7 @@ def _print_plan(plan: RestorePlan, groups: RestoredOffsets | None, *, as_json: b
         return
     for partition in plan.partitions:
         contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
-        reason = ", lowered to keep a transaction complete" if partition.torn else ""
+        reason = ", lowered to keep a transaction complete" if partition.is_end_lowered else ""
         cut = f"; the bucket ends at {partition.source_end}{reason}" if partition.is_cut else ""
         click.echo(
             f"{partition.name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}{cut}"

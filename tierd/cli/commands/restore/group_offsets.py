@@ -65,12 +65,12 @@ def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
         "taken_ms": clamped.taken_ms,
         "groups": len({group.group for group in clamped.groups}),
         "offsets": clamped.offsets,
-        "set_back": clamped.set_back,
+        "set_back": clamped.lowered,
         "dropped": clamped.dropped,
     }
 
 
 def format_groups(clamped: RestoredOffsets) -> str:
     count = len({group.group for group in clamped.groups})
-    lowered = f", {clamped.set_back} lowered to the log end offset" if clamped.set_back else ""
+    lowered = f", {clamped.lowered} lowered to the log end offset" if clamped.lowered else ""
     return f"{counted(clamped.offsets, 'offset')} of {counted(count, 'group')}{lowered}"

@@ -45,7 +45,7 @@ def write_bootstrap(disk: Disk, to: Path, plan: RestorePlan, journal: RestoreJou
     if meta.node_id is None or meta.directory_id is None:
         raise StartRefused(f"{meta_path} lacks node.id or directory.id: format it with Kafka 3.7 or later")
     path = to / BOOTSTRAP
-    topics = [_boot_topic(topic, journal, by_tierd=plan.by_tierd) for topic in plan.topics]
+    topics = [_boot_topic(topic, journal, by_tierd=plan.is_written_by_tierd) for topic in plan.topics]
     if groups is not None:
         epochs = [EPOCH + 1] * groups.partitions
         topics.append(

@@ -28,7 +28,7 @@ def register_topics(path: Path, plan: RestorePlan, journal: RestoreJournal, grou
                     partitions=len(topic.partitions),
                     created_ms=topic.created_ms,
                     config=_supported_config(topic.name, topic.config),
-                    adopted=not plan.by_tierd,
+                    adopted=not plan.is_written_by_tierd,
                 )
             )
         if groups is not None and groups.name not in registered:

@@ -45,7 +45,9 @@ class Producers:
             log = directory.create(TopicPartition("t", number), TOPIC_ID, DISK)
             log.begin(0, 0)
             self._parts.append(Partition(log, PartitionId(TOPIC_ID, number), internal=False))
-        self._commits = GroupCommitter(observed.counters, committed=self._record_high_watermark, broken=lambda _: None)
+        self._commits = GroupCommitter(
+            observed.counters, committed=self._record_high_watermark, on_fatal_error=lambda _: None
+        )
 
     def _record_high_watermark(self, partition: Partition) -> None:
         number = partition.name.partition

@@ -1,4 +1,4 @@
-// A client of franz-go for tests: `franz ADDRESS VERB ARGUMENT...`.
+// A client of franz-go for tests: `franz ADDRESS COMMAND ARGUMENT...`.
 //
 // Records are lines of OFFSET KEY VALUE TIMESTAMP_MS, key and value as hexadecimal digits.
 //
@@ -23,7 +23,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-const patience = 60 * time.Second
+const timeout = 60 * time.Second
 
 func main() {
 	if err := run(os.Args[1], os.Args[2], os.Args[3:]); err != nil {
@@ -32,12 +32,12 @@ func main() {
 	}
 }
 
-func run(address, verb string, arguments []string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func run(address, command string, arguments []string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	topic, numbers := arguments[0], arguments[1:]
 	seed := kgo.SeedBrokers(address)
-	switch verb {
+	switch command {
 	case "produce":
 		return produce(ctx, topic, seed)
 	case "consume":
@@ -51,7 +51,7 @@ func run(address, verb string, arguments []string) error {
 	case "time":
 		return offsetAt(ctx, topic, number(numbers[0]), seed)
 	}
-	return fmt.Errorf("no verb %q", verb)
+	return fmt.Errorf("unknown command %q", command)
 }
 
 func number(text string) int64 {

@@ -12,7 +12,7 @@ import org.apache.kafka.server.common.ApiMessageAndVersion;
 
 /**
  * Adds topics with given ids to the records that a freshly formatted Kafka begins with, so that it opens partition
- * directories which somebody else wrote instead of calling them stray.
+ * directories that another broker wrote instead of calling them stray.
  *
  * Arguments: DATA_DIR NODE_ID DIRECTORY_ID, then for each topic NAME TOPIC_ID PARTITIONS LEADER_EPOCH.
  */

@@ -55,7 +55,7 @@ class ColdReadOptions:
             kind="bare",
             endpoint=server.endpoint,
             bucket=server.bucket("cold"),
-            place="",
+            cache_dir="",
             segments=max(1, self.total_bytes // SEGMENT_BYTES),
             segment_bytes=SEGMENT_BYTES // len(batch) * len(batch),
             batch_bytes=len(batch),
@@ -70,20 +70,20 @@ def cold_reads(work: ColdReadOptions, directory: Path) -> tuple[dict[str, list[S
     batch = batch_of(work.batch_bytes)
     buffer = memoryview(bytearray(work.fetch_bytes + 16 * MIB))
     with seaweedfs.running() as server, ExitStack() as stack:
-        bare = work.plan(server, batch)
-        upload_segments(bare, batch)
+        baseline = work.plan(server, batch)
+        upload_segments(baseline, batch)
         plans = {
-            "bare": replace(bare, place=str(directory / "bare")),
+            "bare": replace(baseline, cache_dir=str(directory / "bare")),
             "tierd": replace(
-                bare,
+                baseline,
                 kind="tierd",
-                place=str(directory / "tierd"),
+                cache_dir=str(directory / "tierd"),
                 range_bytes=work.range_bytes,
                 in_flight=work.in_flight,
                 cache_bytes=work.cache_bytes,
             ),
         }
-        total_bytes = bare.segments * bare.segment_bytes
+        total_bytes = baseline.segments * baseline.segment_bytes
         relays = {name: stack.enter_context(relay(plan)) for name, plan in plans.items()}
         runs = {name: _run_of(running, total_bytes, work.fetch_bytes, buffer) for name, running in relays.items()}
         samples = interleaved(runs, work.rounds)

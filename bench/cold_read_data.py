@@ -25,7 +25,7 @@ class RelayConfig:
     """Either "bare" or "tierd"."""
     endpoint: str
     bucket: str
-    place: str
+    cache_dir: str
     segments: int
     segment_bytes: int
     batch_bytes: int

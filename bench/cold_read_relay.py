@@ -73,7 +73,7 @@ class BaselineSource:
                 continue
             while len(self._ahead) < self._plan.in_flight and (job := next(self._todo, None)):
                 self._number += 1
-                self._ahead.append(self._threads.submit(self._fetch, *job, f"{self._plan.place}/{self._number}"))
+                self._ahead.append(self._threads.submit(self._fetch, *job, f"{self._plan.cache_dir}/{self._number}"))
             fd, length = self._ahead.popleft().result()
             send_spans(sock, offset + length, [(fd, 0, length)])
             os.close(fd)
@@ -107,10 +107,10 @@ class TierdSource:
             if offset == RESET or reader is None:
                 if reader is not None:
                     await reader.close()
-                shutil.rmtree(f"{self._plan.place}/{self._runs}", ignore_errors=True)
+                shutil.rmtree(f"{self._plan.cache_dir}/{self._runs}", ignore_errors=True)
                 self._runs += 1
-                place = Path(self._plan.place) / str(self._runs)
-                reader = RemoteReader(self._store, self._rows, place, SystemClock(), self._options)
+                cache_dir = Path(self._plan.cache_dir) / str(self._runs)
+                reader = RemoteReader(self._store, self._rows, cache_dir, SystemClock(), self._options)
                 sock.send(_SPANS.pack(0, 0))
                 continue
             slice = await reader.read(PART, offset, max_bytes=max_bytes, stop=_MAX_OFFSET, committed=False)
@@ -199,7 +199,7 @@ def receive(sock: socket.socket, into: memoryview) -> None:
 
 @contextmanager
 def relay(plan: RelayConfig) -> Iterator[Relay]:
-    Path(plan.place).mkdir(parents=True)
+    Path(plan.cache_dir).mkdir(parents=True)
     command = [sys.executable, "-m", "bench.cold_read_relay", "broker", json.dumps(asdict(plan))]
     env = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:

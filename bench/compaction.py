@@ -50,7 +50,7 @@ def compaction(run: RunOptions, record_bytes: int) -> ThroughputResult:
         name = f"compaction, {record_bytes} B records"
         samples = interleaved(runs, run.rounds, lambda text: run.report(f"{name}, {text}"))
         memory = {server.name: _with_worker(server).private_mib() for server in targets}
-    return ThroughputResult(name=name, bare=None, samples=samples, private_mib=memory)
+    return ThroughputResult(name=name, baseline=None, samples=samples, private_mib=memory)
 
 
 _KAFKA_SETTINGS = {

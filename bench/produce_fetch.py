@@ -29,7 +29,7 @@ class ThroughputResult:
     """The throughput samples of one benchmark, by server."""
 
     name: str
-    bare: str | None
+    baseline: str | None
     """The name of the baseline that the other servers are compared with."""
     samples: Mapping[str, Sequence[Sample]]
     private_mib: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
@@ -76,9 +76,9 @@ def produce(servers: list[Server], run: RunOptions, batch_bytes: int) -> Through
         directory = Path(stack.enter_context(TemporaryDirectory(dir=run.directory)))
         runs: dict[str, Callable[[], Sample]] = {}
         for name, kind in ((BARE, "append"), (CHECKED, "checked-append")):
-            bare = BaselineServer(kind, directory / kind)
-            stack.callback(bare.close)
-            runs[name] = partial(timed, partial(bare.append, batch, run.total_bytes), {"bare": bare.pid})
+            baseline = BaselineServer(kind, directory / kind)
+            stack.callback(baseline.close)
+            runs[name] = partial(timed, partial(baseline.append, batch, run.total_bytes), {"bare": baseline.pid})
         for server in servers:
             topic = _topic(stack, server, f"produce-{batch_bytes}")
             runs[server.name] = _run(
@@ -144,10 +144,10 @@ def local_fetch(servers: list[Server], run: RunOptions, fetch_bytes: int) -> Thr
     with ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for name, kind in ((BARE, "send"), (EVENT_LOOP, "async-send")):
-            bare = BaselineServer(kind, data)
-            stack.callback(bare.close)
-            read = partial(bare.read, size, fetch_bytes - fetch_bytes % len(batch), run.total_bytes)
-            runs[name] = partial(timed, read, {"bare": bare.pid})
+            baseline = BaselineServer(kind, data)
+            stack.callback(baseline.close)
+            read = partial(baseline.read, size, fetch_bytes - fetch_bytes % len(batch), run.total_bytes)
+            runs[name] = partial(timed, read, {"bare": baseline.pid})
         for server in servers:
             topic = _topic(stack, server, f"fetch-{fetch_bytes}")
             raw_client.produce(server.address, topic, batch, size)
@@ -181,9 +181,9 @@ def _run(server: Server, work: Callable[[str, str], int], topic: str) -> Callabl
 
 
 def _row(
-    name: str, bare: str | None, servers: list[Server], runs: Mapping[str, Callable[[], Sample]], run: RunOptions
+    name: str, baseline: str | None, servers: list[Server], runs: Mapping[str, Callable[[], Sample]], run: RunOptions
 ) -> ThroughputResult:
     samples = interleaved(runs, run.rounds, lambda text: run.report(f"{name}, {text}"))
     return ThroughputResult(
-        name=name, bare=bare, samples=samples, private_mib={s.name: s.private_mib() for s in servers}
+        name=name, baseline=baseline, samples=samples, private_mib={s.name: s.private_mib() for s in servers}
     )

@@ -39,7 +39,7 @@ class LatencyResult:
     """Response times in milliseconds, by server."""
 
     name: str
-    bare: str
+    baseline: str
     ms: Mapping[str, Sequence[float]]
 
 
@@ -54,10 +54,10 @@ def upload(run: RunOptions) -> ThroughputResult:
     with seaweedfs.running() as buckets, ExitStack() as stack:
         runs: dict[str, Callable[[], Sample]] = {}
         for name, options in (("bare PUT", ()), ("bare PUT, checked", (CHECKED,))):
-            bare = stack.enter_context(closing(BaselineUploader(buckets.endpoint, files, *options)))
+            baseline = stack.enter_context(closing(BaselineUploader(buckets.endpoint, files, *options)))
             bucket = buckets.bucket(f"bare-{len(runs)}")
             runs[name] = partial(
-                timed, partial(bare.run, bucket), {"bare": bare.pid}, partial(buckets.requests, bucket)
+                timed, partial(baseline.run, bucket), {"bare": baseline.pid}, partial(buckets.requests, bucket)
             )
         bucket = buckets.bucket("tierd")
         server = stack.enter_context(tierd(run.directory / "copied", f"s3://{bucket}/", server=buckets))
@@ -65,13 +65,13 @@ def upload(run: RunOptions) -> ThroughputResult:
         runs["tierd"] = partial(_upload_more, server, run.total_bytes, partial(buckets.requests, bucket))
         samples = interleaved(runs, run.rounds, lambda text: run.report(f"upload, {text}"))
         memory = {"tierd": server.private_mib()}
-    return ThroughputResult(name="upload, 64 MiB segments", bare="bare PUT", samples=samples, private_mib=memory)
+    return ThroughputResult(name="upload, 64 MiB segments", baseline="bare PUT", samples=samples, private_mib=memory)
 
 
 def _upload_more(server: Server, total_bytes: int, requests: Callable[[], int]) -> Sample:
     daemon, before = server.daemon, set(_closed_segments(server))
     assert daemon is not None
-    daemon.verb("pause")
+    daemon.run_command("pause")
     raw_client.produce(server.address, TOPIC, batch_of(BATCH_BYTES), total_bytes + MIB)
     os.sync()
     moved_bytes = sum(file.stat().st_size for file in set(_closed_segments(server)) - before)
@@ -112,14 +112,14 @@ def cold_sequential(run: RunOptions) -> ThroughputResult:
         }
         samples = interleaved(runs, run.rounds, lambda text: run.report(f"cold read, {text}"))
         memory = {"tierd": server.private_mib()}
-    return ThroughputResult(name="cold sequential read", bare="bare relay", samples=samples, private_mib=memory)
+    return ThroughputResult(name="cold sequential read", baseline="bare relay", samples=samples, private_mib=memory)
 
 
 def _relay_plan(server: seaweedfs.SeaweedServer, run: RunOptions, batch: bytes) -> RelayConfig:
     work = ColdReadOptions(
         total_bytes=run.total_bytes, rounds=run.rounds, fetch_bytes=FETCH_BYTES, batch_bytes=len(batch)
     )
-    return replace(work.plan(server, batch), place=str(run.directory / "relay"))
+    return replace(work.plan(server, batch), cache_dir=str(run.directory / "relay"))
 
 
 def cold_first_record(run: RunOptions) -> LatencyResult:
@@ -156,7 +156,7 @@ def cold_first_record(run: RunOptions) -> LatencyResult:
                     ms[cached].append(_fetch_ms(fetcher, offset))
                     ms[large].append(get_ms(FIRST_BYTES))
             run.report(f"cold first record, round {number + 1} of {run.rounds}")
-    return LatencyResult(name="cold first record", bare=large, ms=ms)
+    return LatencyResult(name="cold first record", baseline=large, ms=ms)
 
 
 def _unread_offsets(total_bytes: int, batch: bytes, rng: random.Random) -> Iterator[tuple[int, bool]]:
@@ -187,8 +187,8 @@ def _fill(server: Server, total_bytes: int) -> None:
 def _evict_all(server: Server) -> None:
     """Upload and evict all segments."""
     assert server.daemon is not None
-    server.daemon.verb("copy", "--wait", "--roll")
-    server.daemon.verb("evict")
+    server.daemon.run_command("copy", "--wait", "--roll")
+    server.daemon.run_command("evict")
 
 
 def _closed_segments(server: Server) -> list[Path]:

@@ -25,7 +25,7 @@ def summarize_throughput(row: ThroughputResult) -> list[dict[str, Any]]:
                 "row": row.name,
                 "server": name,
                 "mb_per_s": [speed.low, speed.median, speed.high],
-                "of_bare": _ratio(medians, name, row.bare),
+                "of_bare": _ratio(medians, name, row.baseline),
                 "of_kafka": _ratio(medians, name, KAFKA),
                 "cpu_s_per_gib": [cpu.low, cpu.median, cpu.high],
                 "cpu_by_process": _by_process(samples),
@@ -59,7 +59,7 @@ def summarize_latency(row: LatencyResult) -> list[dict[str, Any]]:
             "count": len(times),
             "p50_ms": medians[name],
             "p99_ms": percentile(times, 0.99),
-            "of_bare": _ratio(medians, name, row.bare),
+            "of_bare": _ratio(medians, name, row.baseline),
         }
         for name, times in row.ms.items()
     ]

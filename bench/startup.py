@@ -93,7 +93,9 @@ def recovery(run: RunOptions) -> ThroughputResult:
         runs = {"tierd": runs_of("tierd", "broker", _tierd(stack, directory / "data"), _TIERD_LOAD_TIME), **runs}
         samples = interleaved(runs, run.rounds, lambda text: run.report(f"recovery, {text}"))
     cache = "cold" if run.cold else "warm"
-    return ThroughputResult(name=f"recovery, 16 KiB batches, {cache}", bare=None, samples=samples, private_mib=memory)
+    return ThroughputResult(
+        name=f"recovery, 16 KiB batches, {cache}", baseline=None, samples=samples, private_mib=memory
+    )
 
 
 def many_segments(run: RunOptions) -> StartupResult:

@@ -47,7 +47,7 @@ def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib:
     """Measure and print the given tables, or all of them. Progress goes to stderr."""
     for table in tables or TABLES:
         background = BackgroundLoad()
-        with tempfile.TemporaryDirectory(prefix="tierd-beside-") as folder:
+        with tempfile.TemporaryDirectory(prefix="tierd-watch-") as folder:
             directory = Path(folder)
             if table == "scan":
                 lines = _scan(directory, partitions, files)
@@ -136,7 +136,7 @@ def _busy(kafka: kafka_kit.Kafka, home: Path, rounds: int, total_bytes: int) -> 
 
     def with_tierd() -> Sample:
         with _watching(kafka, home) as (watcher, pids):
-            watcher.verb("copy", "--wait", timeout_s=600)  # upload the backlog first
+            watcher.run_command("copy", "--wait", timeout_s=600)  # upload the backlog first
             return timed(write, pids)
 
     runs: dict[str, Callable[[], Sample]] = {ALONE: lambda: timed(write, {"kafka": kafka.pid}), WITH_TIERD: with_tierd}

@@ -35,7 +35,7 @@ class Client:
 
     def call(self, key: int, version: int, /, **fields: Any) -> Any:
         self.send(key, version, **fields)
-        return self.answer(key, version)
+        return self.receive(key, version)
 
     def send(self, key: int, version: int, /, **fields: Any) -> None:
         self._number += 1
@@ -44,7 +44,7 @@ class Client:
     def send_raw(self, raw: bytes) -> None:
         self._sock.sendall(raw)
 
-    def answer(self, key: int, version: int) -> Any:
+    def receive(self, key: int, version: int) -> Any:
         raw = self.frame()
         schema = load_response_schema(key, version)
         header, size = entity_reader(schema.__header_schema__)(raw, 0)
@@ -55,7 +55,7 @@ class Client:
     def frame(self) -> bytes:
         return self._exactly(int.from_bytes(self._exactly(4), "big"))
 
-    def has_answer(self) -> bool:
+    def has_response(self) -> bool:
         """Return whether a response has started to arrive."""
         poller = select.poll()  # select() handles only descriptors below 1024.
         poller.register(self._sock, select.POLLIN)
@@ -68,7 +68,7 @@ class Client:
         except ConnectionResetError:
             return True
 
-    def hear_all(self) -> bytes:
+    def read_until_closed(self) -> bytes:
         """Shut down the sending side, and read until the peer closes."""
         self._sock.shutdown(socket.SHUT_WR)
         received = b""
@@ -132,7 +132,7 @@ class Client:
         self.send(1, version, replica_id=-1, session_epoch=-1, topics=topics, **limits)
 
     def fetched(self, version: int = 12) -> list[Any]:
-        return [partition for topic in self.answer(1, version).responses for partition in topic.partitions]
+        return [partition for topic in self.receive(1, version).responses for partition in topic.partitions]
 
     def list_offsets(self, topic: str, timestamp: int, *, version: int = 8, **fields: Any) -> Any:
         request = [{"partition_index": 0, "timestamp": timestamp, "current_leader_epoch": -1}]

@@ -6,16 +6,16 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path) as started:
         yield started
 
 
 @pytest.fixture
-def client(broker: Running) -> Iterator[Client]:
+def client(broker: RunningBroker) -> Iterator[Client]:
     with Client(broker.address) as connected:
         yield connected

@@ -28,13 +28,13 @@ class FileTier:
     deleted: list[tuple[str, Uuid]] = field(default_factory=list)
     heads: list[PartitionId] = field(default_factory=list)
     gate: asyncio.Event | None = None
-    fails: type[Exception] | None = None
+    error: type[Exception] | None = None
     broken: PartitionId | None = None
     """Reads of this partition fail with an unexpected error."""
     reads: int = 0
-    asked: int = 0
+    lookups: int = 0
     """The number of timestamp lookups."""
-    out: int = 0
+    open_slices: int = 0
 
     def hold(self, log: Log, stop: int) -> RemotePartition:
         """Copy every batch below *stop*."""
@@ -68,8 +68,8 @@ class FileTier:
         self.reads += 1
         if self.gate is not None:
             await self.gate.wait()
-        if self.fails is not None:
-            raise self.fails("the bucket is unavailable")
+        if self.error is not None:
+            raise self.error("the bucket is unavailable")
         if part == self.broken:
             raise CallFailed("PermissionError: the cache")
         spans: list[FileSpan] = []
@@ -85,12 +85,12 @@ class FileTier:
         if not spans:
             os.close(fd)
             return EMPTY_SLICE
-        self.out += 1
+        self.open_slices += 1
         return LogSlice(tuple(spans), length, (), end, lambda: self._release(fd))
 
     def _release(self, fd: int) -> None:
         os.close(fd)
-        self.out -= 1
+        self.open_slices -= 1
 
     def _records(self, part: PartitionId, start: int, stop: int) -> Iterator[Record]:
         for base, _, _, _, raw in self.partitions.get(part, []):
@@ -101,7 +101,7 @@ class FileTier:
                 )
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
-        self.asked += 1
+        self.lookups += 1
         if self.gate is not None:
             await self.gate.wait()
         for record in self._records(part, start, stop):
@@ -110,8 +110,8 @@ class FileTier:
         return None
 
     async def largest_timestamp(self, part: PartitionId, *, start: int, stop: int) -> TimestampOffset | None:
-        if self.fails is not None:
-            raise self.fails("the bucket is unavailable")
+        if self.error is not None:
+            raise self.error("the bucket is unavailable")
         best = max(self._records(part, start, stop), key=lambda record: record.timestamp_ms, default=None)
         return None if best is None else TimestampOffset(best.offset, best.timestamp_ms, 1)
 
@@ -119,8 +119,8 @@ class FileTier:
         raise RemoteUnavailable("no seed here")
 
     async def publish_head(self, part: PartitionId) -> None:
-        if self.fails is not None:
-            raise self.fails("the bucket is unavailable")
+        if self.error is not None:
+            raise self.error("the bucket is unavailable")
         self.heads.append(part)
 
     def partition_changed(self, view: PartitionView) -> None:
@@ -135,8 +135,8 @@ class FileTier:
         self.deleted.append((topic, topic_id))
 
     async def status(self) -> dict[PartitionId, RemoteStatus]:
-        if self.fails is not None:
-            raise self.fails("the bucket is unavailable")
+        if self.error is not None:
+            raise self.error("the bucket is unavailable")
         return {
             part: RemoteStatus(remote=self.remote(part), oldest_uncopied_ms=None, waiting=None)
             for part in self.partitions

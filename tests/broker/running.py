@@ -36,7 +36,7 @@ def settings(root: Path, *, remote: bool = False, **overrides: Any) -> Settings:
     )
 
 
-class Running:
+class RunningBroker:
     """The broker and its components. `run` and `call` execute on its event loop and wait for the result."""
 
     def __init__(self, config: Settings, tier: RemoteTier | None, clock: Clock) -> None:
@@ -125,7 +125,7 @@ class Running:
         assert found is not None
         return found.log
 
-    def give_to_tier(self, topic: str, stop: int, partition: int = 0) -> None:
+    def copy_and_evict(self, topic: str, stop: int, partition: int = 0) -> None:
         """Copy the segments below *stop* to the fake tier and evict them."""
         assert isinstance(self.tier, FileTier)
         tier = self.tier
@@ -145,8 +145,8 @@ def running(
     clock: Clock | None = None,
     validator: BatchValidator | None = None,
     **overrides: Any,
-) -> Iterator[Running]:
-    broker = Running(settings(root, remote=tier is not None, **overrides), tier, clock or SystemClock())
+) -> Iterator[RunningBroker]:
+    broker = RunningBroker(settings(root, remote=tier is not None, **overrides), tier, clock or SystemClock())
     broker.validator = validator
     broker.start()
     try:

@@ -40,7 +40,7 @@ def framed(body: bytes) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-async def answer_of(reader: asyncio.StreamReader) -> bytes:
+async def read_response(reader: asyncio.StreamReader) -> bytes:
     size = int.from_bytes(await reader.readexactly(4), "big")
     return await reader.readexactly(size)
 
@@ -59,7 +59,7 @@ async def client(host: str, port: int) -> AsyncIterator[tuple[asyncio.StreamRead
 
 
 @asynccontextmanager
-async def talking(handler: Handler) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+async def served_connection(handler: Handler) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     async with serving(handler) as (_, host, port), client(host, port) as both:
         yield both
 

@@ -9,7 +9,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.broker.fetch.partition_reader import MAX_REMOTE_READS, PARTITIONS_PER_YIELD
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import MAX_ROWS
@@ -18,13 +18,13 @@ SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 
 
 @pytest.fixture
-def started(tmp_path: Path) -> Iterator[Running]:
+def started(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path) as broker:
         yield broker
 
 
 @pytest.fixture
-def client(started: Running) -> Iterator[Client]:
+def client(started: RunningBroker) -> Iterator[Client]:
     with Client(started.address) as connected:
         connected.create("t", 2)
         for _ in range(2):
@@ -68,7 +68,7 @@ def test_produce_with_a_duplicate_partition_is_rejected_entirely(client: Client)
     assert client.list_offsets("t", -1).offset == 6
 
 
-def test_large_fetch_waits_and_wakes_like_a_small_one(started: Running, client: Client) -> None:
+def test_large_fetch_waits_and_wakes_like_a_small_one(started: RunningBroker, client: Client) -> None:
     assert client.create("wide", PARTITIONS_PER_YIELD + 5).error_code == 0
     names = [("wide", n, 0, 1 << 20) for n in range(PARTITIONS_PER_YIELD + 5)]
     assert [len(row.records or b"") for row in client.fetch_many(names, max_wait=50)] == [0] * len(names)
@@ -93,6 +93,6 @@ def test_remote_reads_per_request_are_limited(tmp_path: Path) -> None:
             for _ in range(4):
                 client.produce("t", batch(size=200), partition)
             stop = started.log("t", partition).closed()[-1].base
-            started.give_to_tier("t", stop, partition)
+            started.copy_and_evict("t", stop, partition)
         rows = client.fetch_many([("t", n, 0, 1 << 20) for n in range(count)], max_wait=5000)
         assert sum(bool(row.records) for row in rows) == tier.reads == MAX_REMOTE_READS

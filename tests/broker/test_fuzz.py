@@ -15,7 +15,7 @@ from typing import Final
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from wire import fuzzing
 
 FRAMES_IN_CI: Final = 100_000
@@ -105,7 +105,7 @@ def rss_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def fuzz(started: Running, frames: int, seed: int, log: pytest.LogCaptureFixture) -> None:
+def fuzz(started: RunningBroker, frames: int, seed: int, log: pytest.LogCaptureFixture) -> None:
     with Client(started.address) as honest:
         assert honest.create("honest").error_code == 0
         before = rss_bytes()

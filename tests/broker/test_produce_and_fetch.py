@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from broker.client import T0, Client, batch, offsets_of
-from broker.running import Running
+from broker.running import RunningBroker
 from tierd.wire.errors import ErrorCode
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
@@ -36,7 +36,7 @@ def test_old_produce_versions_get_unsupported_version(client: Client, version: i
     assert int.from_bytes(answer[19:21], "big") == ErrorCode.UNSUPPORTED_VERSION
 
 
-def test_produce_error_codes(broker: Running, client: Client) -> None:
+def test_produce_error_codes(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     good = batch()
     bad_crc = bytearray(good)
@@ -80,14 +80,14 @@ def _not_added(client: Client) -> object:
     return client.produce("t", batch(**ids, base_sequence=0, attributes=0x10), transactional_id="x")
 
 
-def test_duplicate_batch_returns_the_original_offset(broker: Running, client: Client) -> None:
+def test_duplicate_batch_returns_the_original_offset(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     raw = batch(producer_id=7, producer_epoch=0, base_sequence=0)
     assert [client.produce("t", raw).base_offset for _ in range(3)] == [0, 0, 0]
     assert broker.log("t").log_end == 3
 
 
-def test_acks_0_has_no_response_and_failure_closes_the_connection(broker: Running, client: Client) -> None:
+def test_acks_0_has_no_response_and_failure_closes_the_connection(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     data = [{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}]
     client.send(0, 9, transactional_id=None, acks=0, timeout=100, topic_data=data)
@@ -127,7 +127,7 @@ def test_byte_budget_is_shared_and_the_first_batch_may_exceed_it(client: Client)
     assert lengths == [size, 0], "only one batch above its partition's limit"
 
 
-def test_an_append_wakes_a_waiting_fetch(broker: Running, client: Client) -> None:
+def test_an_append_wakes_a_waiting_fetch(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     with Client(broker.address) as other:
         other.send_fetch([("t", 0, 0, 1 << 20)], max_wait=20_000)
@@ -138,7 +138,7 @@ def test_an_append_wakes_a_waiting_fetch(broker: Running, client: Client) -> Non
         later.join()  # The Produce response comes after the Fetch response; wait before closing.
 
 
-def test_fetch_waits_for_min_bytes_or_max_wait(broker: Running, client: Client) -> None:
+def test_fetch_waits_for_min_bytes_or_max_wait(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     size = len(batch())
     with Client(broker.address) as other:
@@ -150,7 +150,7 @@ def test_fetch_waits_for_min_bytes_or_max_wait(broker: Running, client: Client) 
     assert not client.fetch("t", 9, max_wait=30).records
 
 
-def test_topic_deletion_wakes_a_waiting_fetch(broker: Running, client: Client) -> None:
+def test_topic_deletion_wakes_a_waiting_fetch(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     with Client(broker.address) as other:
         other.send_fetch([("t", 0, 0, 1 << 20)], max_wait=20_000)
@@ -178,7 +178,7 @@ def test_list_offsets(client: Client) -> None:
         assert client.list_offsets("t", -1, version=version).offset == 30
 
 
-def test_fetch_rejects_stale_and_unknown_leader_epochs(broker: Running, client: Client) -> None:
+def test_fetch_rejects_stale_and_unknown_leader_epochs(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     epoch = broker.log("t").leader_epoch
     for known, expected in ((epoch - 1, 74), (epoch, 0), (epoch + 1, 75)):

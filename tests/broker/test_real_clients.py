@@ -9,7 +9,7 @@ from confluent_kafka import Consumer
 
 from broker.client import Client
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.clients import traffic
 
 COUNT = 3_000
@@ -17,19 +17,19 @@ SIZE = 1_000
 
 
 @pytest.fixture
-def tiered(tmp_path: Path) -> Iterator[Running]:
+def tiered(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path, FileTier(tmp_path / "held"), set_overrides={"segment.bytes": "1048576"}) as started:
         yield started
 
 
-def evict(broker: Running, topic: str) -> None:
+def evict(broker: RunningBroker, topic: str) -> None:
     """Move all closed segments to the bucket."""
     stop = max(segment.next_base for segment in broker.log(topic).closed())
     assert stop > COUNT // 2
-    broker.give_to_tier(topic, stop)
+    broker.copy_and_evict(topic, stop)
 
 
-def test_confluent_kafka(tiered: Running) -> None:
+def test_confluent_kafka(tiered: RunningBroker) -> None:
     address, topic = "{}:{}".format(*tiered.address), "by-confluent"
     sent = list(traffic.stream(topic, 0, COUNT, SIZE))
     traffic.produce_confluent(address, topic, sent)
@@ -43,7 +43,7 @@ def test_confluent_kafka(tiered: Running) -> None:
     assert traffic.committed_confluent(address, topic, "before") == COUNT
 
 
-def test_kafka_python(tiered: Running) -> None:
+def test_kafka_python(tiered: RunningBroker) -> None:
     address, topic = "{}:{}".format(*tiered.address), "by-kafka-python"
     sent = list(traffic.stream(topic, 0, COUNT, SIZE))
     traffic.produce_kafka_python(address, topic, sent)
@@ -55,7 +55,7 @@ def test_kafka_python(tiered: Running) -> None:
             evict(tiered, topic)
 
 
-def test_cooperative_rebalance_revokes_only_moved_partitions(tiered: Running) -> None:
+def test_cooperative_rebalance_revokes_only_moved_partitions(tiered: RunningBroker) -> None:
     with Client(tiered.address) as client:
         assert client.create("shared", 6).error_code == 0
     config = {

@@ -33,13 +33,13 @@ def test_responses_over_kafkas_files_match_the_recording(tmp_path: Path) -> None
     with running(tmp_path) as broker:
         host, port = broker.address
         report = check(f"{host}:{port}", golden("kafka") / "final.answers.jsonl")
-        assert report.agreed == report.asked, report
+        assert report.matched == report.total, report
 
 
 def test_local_abort_marker_applies_to_remote_records(tmp_path: Path) -> None:
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     with running(tmp_path, FileTier(tmp_path / "bucket")) as broker:
-        broker.give_to_tier("txn", 15)  # the transaction that began at 1 is aborted at 16
+        broker.copy_and_evict("txn", 15)  # the transaction that began at 1 is aborted at 16
         with Client(broker.address) as client:
             got = client.fetch("txn", 0, isolation_level=1)
         assert offsets_of(got.records)[-1] < 16
@@ -49,7 +49,7 @@ def test_local_abort_marker_applies_to_remote_records(tmp_path: Path) -> None:
 def test_unreadable_transaction_index_fails_only_its_partition(tmp_path: Path) -> None:
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     with running(tmp_path, FileTier(tmp_path / "bucket")) as broker:
-        broker.give_to_tier("txn", 15)
+        broker.copy_and_evict("txn", 15)
         for index in (tmp_path / "data" / "txn-0").glob("*.txnindex"):
             index.write_bytes(b"torn")
             with index.with_suffix(".log").open("r+b") as segment:  # Otherwise the index could be rebuilt.

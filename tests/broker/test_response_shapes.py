@@ -14,7 +14,7 @@ import pytest
 from kio.index import load_response_schema
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.wire.api_versions import ApiKey, has_flexible_header
 from tierd.wire.errors import ErrorCode as E
 from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
@@ -90,7 +90,7 @@ def created() -> set[str]:
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     with running(tmp_path_factory.mktemp("shapes"), node_id=1) as started, Client(started.address) as client:
         for name, (_, partitions) in TOPICS.items():
             if not name.startswith("__") and name not in created():
@@ -104,7 +104,7 @@ def in_order() -> list[Recorded]:
     return sorted(recorded("request"), key=lambda frame: (rank.get(ApiKey(frame.api_key), 0), frame.name))
 
 
-def with_our_ids(broker: Running, raw: bytes) -> bytes:
+def with_our_ids(broker: RunningBroker, raw: bytes) -> bytes:
     for name, (theirs, _) in TOPICS.items():
         topic = broker.partitions.topic(name)
         if theirs is not None and topic is not None:
@@ -113,7 +113,7 @@ def with_our_ids(broker: Running, raw: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("frame", in_order(), ids=lambda frame: frame.name.removesuffix(".request"))
-def test_response_has_the_same_shape_as_kafkas(broker: Running, frame: Recorded) -> None:
+def test_response_has_the_same_shape_as_kafkas(broker: RunningBroker, frame: Recorded) -> None:
     raw = with_our_ids(broker, frame.raw)
     with Client(broker.address) as client:
         client.send_raw(len(raw).to_bytes(4, "big") + raw)
@@ -156,7 +156,7 @@ def _entity_differences(key: ApiKey, ours: Any, theirs: Any, path: str) -> Itera
         yield from differences(key, getattr(ours, name), getattr(theirs, name), f"{path}.{name}")
 
 
-def test_topic_settings_match_kafkas(broker: Running) -> None:
+def test_topic_settings_match_kafkas(broker: RunningBroker) -> None:
     described = next(
         frame for name, frame in RESPONSES.items() if name.endswith(".topics-describe.0") and name[:2] == "32"
     )

@@ -118,8 +118,8 @@ class Workload:
         """Write a record of 1971 as Sarama 1.45.0 does, with a max timestamp of -1."""
         partition = produce.PartitionProduceData(index=0, records=_batch_without_max_timestamp(b"of 1971"))
         data = (produce.TopicProduceData(name=topic, partition_data=(partition,)),)
-        with KafkaConnection(self.address) as asker:
-            response = asker.call(produce.ProduceRequest(acks=-1, timeout=timedelta(seconds=30), topic_data=data))
+        with KafkaConnection(self.address) as connection:
+            response = connection.call(produce.ProduceRequest(acks=-1, timeout=timedelta(seconds=30), topic_data=data))
         (result,) = response.responses[0].partition_responses
         assert result.error_code == 0
         self.records[topic].append([result.base_offset, "of 1971"])

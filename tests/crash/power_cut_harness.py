@@ -24,7 +24,7 @@ CHANGES = 25
 """The approximate number of bucket writes in the same period."""
 
 
-class Loses(Enum):
+class DataLoss(Enum):
     """How much of the data that was written but not fsynced is lost."""
 
     ALL = auto()
@@ -43,19 +43,19 @@ def succeeded(error_code: int) -> None:
         raise Refused(ErrorCode(error_code).name)
 
 
-class Wire(Client):
+class PowerCutClient(Client):
     """A client that disconnects when the power is cut, since no response can follow."""
 
-    def __init__(self, address: tuple[str, int], life: MachineRun) -> None:
+    def __init__(self, address: tuple[str, int], boot: MachineRun) -> None:
         super().__init__(address)
         self._sock.settimeout(2 * HANG_S)
-        life.on_cut.append(lambda: hang_up(self._sock))
-        if life.off:  # the power was cut while connecting
+        boot.on_cut.append(lambda: hang_up(self._sock))
+        if boot.is_off:  # the power was cut while connecting
             hang_up(self._sock)
 
 
 @dataclass
-class World:
+class PowerCutScenario:
     machine: Machine
     rng: Random
     histories: dict[str, PartitionHistory] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class World:
     """A topic whose creation was requested but not acknowledged."""
     epoch: int = -1
     producer_id: int = -1
-    warm: PowerCutDisk | None = None
+    unsynced_disk: PowerCutDisk | None = None
     """After a `kill -9`, the disk model with its unsynced writes."""
     holes: bool = False
     """Whether the last cut may have left gaps above the durable offsets that no boot has checked yet."""
@@ -77,47 +77,45 @@ class World:
 
     def run_boot(
         self,
-        workload: Callable[[MachineRun, Wire], None],
+        workload: Callable[[MachineRun, PowerCutClient], None],
         *,
         dies_after: int | None = None,
         tierer_dies: str | None = None,
-        loses: Loses = Loses.ALL,
+        loss: DataLoss = DataLoss.ALL,
     ) -> None:
         """Boot, check the invariants and run *workload*. Cut the power at the given step, or else afterwards."""
-        life = MachineRun(
-            self.machine, dies_after=dies_after, tierer_dies=tierer_dies, disk=self.warm, recover=self.recover
+        boot = MachineRun(
+            self.machine, dies_after=dies_after, tierer_dies=tierer_dies, disk=self.unsynced_disk, recover=self.recover
         )
         try:
-            with booted(life) as client:
-                self.check(life, client)
-                workload(life, client)
-                life.cut()
+            with booted(boot) as client:
+                self.check(boot, client)
+                workload(boot, client)
+                boot.cut()
         except (PowerCut, ConnectionError, Refused):
-            if not life.off:
+            if not boot.is_off:
                 raise
         finally:
-            life.end()
-            self.crashes.append(
-                f"{loses.name} {tierer_dies or ''} step {life.disk.steps}, after {life.disk.trace[-6:]}"
-            )
+            boot.end()
+            self.crashes.append(f"{loss.name} {tierer_dies or ''} step {boot.disk.steps}, after {boot.disk.trace[-6:]}")
         if not self.holes:
-            self._raise_floors(life)
-        self.warm = life.disk if loses is Loses.NOTHING else None
-        if self.warm is None:
-            life.disk.lose_unsynced(self.rng if loses is Loses.SOME else None)
-            self.machine.spoil_cache(self.rng)
-            self.holes = self.holes or loses is Loses.SOME
+            self._raise_floors(boot)
+        self.unsynced_disk = boot.disk if loss is DataLoss.NOTHING else None
+        if self.unsynced_disk is None:
+            boot.disk.lose_unsynced(self.rng if loss is DataLoss.SOME else None)
+            self.machine.corrupt_cache(self.rng)
+            self.holes = self.holes or loss is DataLoss.SOME
 
-    def check(self, life: MachineRun, client: Wire) -> None:
+    def check(self, boot: MachineRun, client: PowerCutClient) -> None:
         """Check the invariants of a boot."""
-        assert life.epoch > self.epoch
-        self.epoch = life.epoch
+        assert boot.epoch > self.epoch
+        self.epoch = boot.epoch
         self._find_topics(client)
         for topic, history in self.histories.items():
             found = archived(self.machine.bucket, topic, self.ids[topic], 0)
             self._check_topic(client, topic)
             history.check_bucket(found)
-            if self.warm is None:
+            if self.unsynced_disk is None:
                 history.floor = history.end  # a boot must not endanger data that was already durable
         self.holes = False
         given = client.call(22, 4, transactional_id=None, transaction_timeout_ms=0)
@@ -126,13 +124,13 @@ class World:
         assert producer_id > self.producer_id, "a producer id was reused"
         self.producer_id = producer_id
 
-    def _raise_floors(self, life: MachineRun) -> None:
+    def _raise_floors(self, boot: MachineRun) -> None:
         """Require flushed and uploaded records to exist from now on."""
-        flushed = {topic: log.recovery_point for (topic, _), log in life.logs().items()}
+        flushed = {topic: log.recovery_point for (topic, _), log in boot.logs().items()}
         for topic, history in self.histories.items():
             history.floor = max(history.floor, flushed.get(topic, 0), self.bucket_end(topic))
 
-    def _find_topics(self, client: Wire) -> None:
+    def _find_topics(self, client: PowerCutClient) -> None:
         """Check that the acknowledged topics exist with their ids."""
         there = {topic.name: str(Uuid(topic.topic_id.bytes)) for topic in client.call(3, 12, topics=None).topics}
         if self.pending_topic is not None and self.pending_topic in there:
@@ -142,7 +140,7 @@ class World:
             assert topic in there, f"{topic} is gone"
             assert self.ids.setdefault(topic, there[topic]) == there[topic]
 
-    def _check_topic(self, client: Wire, topic: str) -> None:
+    def _check_topic(self, client: PowerCutClient, topic: str) -> None:
         """Read the whole topic, and check that the producer's last batch is recognized as a duplicate."""
         history = self.histories[topic]
         found, start, end = read_all(client, topic)
@@ -158,89 +156,89 @@ class World:
 
     # -- workloads --
 
-    def create(self, client: Wire, topic: str, config: dict[str, str] | None = None) -> None:
+    def create(self, client: PowerCutClient, topic: str, config: dict[str, str] | None = None) -> None:
         self.pending_topic = topic
         made = client.create(topic, 1, **(config or {}))
         succeeded(made.error_code)
         self.histories[topic], self.pending_topic = PartitionHistory(), None
         self.ids[topic] = str(Uuid(made.topic_id.bytes))
 
-    def produce(self, life: MachineRun, client: Wire, topic: str, count: int) -> None:
+    def produce(self, boot: MachineRun, client: PowerCutClient, topic: str, count: int) -> None:
         history = self.histories[topic]
         for _ in range(count):
             now_ms = self.machine.clock.now_ms()
-            raw = history.make(self.rng.randint(1, 5), self.rng.randint(20, 800), now_ms, life.epoch)
+            raw = history.make(self.rng.randint(1, 5), self.rng.randint(20, 800), now_ms, boot.epoch)
             answer = client.produce(topic, raw)
             succeeded(answer.error_code)
             history.acknowledged(answer.base_offset)
             history.log_start = max(history.log_start, answer.log_start_offset)
 
-    def copy(self, life: MachineRun, *, roll: bool) -> None:
-        life.verb("copy", roll=roll, wait=True)
+    def copy(self, boot: MachineRun, *, roll: bool) -> None:
+        boot.run_command("copy", roll=roll, wait=True)
 
-    def work(self, life: MachineRun, client: Wire, *, operations: int = 40) -> None:
+    def work(self, boot: MachineRun, client: PowerCutClient, *, operations: int = 40) -> None:
         """Run random operations until the power is cut or their number is reached."""
         for topic, config in ((KEPT, {}), (SHORT, SHORT_SETTINGS)):
             if topic not in self.histories:
                 self.create(client, topic, config)
         choice: list[Callable[[], object]] = [
-            lambda: self.produce(life, client, KEPT, self.rng.randint(1, 12)),
-            lambda: self.produce(life, client, SHORT, self.rng.randint(1, 12)),
-            lambda: self.copy(life, roll=self.rng.random() < 0.5),
-            lambda: life.verb("copy", roll=True),
-            lambda: life.verb("evict"),
+            lambda: self.produce(boot, client, KEPT, self.rng.randint(1, 12)),
+            lambda: self.produce(boot, client, SHORT, self.rng.randint(1, 12)),
+            lambda: self.copy(boot, roll=self.rng.random() < 0.5),
+            lambda: boot.run_command("copy", roll=True),
+            lambda: boot.run_command("evict"),
             lambda: self.machine.clock.advance(10_000),
             lambda: self.create(client, f"new-{len(self.histories)}"),
         ]
         for _ in range(operations):
             self.rng.choices(choice, (4, 3, 2, 1, 2, 2, 0.3))[0]()
 
-    def save_and_copy(self, life: MachineRun, client: Wire) -> None:
+    def save_and_copy(self, boot: MachineRun, client: PowerCutClient) -> None:
         """Back up the catalog, then upload more segments."""
-        self.work(life, client, operations=3)
-        self.machine.save_catalog(self.older)
-        self.copy_more(life, client)
+        self.work(boot, client, operations=3)
+        self.machine.save_catalog(self.backup_path)
+        self.copy_more(boot, client)
 
-    def copy_more(self, life: MachineRun, client: Wire) -> None:
+    def copy_more(self, boot: MachineRun, client: PowerCutClient) -> None:
         for topic in (KEPT, SHORT):
-            self.produce(life, client, topic, 8)
-        self.copy(life, roll=True)
-        self.work(life, client, operations=3)
+            self.produce(boot, client, topic, 8)
+        self.copy(boot, roll=True)
+        self.work(boot, client, operations=3)
 
     @property
-    def older(self) -> Path:
-        return self.machine.place / "older"
+    def backup_path(self) -> Path:
+        return self.machine.work_dir / "older"
 
-    def fall_behind(self) -> None:
+    def restore_old_data(self) -> None:
         """Restore an older data directory. Of the newer records, only the uploaded ones must survive."""
-        self.machine.restore_data(self.older)
+        self.machine.restore_data(self.backup_path)
         for history in self.histories.values():
             history.floor = 0
 
     def verify_final_state(self, *, owned: bool = True) -> None:
         """Boot a last time, upload and evict everything, and read it back. With *owned*, no object may be orphaned."""
-        life = MachineRun(self.machine, disk=self.warm)
+        boot = MachineRun(self.machine, disk=self.unsynced_disk)
         try:
-            with booted(life) as client:
-                self.check(life, client)
-                self.work(life, client, operations=4)
+            with booted(boot) as client:
+                self.check(boot, client)
+                self.work(boot, client, operations=4)
                 for topic in self.histories:
-                    self.produce(life, client, topic, 3)
-                self.copy(life, roll=True)
-                life.verb("evict")
+                    self.produce(boot, client, topic, 3)
+                self.copy(boot, roll=True)
+                boot.run_command("evict")
                 for topic, history in self.histories.items():
-                    assert self.bucket_end(topic) == life.logs()[topic, 0].local_start == history.end
+                    assert self.bucket_end(topic) == boot.logs()[topic, 0].local_start == history.end
                     self._check_topic(client, topic)
                     history.check_bucket(archived(self.machine.bucket, topic, self.ids[topic], 0))
         finally:
-            life.end(clean=True)
+            boot.end(clean=True)
         if owned:
             assert bucket.find_orphans(bucket.in_folder(self.machine.bucket), self.machine.state) == []
 
 
 @contextmanager
-def booted(life: MachineRun) -> Iterator[Wire]:
-    client = Wire(life.start(), life)
+def booted(boot: MachineRun) -> Iterator[PowerCutClient]:
+    client = PowerCutClient(boot.start(), boot)
     with client:
         yield client
 
@@ -249,7 +247,7 @@ class EmptyFetch(AssertionError):
     """A fetch below the log end offset returned neither records nor an error."""
 
 
-def read_all(client: Wire, topic: str) -> tuple[list[Batch], int, int]:
+def read_all(client: PowerCutClient, topic: str) -> tuple[list[Batch], int, int]:
     """Return all batches and the log start and end offsets. Retry if retention moves the start meanwhile."""
 
     def offset(which: int) -> int:
@@ -269,7 +267,7 @@ def read_all(client: Wire, topic: str) -> tuple[list[Batch], int, int]:
     return read_all(client, topic)
 
 
-def read(client: Wire, topic: str, start: int, end: int) -> list[Batch]:
+def read(client: PowerCutClient, topic: str, start: int, end: int) -> list[Batch]:
     """Return the batches in [start, end) from either tier."""
     found: list[Batch] = []
     while start < end:

@@ -30,34 +30,34 @@ _IN_PARTS = {"part_bytes": 4096}
 ring_of = cache(load_key_ring)
 
 
-async def copy(bench: TiererHarness, view: PartitionView) -> None:
-    assert (await bench.copy()).outcome is Outcome.DONE
+async def copy(harness: TiererHarness, view: PartitionView) -> None:
+    assert (await harness.copy()).outcome is Outcome.DONE
 
 
-async def delete_oldest(bench: TiererHarness, view: PartitionView) -> None:
+async def delete_oldest(harness: TiererHarness, view: PartitionView) -> None:
     """Let retention delete all closed segments but the newest."""
     kept_bytes = view.closed[-1].size_bytes + view.active_bytes
-    bench.local.set(view.id, settings=replace(view.settings, retention_bytes=kept_bytes))
-    await bench.tierer.retention.tick()
-    await bench.tierer.retention.deleter.tick()
+    harness.local.set(view.id, settings=replace(view.settings, retention_bytes=kept_bytes))
+    await harness.tierer.retention.tick()
+    await harness.tierer.retention.deleter.tick()
 
 
-async def delete_topic(bench: TiererHarness, view: PartitionView) -> None:
-    bench.tierer.topic_changed(
+async def delete_topic(harness: TiererHarness, view: PartitionView) -> None:
+    harness.tierer.topic_changed(
         TopicState(
             topic=view.name.topic, topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1, deleted_ms=2
         )
     )
-    await bench.tierer.publisher.tick()
-    await bench.tierer.retention.deleter.tick()
+    await harness.tierer.publisher.tick()
+    await harness.tierer.retention.deleter.tick()
 
 
-async def rotate(bench: TiererHarness, view: PartitionView) -> None:
-    assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+async def rotate(harness: TiererHarness, view: PartitionView) -> None:
+    assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class TiererRun:
     """Starts a tierer whose partition and state are in *root*, and runs one operation."""
 
     root: Path
@@ -79,20 +79,20 @@ class Run:
         clock = FakeClock(SystemClock().now_ms())
         remote = self.remote.model_copy(update=_IN_PARTS if bucket.url.startswith("file:") else {})
         ring = ring_of(self.keys, self.keys[-1].stem if self.keys else None)
-        bench = TiererHarness(
+        harness = TiererHarness(
             self.root, instrument_store(bucket.store, clock), clock, remote=remote, ring=ring, keys=bucket.keys
         )
         view = view_of(self.root / PARTITION, _SETTINGS)
-        bench.local.views[view.id] = view
+        harness.local.views[view.id] = view
         try:
-            await bench.open(run_identity())
+            await harness.open(run_identity())
             count()
-            await self.operation(bench, view)
-            await bench.tierer.publisher.tick()
+            await self.operation(harness, view)
+            await harness.tierer.publisher.tick()
             clock.advance(DAY_MS)  # the leftovers of a failed upload are kept until in-flight requests must have ended
-            await bench.tierer.retention.deleter.tick()
+            await harness.tierer.retention.deleter.tick()
         finally:
-            await bench.close()
+            await harness.close()
 
 
 def restore(words: Sequence[str], disk: Disk, count: Callable[[], None]) -> None:

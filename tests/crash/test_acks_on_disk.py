@@ -72,12 +72,12 @@ class Producers:
             self._observed.acked[partition.name.partition, done.first_offset] = bytes(raw)
 
 
-async def run_workload(place: DataDirectory, observed: Observed, disk: PowerCutDisk) -> None:
+async def run_workload(data_dir: DataDirectory, observed: Observed, disk: PowerCutDisk) -> None:
     """Produce until everything is sent or the power is cut."""
     off = asyncio.Event()
     loop = asyncio.get_running_loop()
     disk.on_cut = lambda: loop.call_soon_threadsafe(off.set)
-    directory = place.open()
+    directory = data_dir.open()
     running = asyncio.ensure_future(Producers(directory, observed).run())
     gone = asyncio.ensure_future(off.wait())
     await asyncio.wait({running, gone}, return_when=asyncio.FIRST_COMPLETED)
@@ -89,8 +89,8 @@ async def run_workload(place: DataDirectory, observed: Observed, disk: PowerCutD
         directory.close(clean=True)
 
 
-def check(place: DataDirectory, observed: Observed) -> None:
-    directory = place.open()
+def check(data_dir: DataDirectory, observed: Observed) -> None:
+    directory = data_dir.open()
     for (number, base), raw in observed.acked.items():
         log = directory.logs[TopicPartition("t", number)]
         assert [bytes(found) for _, found in log.batches(base, base + 2)] == [raw]
@@ -101,8 +101,8 @@ def check(place: DataDirectory, observed: Observed) -> None:
 
 def test_concurrent_producers_share_an_fsync(tmp_path: Path) -> None:
     disk, observed = PowerCutDisk(tmp_path), Observed()
-    place = DataDirectory(tmp_path, DISK, disk=disk)
-    asyncio.run(run_workload(place, observed, disk))
+    data_dir = DataDirectory(tmp_path, DISK, disk=disk)
+    asyncio.run(run_workload(data_dir, observed, disk))
     assert len(observed.acked) == observed.appends == CLIENTS * REQUESTS
     assert observed.counters.commits < observed.appends
     print(f"{observed.appends / observed.counters.commits:.1f} appends per flush")

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from crash import small_operations
-from crash.small_operations import PARTITION, Operation, Run
+from crash.small_operations import PARTITION, Operation, TiererRun
 from kit.checkers import aiven_decoder
 from kit.fault_injection.crash_at_step import crashes_at_step
 from kit.golden import golden
@@ -65,7 +65,7 @@ def recorded() -> Path:
     return golden("kafka") / "clean" / PARTITION
 
 
-def prepare(case: Case, run: Run, target: BucketFixture) -> None:
+def prepare(case: Case, run: TiererRun, target: BucketFixture) -> None:
     def later(_: str, found: list[str]) -> list[str]:
         return [name for name in found if name[:20].isdigit() and int(name[:20]) > case.active]
 
@@ -79,7 +79,7 @@ def prepare(case: Case, run: Run, target: BucketFixture) -> None:
 def committed(target: BucketFixture, keys: tuple[Path, ...]) -> tuple[int, ...]:
     """Return the bases of the segments with a manifest. Each must decode to Kafka's bytes with one of *keys*."""
     bases = []
-    for manifest in target.named("*.rsm-manifest"):
+    for manifest in target.glob("*.rsm-manifest"):
         stem = manifest.removesuffix(".rsm-manifest")
         raw, log, indexes = map(target.bucket.store.get, (manifest, f"{stem}.log", f"{stem}.indexes"))
         bases.append(int(Path(stem).name[:20]))
@@ -88,7 +88,7 @@ def committed(target: BucketFixture, keys: tuple[Path, ...]) -> tuple[int, ...]:
     return tuple(bases)
 
 
-def assert_complete(case: Case, run: Run, target: BucketFixture) -> None:
+def assert_complete(case: Case, run: TiererRun, target: BucketFixture) -> None:
     """Assert that objects, catalog and head agree, and that nothing is orphaned."""
     store, keys = target.bucket.store, target.bucket.keys
     assert committed(target, run.keys[-1:]) == case.after
@@ -104,8 +104,8 @@ def assert_complete(case: Case, run: Run, target: BucketFixture) -> None:
 def test_tierer_operation_survives_a_crash_at_every_step(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
-    figure: Callable[[str], None],
-    remotely: BucketFixture,
+    report_figure: Callable[[str], None],
+    remote_bucket: BucketFixture,
     end: str,
     case: Case,
 ) -> None:
@@ -115,10 +115,10 @@ def test_tierer_operation_survives_a_crash_at_every_step(
     seen = set()
     for step in itertools.count(1):
         print("step", step)
-        target = remotely.below(str(step))
-        run = Run(tmp_path / str(step), target.remote, case.operation, keys)
+        target = remote_bucket.with_prefix(str(step))
+        run = TiererRun(tmp_path / str(step), target.remote, case.operation, keys)
         prepare(case, run, target)
-        if not crashes_at_step(run, step, run.root, power_of=target.folder if end == "cut" else None):
+        if not crashes_at_step(run, step, run.root, power_cut_dir=target.folder if end == "cut" else None):
             break
         seen.add(committed(target, keys))
         assert bucket.find_orphans(target, run.root / "state") == []
@@ -126,7 +126,9 @@ def test_tierer_operation_survives_a_crash_at_every_step(
         assert_complete(case, run, target)
     assert_complete(case, run, target)
     assert seen == {case.before, case.after}
-    figure(f"{case.operation.__name__}, {remotely.url.partition(':')[0]}: a {end} at each of {step - 1} steps")
+    report_figure(
+        f"{case.operation.__name__}, {remote_bucket.url.partition(':')[0]}: a {end} at each of {step - 1} steps"
+    )
 
 
 def files_without_ids(folder: Path) -> dict[str, bytes]:
@@ -135,20 +137,24 @@ def files_without_ids(folder: Path) -> dict[str, bytes]:
 
 
 def test_restore_survives_a_crash_at_every_step(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], figure: Callable[[str], None], remotely: BucketFixture, end: str
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    report_figure: Callable[[str], None],
+    remote_bucket: BucketFixture,
+    end: str,
 ) -> None:
-    remotely.mirror(aiven_bucket(tmp_path / "bucket", "txn"))
+    remote_bucket.mirror(aiven_bucket(tmp_path / "bucket", "txn"))
     ends, host = tmp_path / "ends.json", tmp_path / "host"
     ends.write_text(json.dumps({"partitions": [{"topic": "txn", "partition": 0, "offset": 104}]}))
     to, state = host / "data", host / "data.tierd"
-    words = ["restore", "--remote", remotely.url, *remotely.sets, "--to", str(to), "--offsets", str(ends)]
+    words = ["restore", "--remote", remote_bucket.url, *remote_bucket.set_args, "--to", str(to), "--offsets", str(ends)]
     assert tierd(capsys, *words).code == 0
     complete, partition = files_without_ids(to), files_without_ids(to / "txn-0")
     for step in itertools.count(1):
         shutil.rmtree(host)
         host.mkdir()
         died = crashes_at_step(
-            partial(small_operations.restore, words), step, tmp_path, power_of=host if end == "cut" else None
+            partial(small_operations.restore, words), step, tmp_path, power_cut_dir=host if end == "cut" else None
         )
         assert not (to / "txn-0").exists() or files_without_ids(to / "txn-0") == partition, step
         if died and ((state / RESTORE).exists() or not (state / REGISTRY).exists()):
@@ -162,4 +168,4 @@ def test_restore_survives_a_crash_at_every_step(
         if not died:
             break
     assert step > 20
-    figure(f"restore, {remotely.url.partition(':')[0]}: a {end} at each of {step - 1} steps")
+    report_figure(f"restore, {remote_bucket.url.partition(':')[0]}: a {end} at each of {step - 1} steps")

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from crash.power_cut_harness import KEPT, SMALL, Loses, Wire, World
+from crash.power_cut_harness import KEPT, SMALL, DataLoss, PowerCutClient, PowerCutScenario
 from kit.harnesses import bucket, daemon_ops
 from kit.harnesses.power_cut_machine import Machine, MachineRun
 from tierd.broker.partitions.registry import Registry
@@ -19,15 +19,17 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
-def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
+def scenario(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[PowerCutScenario]:
     """A new machine with the bucket of a lost one."""
     (tmp_path / "lost").mkdir()
     rng = Random(request.node.name)
-    before = World(Machine(tmp_path / "lost", SMALL), rng)
-    before.run_boot(lambda life, client: populate_bucket(before, life, client))
+    before = PowerCutScenario(Machine(tmp_path / "lost", SMALL), rng)
+    before.run_boot(lambda boot, client: populate_bucket(before, boot, client))
     machine = Machine(tmp_path, SMALL, before.machine.clock)
     machine.bucket = before.machine.bucket
-    made = World(machine, rng, before.histories, before.ids, epoch=before.epoch, producer_id=before.producer_id)
+    made = PowerCutScenario(
+        machine, rng, before.histories, before.ids, epoch=before.epoch, producer_id=before.producer_id
+    )
     for history in made.histories.values():
         history.floor = 0
     made.recover = True
@@ -35,12 +37,12 @@ def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
     print(*made.crashes, sep="\n")
 
 
-def populate_bucket(world: World, life: MachineRun, client: Wire) -> None:
+def populate_bucket(scenario: PowerCutScenario, boot: MachineRun, client: PowerCutClient) -> None:
     """Run a workload, then wait until the bucket has every topic and a group offset at the log end."""
-    world.work(life, client, operations=6)
-    world.copy(life, roll=True)
-    world.produce(life, client, KEPT, 3)  # not copied
-    end = world.histories[KEPT].end
+    scenario.work(boot, client, operations=6)
+    scenario.copy(boot, roll=True)
+    scenario.produce(boot, client, KEPT, 3)  # not copied
+    end = scenario.histories[KEPT].end
     rows = [{"partition_index": 0, "committed_offset": end, "committed_leader_epoch": -1, "committed_metadata": ""}]
     done = client.call(
         8,
@@ -51,23 +53,23 @@ def populate_bucket(world: World, life: MachineRun, client: Wire) -> None:
         topics=[{"name": KEPT, "partitions": rows}],
     )
     assert done.topics[0].partitions[0].error_code == 0
-    there = bucket.in_folder(world.machine.bucket).bucket
+    there = bucket.in_folder(scenario.machine.bucket).bucket
 
     def is_published() -> bool:
         raw = read_groups_backup(there)
         files = {key.topic for key in list_topic_keys(there.store, there.keys)}
-        return raw is not None and bool(parse_groups(raw, "it").groups) and files >= world.histories.keys()
+        return raw is not None and bool(parse_groups(raw, "it").groups) and files >= scenario.histories.keys()
 
     daemon_ops.until("the bucket has all topics and groups", is_published)
 
 
-def nothing(life: MachineRun, client: Wire) -> None:
+def nothing(boot: MachineRun, client: PowerCutClient) -> None:
     """Do nothing after startup."""
 
 
-def is_recovery_finished(world: World) -> bool:
+def is_recovery_finished(scenario: PowerCutScenario) -> bool:
     """Return whether the recovery has finished, after which `--recover` is refused."""
-    path = world.machine.state / REGISTRY
+    path = scenario.machine.state / REGISTRY
     if not path.exists():
         return False
     registry = Registry.open(path)
@@ -77,35 +79,35 @@ def is_recovery_finished(world: World) -> bool:
         registry.close()
 
 
-def assert_recovered(world: World) -> None:
+def assert_recovered(scenario: PowerCutScenario) -> None:
     """Assert that the data and group offsets are recovered, and that the daemon then runs without `--recover`."""
-    world.recover = False
+    scenario.recover = False
 
-    def group(life: MachineRun, client: Wire) -> None:
+    def group(boot: MachineRun, client: PowerCutClient) -> None:
         topics = [{"name": KEPT, "partition_indexes": [0]}]
         found = client.call(9, 7, group_id="g", topics=topics, require_stable=False).topics[0].partitions[0]
-        assert found.committed_offset == world.bucket_end(KEPT) == world.histories[KEPT].end
-        world.produce(life, client, KEPT, 3)
+        assert found.committed_offset == scenario.bucket_end(KEPT) == scenario.histories[KEPT].end
+        scenario.produce(boot, client, KEPT, 3)
 
-    world.run_boot(group)
-    world.verify_final_state(owned=False)  # the lost host's partial uploads are unknown until a sweep
+    scenario.run_boot(group)
+    scenario.verify_final_state(owned=False)  # the lost host's partial uploads are unknown until a sweep
 
 
-def test_recovery_resumes_after_power_cuts(world: World) -> None:
+def test_recovery_resumes_after_power_cuts(scenario: PowerCutScenario) -> None:
     """The cuts come after the claim, and while the data directory, the topic logs and the group log are created."""
-    world.run_boot(nothing, tierer_dies="after:1")
-    for step, loses in ((3, Loses.ALL), (30, Loses.NOTHING), (150, Loses.ALL)):
-        world.run_boot(nothing, dies_after=step, loses=loses)
-    assert_recovered(world)
+    scenario.run_boot(nothing, tierer_dies="after:1")
+    for step, loss in ((3, DataLoss.ALL), (30, DataLoss.NOTHING), (150, DataLoss.ALL)):
+        scenario.run_boot(nothing, dies_after=step, loss=loss)
+    assert_recovered(scenario)
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("seed", range(10))
-def test_recovery_resumes_after_power_cuts_at_random_steps(world: World, seed: int) -> None:
+def test_recovery_resumes_after_power_cuts_at_random_steps(scenario: PowerCutScenario, seed: int) -> None:
     for _ in range(40):
-        step = world.rng.randint(1, 500) if world.rng.random() < 0.8 else None
-        tierer = None if step else f"{world.rng.choice(('before', 'after'))}:{world.rng.randint(1, 8)}"
-        world.run_boot(nothing, dies_after=step, tierer_dies=tierer, loses=world.rng.choice(list(Loses)))
-        world.recover = not is_recovery_finished(world)
-    assert_recovered(world)
+        step = scenario.rng.randint(1, 500) if scenario.rng.random() < 0.8 else None
+        tierer = None if step else f"{scenario.rng.choice(('before', 'after'))}:{scenario.rng.randint(1, 8)}"
+        scenario.run_boot(nothing, dies_after=step, tierer_dies=tierer, loss=scenario.rng.choice(list(DataLoss)))
+        scenario.recover = not is_recovery_finished(scenario)
+    assert_recovered(scenario)

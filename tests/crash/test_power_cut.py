@@ -10,100 +10,102 @@ from random import Random
 
 import pytest
 
-from crash.power_cut_harness import CHANGES, KEPT, SMALL, STEPS, Loses, Wire, World
+from crash.power_cut_harness import CHANGES, KEPT, SMALL, STEPS, DataLoss, PowerCutClient, PowerCutScenario
 from kit.harnesses.power_cut_machine import Machine, MachineRun
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
-def world(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[World]:
-    made = World(Machine(tmp_path, SMALL), Random(request.node.name))
+def scenario(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[PowerCutScenario]:
+    made = PowerCutScenario(Machine(tmp_path, SMALL), Random(request.node.name))
     yield made
     print(*made.crashes, sep="\n")
 
 
-def test_power_cut_at_random_disk_steps(world: World) -> None:
+def test_power_cut_at_random_disk_steps(scenario: PowerCutScenario) -> None:
     for part in range(10):  # one cut in each tenth of the steps
-        world.run_boot(world.work, dies_after=world.rng.randint(part * STEPS // 10, (part + 1) * STEPS // 10))
-    world.verify_final_state()
+        scenario.run_boot(scenario.work, dies_after=scenario.rng.randint(part * STEPS // 10, (part + 1) * STEPS // 10))
+    scenario.verify_final_state()
 
 
 @pytest.mark.full
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("loses", [Loses.ALL, Loses.NOTHING])
+@pytest.mark.parametrize("loss", [DataLoss.ALL, DataLoss.NOTHING])
 def test_power_cut_at_each_broker_step_of_upload_and_eviction(
-    world: World, loses: Loses, figure: Callable[[str], None]
+    scenario: PowerCutScenario, loss: DataLoss, report_figure: Callable[[str], None]
 ) -> None:
     """The tierer's steps are covered by test_every_step.py."""
     step, through = 0, False
 
-    def work(life: MachineRun, client: Wire) -> None:
+    def work(boot: MachineRun, client: PowerCutClient) -> None:
         nonlocal through
         for counted in (False, True):  # first finish what the last cut interrupted, so that the steps are repeatable
-            world.produce(life, client, KEPT, 1)
-            life.disk.dies_at = life.disk.steps + step if counted else None
-            world.copy(life, roll=True)
-            life.verb("evict")
+            scenario.produce(boot, client, KEPT, 1)
+            boot.disk.dies_at = boot.disk.steps + step if counted else None
+            scenario.copy(boot, roll=True)
+            boot.run_command("evict")
         through = True
 
-    world.run_boot(lambda _, client: world.create(client, KEPT, {"file.delete.delay.ms": "0"}))
+    scenario.run_boot(lambda _, client: scenario.create(client, KEPT, {"file.delete.delay.ms": "0"}))
     while not through:
         step += 1
-        world.run_boot(work, loses=loses)
-    world.verify_final_state()
+        scenario.run_boot(work, loss=loss)
+    scenario.verify_final_state()
     assert step > 10
-    figure(f"roll, copy, evict: a cut that loses {loses.name.lower()} at each of the broker's {step - 1} steps")
+    report_figure(f"roll, copy, evict: a cut that loses {loss.name.lower()} at each of the broker's {step - 1} steps")
 
 
-def test_power_cut_around_each_bucket_write(world: World) -> None:
-    def work(life: MachineRun, client: Wire) -> None:
-        world.work(life, client)
-        world.copy_more(life, client)
+def test_power_cut_around_each_bucket_write(scenario: PowerCutScenario) -> None:
+    def work(boot: MachineRun, client: PowerCutClient) -> None:
+        scenario.work(boot, client)
+        scenario.copy_more(boot, client)
         pytest.fail("the tierer survived the bucket write at which it should have died")
 
     for number in range(1, 9):
-        when = world.rng.choice(("before", "after"))
-        world.run_boot(work, tierer_dies=f"{when}:{number}", loses=world.rng.choice((Loses.ALL, Loses.SOME)))
-    world.verify_final_state()
+        when = scenario.rng.choice(("before", "after"))
+        scenario.run_boot(work, tierer_dies=f"{when}:{number}", loss=scenario.rng.choice((DataLoss.ALL, DataLoss.SOME)))
+    scenario.verify_final_state()
 
 
-def test_boot_with_a_stale_or_missing_catalog(world: World) -> None:
+def test_boot_with_a_stale_or_missing_catalog(scenario: PowerCutScenario) -> None:
     for number in range(4):
-        world.run_boot(world.save_and_copy)
-        world.machine.restore_catalog(None if number == 2 else world.older)
-    world.verify_final_state(owned=False)
+        scenario.run_boot(scenario.save_and_copy)
+        scenario.machine.restore_catalog(None if number == 2 else scenario.backup_path)
+    scenario.verify_final_state(owned=False)
 
 
-def test_boot_with_a_data_directory_behind_the_bucket(world: World) -> None:
-    world.run_boot(lambda life, client: world.work(life, client, operations=5))
-    world.machine.save_data(world.older)
-    world.run_boot(world.copy_more)
-    world.fall_behind()
+def test_boot_with_a_data_directory_behind_the_bucket(scenario: PowerCutScenario) -> None:
+    scenario.run_boot(lambda boot, client: scenario.work(boot, client, operations=5))
+    scenario.machine.save_data(scenario.backup_path)
+    scenario.run_boot(scenario.copy_more)
+    scenario.restore_old_data()
     for step in (12, 20, 28):
-        world.run_boot(world.work, dies_after=step)
-    world.verify_final_state()
+        scenario.run_boot(scenario.work, dies_after=step)
+    scenario.verify_final_state()
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("machine", range(4))
 @pytest.mark.parametrize("seed", range(20))
-def test_random_mix_of_power_cuts_and_stale_state(world: World, seed: int, machine: int) -> None:
+def test_random_mix_of_power_cuts_and_stale_state(scenario: PowerCutScenario, seed: int, machine: int) -> None:
     """A hundred cuts of varying kinds per seed, with stale catalogs. They are spread over four machines, because every
     boot reads all data."""
-    rng, untouched = world.rng, True
+    rng, untouched = scenario.rng, True
 
-    def work(life: MachineRun, client: Wire) -> None:
-        world.work(life, client, operations=15)  # more steps and changes than a cut ever waits for
+    def work(boot: MachineRun, client: PowerCutClient) -> None:
+        scenario.work(boot, client, operations=15)  # more steps and changes than a cut ever waits for
 
     for _ in range(25):
         kind = rng.random()
         disk = rng.randint(1, STEPS * 2) if kind < 0.6 else None
         tierer = f"{rng.choice(('before', 'after'))}:{rng.randint(1, 2 * CHANGES)}" if 0.4 < kind < 0.9 else None
-        workload = rng.choice((work, work, world.save_and_copy))
-        world.run_boot(workload, dies_after=disk, tierer_dies=tierer, loses=rng.choice(list(Loses)))
-        if workload == world.save_and_copy and rng.random() < 0.7:
-            world.machine.restore_catalog(rng.choice((None, world.older)) if world.older.exists() else None)
+        workload = rng.choice((work, work, scenario.save_and_copy))
+        scenario.run_boot(workload, dies_after=disk, tierer_dies=tierer, loss=rng.choice(list(DataLoss)))
+        if workload == scenario.save_and_copy and rng.random() < 0.7:
+            scenario.machine.restore_catalog(
+                rng.choice((None, scenario.backup_path)) if scenario.backup_path.exists() else None
+            )
             untouched = False
-    world.verify_final_state(owned=untouched)
+    scenario.verify_final_state(owned=untouched)

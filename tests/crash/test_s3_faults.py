@@ -17,13 +17,13 @@ pytestmark = pytest.mark.s3
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
 def test_a_thousand_faults_lose_nothing(
-    tmp_path: Path, weed_server: SeaweedServer, figure: Callable[[str], None]
+    tmp_path: Path, weed_server: SeaweedServer, report_figure: Callable[[str], None]
 ) -> None:
-    plan = FaultPlan(seed=1, share=0.6, most=1_000)
+    plan = FaultPlan(seed=1, share=0.6, max_faults=1_000)
     days = S3FaultRun(tmp_path, weed_server, plan, print).run()
     assert set(plan.done) == set(Fault), "a fault never happened"
     assert all(ledger.acknowledged for ledger in days.ledgers.values())
-    figure(plan.words())
+    report_figure(plan.summary())
 
 
 @pytest.mark.chaos
@@ -33,6 +33,6 @@ def test_ten_thousand_faults_lose_nothing(tmp_path: Path, seed: int) -> None:
     """With even seeds, segments are large enough for multipart uploads."""
     large = {} if seed % 2 else {"internal.segment.bytes": "5500KiB", "topics.bad-0.internal.segment.bytes": "32KiB"}
     with seaweedfs.running() as server:
-        plan = FaultPlan(seed=100 + seed, share=0.3 + seed / 30, most=1_000)
+        plan = FaultPlan(seed=100 + seed, share=0.3 + seed / 30, max_faults=1_000)
         days = S3FaultRun(tmp_path, server, plan, print, settings=large).run()
         assert len(days.ledgers[LARGE].acknowledged) > 1_000

@@ -55,8 +55,8 @@ def source(tmp_path_factory: pytest.TempPathFactory, weed_bucket: BucketFixture)
     place = tmp_path_factory.mktemp("owner")
     assert run(["keys", "add", str(place / "key.pem")]) == 0
     sealed = {"remote.encryption.key.files": str(place / "key.pem"), "remote.encryption.key.active": "key"}
-    remote = replace(weed_bucket.below("bad-readers"), settings=weed_bucket.settings | sealed | QUICK)
-    with running(place / "data", remote.url, *remote.sets, *transactions.SMALL, env=remote.env) as owner:
+    remote = replace(weed_bucket.with_prefix("bad-readers"), settings=weed_bucket.settings | sealed | QUICK)
+    with running(place / "data", remote.url, *remote.set_args, *transactions.SMALL, env=remote.env) as owner:
         daemon_ops.create(owner, TOPIC, local_retention_ms="-1")
         writer = transactions.producer(owner.address, "payer")
         for number in range(2 * SEGMENTS):
@@ -67,7 +67,7 @@ def source(tmp_path_factory: pytest.TempPathFactory, weed_bucket: BucketFixture)
         seen = seen_at(owner)
         assert owner.stop() == 0
     assert [len(rows) for rows in seen] == [5 * SEGMENTS, 10 * SEGMENTS]
-    assert [b"secret" in remote.bucket.store.get(key) for key in remote.named("*.log")] == [False] * SEGMENTS
+    assert [b"secret" in remote.bucket.store.get(key) for key in remote.glob("*.log")] == [False] * SEGMENTS
     return Source(remote, owner.data, seen)
 
 
@@ -82,10 +82,10 @@ def faulty_bucket(
 ) -> Iterator[BucketFixture]:
     for name, value in source.remote.env.items():
         monkeypatch.setenv(name, value)
-    plan = FaultPlan(seed=1, share=SHARE, most=40)
+    plan = FaultPlan(seed=1, share=SHARE, max_faults=40)
     with s3_fault_proxy(weed_server.endpoint, plan) as bad:
-        yield source.remote.through(bad.endpoint)
-    print(plan.words())
+        yield source.remote.via_proxy(bad.endpoint)
+    print(plan.summary())
     assert plan.done.total() > 0
 
 
@@ -110,8 +110,8 @@ def supervised(daemon: Daemon) -> Iterator[None]:
 
 
 def test_archive_mode_serves_the_same_records(tmp_path: Path, source: Source, faulty_bucket: BucketFixture) -> None:
-    archive = ArchiveDaemon(tmp_path / "archive", faulty_bucket.url, tmp_path / "state", faulty_bucket.sets)
-    with faulty_bucket.only_read(), supervised(archive):
+    archive = ArchiveDaemon(tmp_path / "archive", faulty_bucket.url, tmp_path / "state", faulty_bucket.set_args)
+    with faulty_bucket.assert_unchanged(), supervised(archive):
         assert seen_at(archive) == source.seen
 
 
@@ -119,8 +119,8 @@ def test_restore_recreates_the_same_log(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], source: Source, faulty_bucket: BucketFixture
 ) -> None:
     """A restore that fails because of the bucket resumes when the command is repeated."""
-    words = ["restore", "--remote", faulty_bucket.url, *faulty_bucket.sets, "--to", str(tmp_path / "data")]
-    with faulty_bucket.only_read():
+    words = ["restore", "--remote", faulty_bucket.url, *faulty_bucket.set_args, "--to", str(tmp_path / "data")]
+    with faulty_bucket.assert_unchanged():
         while (ended := tierd(capsys, *words)).code == Exit.BUCKET_SILENT:
             pass
     assert ended.code == 0, ended
@@ -136,7 +136,7 @@ def test_recovered_host_serves_the_same_records_and_accepts_writes(
     host = Daemon(
         tmp_path / "data",
         faulty_bucket.url,
-        extra=(*faulty_bucket.sets, *transactions.SMALL, "--recover", "--take-over"),
+        extra=(*faulty_bucket.set_args, *transactions.SMALL, "--recover", "--take-over"),
     )
     with supervised(host):
         assert seen_at(host) == source.seen

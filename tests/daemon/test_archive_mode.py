@@ -11,7 +11,7 @@ import pytest
 from broker.client import Client, batch
 from kit.golden import golden
 from kit.harnesses.daemon_ops import until
-from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetched, local, read_on, serving, tree
+from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetch_until, fetched, local, serving, tree
 from tierd.broker.common.acl_operations import Operation, operation_bits
 from tierd.config.load import CommandLineOptions, load
 from tierd.daemon.offline.status import offline_status
@@ -51,7 +51,7 @@ def client(case: Case) -> Iterator[Client]:
 @pytest.mark.parametrize("isolation", [0, 1])
 def test_every_byte_of_the_sources_is_served(client: Client, topic: str, end: int, isolation: int) -> None:
     expected = local(topic, topic, end)
-    assert read_on(client, topic, end, isolation_level=isolation, partition_max_bytes=3000) == expected
+    assert fetch_until(client, topic, end, isolation_level=isolation, partition_max_bytes=3000) == expected
     at_the_end = client.fetch(topic, end)
     assert (at_the_end.error_code, at_the_end.records or b"") == (0, b"")
     assert (at_the_end.high_watermark, at_the_end.last_stable_offset, at_the_end.log_start_offset) == (end, end, 0)

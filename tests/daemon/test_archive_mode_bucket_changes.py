@@ -10,10 +10,10 @@ import pytest
 from broker.client import Client
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.golden import golden
-from kit.harnesses.bucket import in_folder, in_weed
+from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.restore import RestoreHarness
-from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetched, local, read_on, serving
+from kit.servers.archive_daemon import InProcessArchive, aiven_bucket, fetch_until, fetched, local, serving
 from kit.servers.daemon import running
 from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.errors import StartRefused
@@ -57,7 +57,7 @@ def test_new_segments_wake_a_waiting_fetch(tmp_path: Path) -> None:
             path.rename(where)
         assert client.fetched()[0].error_code == 0
         assert fetched(client, "plain", 180).high_watermark == PLAIN_END
-        assert read_on(other, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
+        assert fetch_until(other, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
         moved(bucket, tmp_path / "gone", f"{0:020d}-*")
         until("log start", lambda: other.list_offsets("plain", -2).offset == 60)
         assert other.fetch("plain", 0).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
@@ -84,7 +84,7 @@ def test_transaction_with_a_lost_marker_is_aborted_when_served_and_restored(tmp_
         assert not fetched(client, "orders", 3, isolation_level=1).aborted_transactions
     restoring = RestoreHarness(in_folder(tmp_path / "bucket").bucket, tmp_path)
     restoring()
-    with running(restoring.to) as own:
+    with running(restoring.target) as own:
         host, _, port = own.address.rpartition(":")
         with Client((host, int(port))) as client:
             assert fetched(client, "orders", 0, isolation_level=1).aborted_transactions == got.aborted_transactions
@@ -95,7 +95,7 @@ def test_a_transaction_whose_abort_was_not_copied_is_not_shown_as_committed(tmp_
     with serving(tmp_path / "bucket", tmp_path / "state") as archive, Client(archive.address) as client:
         got = fetched(client, "orders", 0, isolation_level=1)
         assert (bytes(got.records), got.last_stable_offset, got.high_watermark) == (partition.log(0, 1), 1, 2)
-        assert read_on(client, "orders", 2) == partition.log(0, 2)
+        assert fetch_until(client, "orders", 2) == partition.log(0, 2)
 
 
 def test_objects_with_new_etags_remain_readable(tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_objects_with_new_etags_remain_readable(tmp_path: Path) -> None:
         assert fetched(client, "plain", 0)
         for path in (*bucket.rglob("*.log"), *bucket.rglob("*.indexes")):
             os.utime(path, (1, 1))
-        assert read_on(client, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
+        assert fetch_until(client, "plain", PLAIN_END) == local("plain", "plain", PLAIN_END)
 
 
 def test_newer_topic_takes_over_the_name_while_it_is_served(tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ def test_newer_topic_takes_over_the_name_while_it_is_served(tmp_path: Path) -> N
         until("the name", lambda: client.list_offsets(renamed, -1).offset == PLAIN_END)
         ids = {item.name: item.topic_id.bytes for item in client.call(3, 12, topics=None).topics}
         assert ids["plain"] == other.raw
-        assert read_on(client, renamed, PLAIN_END) == read_on(client, "plain", PLAIN_END)
+        assert fetch_until(client, renamed, PLAIN_END) == fetch_until(client, "plain", PLAIN_END)
         (bucket / newer.name).rename(newer)
         until("it is back", lambda: client.list_offsets(renamed, -1).error_code != 0)
         assert archive.row("plain")["topic_id"] == old.name[-22:]
@@ -174,13 +174,13 @@ def test_tierer_is_restarted_after_it_exits(tmp_path: Path) -> None:
         archive.run(_kill(archive))
         for where, path in sorted(taken, key=lambda item: item[0].suffix == ".rsm-manifest"):
             path.rename(where)
-        until("another", lambda: archive.link.restarts and archive.link.ready)
+        until("another", lambda: archive.tierer.restarts and archive.tierer.ready)
         until("the end", lambda: client.list_offsets("plain", -1).offset == PLAIN_END)
         assert fetched(client, "plain", 180)
 
 
 async def _kill(archive: InProcessArchive) -> None:
-    archive.link._child.kill()
+    archive.tierer._child.kill()
 
 
 def test_missing_bucket_is_reported_and_cached_data_is_served(tmp_path: Path) -> None:
@@ -188,11 +188,11 @@ def test_missing_bucket_is_reported_and_cached_data_is_served(tmp_path: Path) ->
     with serving(bucket, tmp_path / "state", **FAST_REFRESH) as archive, Client(archive.address) as client:
         assert fetched(client, "plain", 0)
         bucket.rename(tmp_path / "elsewhere")
-        until("trouble", lambda: archive.link.problem)
+        until("trouble", lambda: archive.tierer.problem)
         assert client.list_offsets("plain", -1).offset == PLAIN_END
         assert fetched(client, "plain", 0), "it is in the cache"
         (tmp_path / "elsewhere").rename(bucket)
-        until("no trouble", lambda: archive.link.problem is None)
+        until("no trouble", lambda: archive.tierer.problem is None)
 
 
 @pytest.mark.parametrize("variant", ["zstd", "enc", "txn-enc"])
@@ -205,31 +205,31 @@ def test_compressed_and_encrypted_buckets_are_served(variant: str, tmp_path: Pat
     key.write_bytes((golden("aiven") / "keys" / "private.pem").read_bytes())
     sets = {"remote__encryption__key__files": str(key)}
     with serving(bucket, tmp_path / "state", **sets) as archive, Client(archive.address) as client:
-        assert read_on(client, topic, stop, isolation_level=1) == local(variant, topic, stop)
+        assert fetch_until(client, topic, stop, isolation_level=1) == local(variant, topic, stop)
         assert client.list_offsets(topic, -2).leader_epoch == 0
 
 
 def test_missing_key_is_reported(tmp_path: Path) -> None:
     bucket = aiven_bucket(tmp_path / "bucket", "enc", "plain")
     with serving(bucket, tmp_path / "state") as archive, Client(archive.address) as client:
-        assert "encrypted with key1" in until("trouble", lambda: archive.link.problem)
+        assert "encrypted with key1" in until("trouble", lambda: archive.tierer.problem)
         assert fetched(client, "plain", 0)
 
 
 @pytest.mark.s3
 def test_s3_bucket_is_served(weed_server: SeaweedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    remotely = in_weed(weed_server, "archive")
+    remote_bucket = in_s3(weed_server, "archive")
     root = golden("aiven") / "bucket-txn"
     for path in root.rglob("*.*"):
         data = path.read_bytes()
-        remotely.bucket.store.put(path.relative_to(root).as_posix(), data, crc32c=crc.crc32c(data))
-    for name, value in remotely.env.items():
+        remote_bucket.bucket.store.put(path.relative_to(root).as_posix(), data, crc32c=crc.crc32c(data))
+    for name, value in remote_bucket.env.items():
         monkeypatch.setenv(name, value)
-    before = sorted(remotely.objects())
-    sets = {key.replace(".", "__"): value for key, value in remotely.settings.items()}
-    with serving(remotely.url, tmp_path / "state", **sets) as archive, Client(archive.address) as client:
-        assert read_on(client, "txn", TXN_END, isolation_level=1) == local("txn", "txn", TXN_END)
-    assert sorted(remotely.objects()) == before
+    before = sorted(remote_bucket.objects())
+    sets = {key.replace(".", "__"): value for key, value in remote_bucket.settings.items()}
+    with serving(remote_bucket.url, tmp_path / "state", **sets) as archive, Client(archive.address) as client:
+        assert fetch_until(client, "txn", TXN_END, isolation_level=1) == local("txn", "txn", TXN_END)
+    assert sorted(remote_bucket.objects()) == before
 
 
 def test_empty_prefix_is_rejected(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.file_tier import FileTier
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.builders.certificates import CertificateAuthority
 from kit.fakes.clock import FakeClock
 from tierd.base.clock import SystemClock
@@ -30,20 +30,20 @@ def clock() -> FakeClock:
 
 
 @pytest.fixture
-def broker(tmp_path: Path, tier: FileTier, clock: FakeClock) -> Iterator[Running]:
-    started = Running(settings(tmp_path, remote=True), tier, clock)
+def broker(tmp_path: Path, tier: FileTier, clock: FakeClock) -> Iterator[RunningBroker]:
+    started = RunningBroker(settings(tmp_path, remote=True), tier, clock)
     started.start()
     yield started
     started.stop()
 
 
 @pytest.fixture
-def client(broker: Running) -> Iterator[Client]:
+def client(broker: RunningBroker) -> Iterator[Client]:
     with Client(broker.address) as connected:
         yield connected
 
 
-def reports(broker: Running) -> tuple[list[dict[str, str]], Health, dict[str, float | None]]:
+def reports(broker: RunningBroker) -> tuple[list[dict[str, str]], Health, dict[str, float | None]]:
     """Return the problems in status, the health, and the `tierd_problems` values."""
     monitor = HealthMonitor(broker.broker, None)
     document = broker.run(broker.broker.status())
@@ -53,7 +53,7 @@ def reports(broker: Running) -> tuple[list[dict[str, str]], Health, dict[str, fl
     return problems, broker.call(monitor.health), counted
 
 
-def test_healthy_broker_reports_no_problems(broker: Running, client: Client) -> None:
+def test_healthy_broker_reports_no_problems(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     problems, health, counted = reports(broker)
     assert problems == []
@@ -62,7 +62,7 @@ def test_healthy_broker_reports_no_problems(broker: Running, client: Client) -> 
     assert not any(counted.values())
 
 
-def test_problems_appear_in_status_health_and_metrics(broker: Running, client: Client) -> None:
+def test_problems_appear_in_status_health_and_metrics(broker: RunningBroker, client: Client) -> None:
     client.create("t", 8)
     for number in range(7):
         broker.log("t", number).failed = "an fsync failed"
@@ -78,22 +78,22 @@ def test_problems_appear_in_status_health_and_metrics(broker: Running, client: C
         broker.log("t", number).failed = None
 
 
-def tiered_log(broker: Running, client: Client) -> None:
+def tiered_log(broker: RunningBroker, client: Client) -> None:
     """Create topic `t`, whose first offsets are only in the bucket."""
     assert client.create("t").error_code == 0
     for _ in range(3):
         assert client.produce("t", batch(3)).error_code == 0
         broker.call(broker.log("t").roll)
     end = broker.log("t").log_end
-    broker.give_to_tier("t", end)
+    broker.copy_and_evict("t", end)
     assert broker.log("t").local_start == end
 
 
 def test_problem_is_reported_as_soon_as_remote_reads_are_rejected(
-    broker: Running, client: Client, tier: FileTier, clock: FakeClock
+    broker: RunningBroker, client: Client, tier: FileTier, clock: FakeClock
 ) -> None:
     tiered_log(broker, client)
-    tier.fails = RemoteUnavailable
+    tier.error = RemoteUnavailable
     assert client.fetch("t", 0).error_code == 0
     assert reports(broker)[0] == []
     clock.advance(29_000)
@@ -109,7 +109,7 @@ def test_problem_is_reported_as_soon_as_remote_reads_are_rejected(
 
 
 def test_hanging_remote_read_is_rejected_like_a_failing_one(
-    broker: Running, client: Client, tier: FileTier, clock: FakeClock
+    broker: RunningBroker, client: Client, tier: FileTier, clock: FakeClock
 ) -> None:
     tiered_log(broker, client)
     tier.gate = asyncio.Event()
@@ -122,11 +122,13 @@ def test_hanging_remote_read_is_rejected_like_a_failing_one(
     assert client.fetch("t", 0).records
 
 
-def test_corrupt_remote_data_is_reported_until_a_read_succeeds(broker: Running, client: Client, tier: FileTier) -> None:
+def test_corrupt_remote_data_is_reported_until_a_read_succeeds(
+    broker: RunningBroker, client: Client, tier: FileTier
+) -> None:
     tiered_log(broker, client)
-    tier.fails = lambda text: CorruptFile("an object", 7, text)  # type: ignore[assignment]
+    tier.error = lambda text: CorruptFile("an object", 7, text)  # type: ignore[assignment]
     assert client.fetch("t", 0).error_code == 56
-    tier.fails = None
+    tier.error = None
     problems, _, counted = reports(broker)
     assert [(row["kind"], row["where"]) for row in problems] == [("unreadable", "t-0")]
     assert problems[0]["detail"].startswith("offset 0: an object: byte 7")
@@ -146,7 +148,7 @@ def test_expired_certificate_is_reported(tmp_path: Path) -> None:
         )
         for name, item in (("OLD", old), ("GOOD", good))
     }
-    broker = Running(settings(tmp_path, listeners=listeners), None, SystemClock())
+    broker = RunningBroker(settings(tmp_path, listeners=listeners), None, SystemClock())
     broker.start()
     try:
         monitor = HealthMonitor(broker.broker, None)

@@ -9,6 +9,6 @@ from kit.servers.seaweedfs import SeaweedServer
 
 
 @pytest.fixture
-def line(weed_server: SeaweedServer) -> Iterator[TcpProxy]:
+def s3_link(weed_server: SeaweedServer) -> Iterator[TcpProxy]:
     with tcp_proxy_to(weed_server.endpoint) as proxy:
         yield proxy

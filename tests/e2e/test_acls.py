@@ -141,7 +141,7 @@ def test_admin_operations_need_acls(tierd: SecuredDaemon, superuser: AdminClient
 def test_changes_are_written_to_the_audit_log(tierd: SecuredDaemon, superuser: AdminClient) -> None:
     """This includes changes made through the control socket."""
     (tierd.folder / "password").write_text("another secret")
-    tierd.daemon.verb("users", "add", "dave", "--password-file", str(tierd.folder / "password"))
+    tierd.daemon.run_command("users", "add", "dave", "--password-file", str(tierd.folder / "password"))
     results(superuser.create_topics([NewTopic("told", 1)]))
     text = (tierd.folder.parent / "audit.log").read_text()
     entries = [json.loads(line) for line in text.splitlines()]

@@ -37,7 +37,7 @@ def archived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Archived]:
     shutil.copytree(golden("kafka") / "final", root / "data")
     sets = ["--set", "remote.head.interval.ms=100"]
     with running(root / "data", f"file:{root / 'bucket'}", *sets) as owner:
-        owner.verb("copy", "--wait", "--roll", expect=None)
+        owner.run_command("copy", "--wait", "--roll", expect=None)
         rows = owner.status()["partitions"]
         until("every head", lambda: all(_is_head_current(in_folder(root / "bucket"), row) for row in rows))
         assert owner.stop() == 0
@@ -49,22 +49,22 @@ def archived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Archived]:
         daemon.kill()
 
 
-def _is_head_current(remotely: BucketFixture, row: dict[str, Any]) -> bool:
+def _is_head_current(remote_bucket: BucketFixture, row: dict[str, Any]) -> bool:
     """Whether the head matches the owner's status. Only heads record log start offsets and ranges without records."""
     if row["copied_to"] is None:
         return True
-    bucket = remotely.bucket
+    bucket = remote_bucket.bucket
     topic_id = Uuid.parse(row["topic_id"])
     stored = read_head(bucket.store, bucket.keys, row["topic"], topic_id, row["partition"])
     return stored is not None and (stored.head.copied_to, stored.head.log_start) == (row["copied_to"], row["log_start"])
 
 
-def test_responses_match_kafkas_recording(archived: Archived, figure: Callable[[str], None]) -> None:
+def test_responses_match_kafkas_recording(archived: Archived, report_figure: Callable[[str], None]) -> None:
     """The topic with a hanging transaction is excluded, because its last records were never uploaded."""
     topics = set(archived.ends) - {"hanging", "__consumer_offsets", "__transaction_state"}
     report = check(archived.daemon.address, golden("kafka") / "final.answers.jsonl", evicted=True, topics=topics)
-    figure(f"Kafka's recorded answers, from an archive: {report.agreed} of {report.asked} agree")
-    assert report.agreed == report.asked >= 3_500, str(report)
+    report_figure(f"Kafka's recorded answers, from an archive: {report.matched} of {report.total} agree")
+    assert report.matched == report.total >= 3_500, str(report)
 
 
 def test_status_lists_the_archived_partitions(archived: Archived) -> None:
@@ -72,9 +72,9 @@ def test_status_lists_the_archived_partitions(archived: Archived) -> None:
     for topic, end in archived.ends.items():
         if topic in shown and end is not None and not topic.startswith("__"):
             assert (shown[topic]["log_end"], shown[topic]["copied_to"], shown[topic]["gaps"]) == (end, end, [])
-    text = archived.daemon.verb("status").stdout
+    text = archived.daemon.run_command("status").stdout
     assert text.splitlines()[0].endswith(", running"), "an archive has no claim"
-    assert "archive" in archived.daemon.verb("evict", expect=2).stderr
+    assert "archive" in archived.daemon.run_command("evict", expect=2).stderr
 
 
 def test_consumer_resumes_from_its_committed_offset(archived: Archived) -> None:

@@ -77,7 +77,7 @@ def test_summaries_are_medians_and_ratios_of_medians() -> None:
 
     row = ThroughputResult(
         name="upload",
-        bare="bare PUT",
+        baseline="bare PUT",
         samples={
             "bare PUT": [Sample(GIB, 1.0, {"bare": 0.5})],
             "tierd": [sample(4.0, 0.1), sample(2.0, 0.2), sample(1.0, 0.3)],
@@ -85,8 +85,8 @@ def test_summaries_are_medians_and_ratios_of_medians() -> None:
         },
         private_mib={"tierd": {"broker": 60.0}},
     )
-    bare, tierd, kafka = summarize_throughput(row)
-    assert bare["of_bare"] is None
+    baseline, tierd, kafka = summarize_throughput(row)
+    assert baseline["of_bare"] is None
     assert tierd["of_bare"] == pytest.approx(0.5)
     assert tierd["of_kafka"] == pytest.approx(4)
     assert kafka["of_kafka"] is None
@@ -97,7 +97,7 @@ def test_summaries_are_medians_and_ratios_of_medians() -> None:
     assert tierd["private_mib"] == {"broker": 60.0}
 
     first = LatencyResult(
-        name="first", bare="GET", ms={"GET": [float(n) for n in range(100)], "tierd": [99.0, 100.0, 101.0]}
+        name="first", baseline="GET", ms={"GET": [float(n) for n in range(100)], "tierd": [99.0, 100.0, 101.0]}
     )
     get, ours = summarize_latency(first)
     assert (get["p50_ms"], get["p99_ms"]) == (50, 99)

@@ -18,40 +18,40 @@ SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1", "--set
 
 @pytest.mark.full
 def test_damage_is_healed_and_permanent_loss_is_accepted(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: BucketFixture
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remote_bucket: BucketFixture
 ) -> None:
-    store, config = remotely.bucket.store, remotely.config(tmp_path / "tierd.toml")
+    store, config = remote_bucket.bucket.store, remote_bucket.config(tmp_path / "tierd.toml")
 
-    def verb(daemon: Daemon, *args: str, code: int = 0) -> Any:
+    def run_command(daemon: Daemon, *args: str, code: int = 0) -> Any:
         ended = cli.tierd(capsys, *args, "--data", daemon.data, *config, "--json")
         assert ended.code == code, ended
         return json.loads(ended.out)
 
-    with running(tmp_path / "data", remotely.url, *config, *SMALL) as tierd:
+    with running(tmp_path / "data", remote_bucket.url, *config, *SMALL) as tierd:
         sent = daemon_ops.fill(tierd, "t", 4)
-        verb(tierd, "copy", "--wait", "--roll")
-        broken, lost = remotely.named("t-*.log")[:2]
+        run_command(tierd, "copy", "--wait", "--roll")
+        broken, lost = remote_bucket.glob("t-*.log")[:2]
         raw = store.get(broken)
-        remotely.damage(broken, raw[:-1] + bytes([raw[-1] ^ 1]))
-        assert verb(tierd, "verify", "--deep", "--heal", code=1)["verdict"] == "FAILURE"
+        remote_bucket.damage(broken, raw[:-1] + bytes([raw[-1] ^ 1]))
+        assert run_command(tierd, "verify", "--deep", "--heal", code=1)["verdict"] == "FAILURE"
         daemon_ops.until(
-            "verify is green", lambda: cli.tierd(capsys, "verify", "--deep", *tierd.place, *config).code == 0
+            "verify is green", lambda: cli.tierd(capsys, "verify", "--deep", *tierd.location_args, *config).code == 0
         )
-        verb(tierd, "evict")
-        remotely.damage(lost, None)
-        assert verb(tierd, "evict", code=3)["outcome"] == "pinned"
+        run_command(tierd, "evict")
+        remote_bucket.damage(lost, None)
+        assert run_command(tierd, "evict", code=3)["outcome"] == "pinned"
         first = int(Path(lost).name[:20])
-        (gap,) = verb(tierd, "gaps", "list")
+        (gap,) = run_command(tierd, "gaps", "list")
         assert (gap["topic"], gap["start"], gap["accepted"]) == ("t", first, False)
-        assert verb(tierd, "verify", code=1)["verdict"] == "FAILURE"
-        (gap,) = verb(tierd, "gaps", "accept", "t-0", "--why", "the test took it", "--who", "ada")
-        (kept,) = verb(tierd, "gaps", "list")
+        assert run_command(tierd, "verify", code=1)["verdict"] == "FAILURE"
+        (gap,) = run_command(tierd, "gaps", "accept", "t-0", "--why", "the test took it", "--who", "ada")
+        (kept,) = run_command(tierd, "gaps", "list")
         assert kept == gap == {**gap, "accepted": True, "who": "ada", "why": "the test took it"}
-        assert verb(tierd, "verify", "--deep")["verdict"] == "WARNING"
-        verb(tierd, "evict")
+        assert run_command(tierd, "verify", "--deep")["verdict"] == "WARNING"
+        run_command(tierd, "evict")
         end = sent[-1].offset + 1
         got = traffic.consume_confluent(tierd.address, "t", gap["start"], end)
         assert [item.offset for item in got] == list(range(gap["stop"], end)), "consumers skip the accepted gap"
-        swept = verb(tierd, "sweep", "--dry-run")
+        swept = run_command(tierd, "sweep", "--dry-run")
         assert (swept["outcome"], swept["deleted"]) == ("done", 0)
         assert {item["kind"] for item in swept["leftovers"]} <= {"young", "unexplained"}

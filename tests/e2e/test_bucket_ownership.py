@@ -22,7 +22,7 @@ pytestmark = pytest.mark.e2e
 def test_second_daemon_on_the_same_data_is_refused(tmp_path: Path) -> None:
     bucket = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "data", bucket):
-        assert ".lock" in daemon_ops.refused(Daemon(tmp_path / "data", bucket, tmp_path / "other-state"))
+        assert ".lock" in daemon_ops.expect_startup_refused(Daemon(tmp_path / "data", bucket, tmp_path / "other-state"))
 
 
 def test_empty_data_directory_is_refused_on_an_existing_archive(tmp_path: Path) -> None:
@@ -31,17 +31,17 @@ def test_empty_data_directory_is_refused_on_an_existing_archive(tmp_path: Path) 
         traffic.produce_confluent(tierd.address, "t", traffic.stream("t", 0, 100, 100))
         daemon_ops.copy(tierd, roll=True)
         tierd.stop()
-    assert str(tmp_path / "bucket") in daemon_ops.refused(Daemon(tmp_path / "new", bucket))
+    assert str(tmp_path / "bucket") in daemon_ops.expect_startup_refused(Daemon(tmp_path / "new", bucket))
 
 
-def test_changing_the_remote_is_refused(tmp_path: Path, remotely: BucketFixture) -> None:
-    first_url, second_url = remotely.below("one").url, remotely.below("two").url
-    with running(tmp_path / "data", first_url, *remotely.sets) as tierd:
+def test_changing_the_remote_is_refused(tmp_path: Path, remote_bucket: BucketFixture) -> None:
+    first_url, second_url = remote_bucket.with_prefix("one").url, remote_bucket.with_prefix("two").url
+    with running(tmp_path / "data", first_url, *remote_bucket.set_args) as tierd:
         tierd.stop()
-    output = daemon_ops.refused(Daemon(tmp_path / "data", second_url, extra=remotely.sets))
+    output = daemon_ops.expect_startup_refused(Daemon(tmp_path / "data", second_url, extra=remote_bucket.set_args))
     assert first_url in output
     assert second_url in output
-    assert first_url in daemon_ops.refused(Daemon(tmp_path / "data"))
+    assert first_url in daemon_ops.expect_startup_refused(Daemon(tmp_path / "data"))
 
 
 def test_cloned_host_is_refused(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_cloned_host_is_refused(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "data", tmp_path / "copy" / "data")
         shutil.copytree(tmp_path / "data.tierd", tmp_path / "copy" / "data.tierd")
         tierd.start()
-        output = daemon_ops.refused(Daemon(tmp_path / "copy" / "data", bucket))
+        output = daemon_ops.expect_startup_refused(Daemon(tmp_path / "copy" / "data", bucket))
         assert "claim" in output
         traffic.produce_confluent(tierd.address, "t", sent[2000:])
         daemon_ops.copy(tierd, roll=True)
@@ -63,14 +63,16 @@ def test_cloned_host_is_refused(tmp_path: Path) -> None:
         assert tierd.status()["claim"] == "held"
 
 
-def test_refused_bucket_is_not_remembered(tmp_path: Path, remotely: BucketFixture) -> None:
-    taken, right = remotely.below("taken"), remotely.below("right")
-    with running(tmp_path / "other", taken.url, *taken.sets) as tierd:
+def test_refused_bucket_is_not_remembered(tmp_path: Path, remote_bucket: BucketFixture) -> None:
+    taken, right = remote_bucket.with_prefix("taken"), remote_bucket.with_prefix("right")
+    with running(tmp_path / "other", taken.url, *taken.set_args) as tierd:
         traffic.produce_confluent(tierd.address, "t", traffic.stream("t", 0, 10, 100))
         tierd.stop()
-    with taken.only_read():
-        assert taken.url in daemon_ops.refused(Daemon(tmp_path / "data", taken.url, extra=taken.sets))
-    with running(tmp_path / "data", right.url, *right.sets) as tierd:
+    with taken.assert_unchanged():
+        assert taken.url in daemon_ops.expect_startup_refused(
+            Daemon(tmp_path / "data", taken.url, extra=taken.set_args)
+        )
+    with running(tmp_path / "data", right.url, *right.set_args) as tierd:
         assert tierd.status()["claim"] == "held"
 
 
@@ -84,9 +86,9 @@ def test_hung_tierer_fails_commands_and_degrades_health(tmp_path: Path) -> None:
         try:
             assert tierd.partition("t")["waiting"]["reason"] == "unknown"
             # the command times out, or fails at once if the tierer is already known to hang
-            assert tierd.verb("copy", "--wait", "--timeout", "1", expect=None, timeout_s=60).returncode in (1, 5)
-            assert "the tierer has not responded for" in tierd.verb("evict", expect=5, timeout_s=60).stderr
-            assert "the tierer has not responded for" in tierd.verb("status").stdout
+            assert tierd.run_command("copy", "--wait", "--timeout", "1", expect=None, timeout_s=60).returncode in (1, 5)
+            assert "the tierer has not responded for" in tierd.run_command("evict", expect=5, timeout_s=60).stderr
+            assert "the tierer has not responded for" in tierd.run_command("status").stdout
             health = json.loads(daemon_ops.http(tierd, "/health"))
             assert health["status"] == "degraded"
             assert any("the tierer has not responded for" in reason for reason in health["reasons"])

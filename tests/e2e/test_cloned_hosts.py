@@ -21,17 +21,19 @@ def at(endpoint: str) -> tuple[str, ...]:
     return (*SMALL, "--set", f"remote.s3.endpoint={endpoint}")
 
 
-def test_clone_started_during_an_outage_is_fenced(tmp_path: Path, weed_server: SeaweedServer, line: TcpProxy) -> None:
-    remotely = bucket.in_weed(weed_server, "copied-host")
-    with running(tmp_path / "data", remotely.url, *at(weed_server.endpoint), env=remotely.env) as tierd:
+def test_clone_started_during_an_outage_is_fenced(
+    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
+) -> None:
+    remote_bucket = bucket.in_s3(weed_server, "copied-host")
+    with running(tmp_path / "data", remote_bucket.url, *at(weed_server.endpoint), env=remote_bucket.env) as tierd:
         sent = daemon_ops.fill(tierd, "t", 3)
         daemon_ops.copy(tierd, roll=True)
         sent += daemon_ops.fill(tierd, "t", 1, start=len(sent))
         assert tierd.stop() == 0
         for name in ("data", "data.tierd"):
             shutil.copytree(tmp_path / name, tmp_path / "copy" / name)
-        line.cut()
-        copy = Daemon(tmp_path / "copy" / "data", remotely.url, None, at(line.endpoint), remotely.env)
+        s3_link.cut()
+        copy = Daemon(tmp_path / "copy" / "data", remote_bucket.url, None, at(s3_link.endpoint), remote_bucket.env)
         tierd.start()
         try:
             copy.start()
@@ -39,13 +41,13 @@ def test_clone_started_during_an_outage_is_fenced(tmp_path: Path, weed_server: S
             divergent = traffic.stream("strange", len(sent), len(sent) + 20, daemon_ops.RECORD_BYTES)
             traffic.produce_confluent(copy.address, "t", divergent)
             assert copy.partition("t")["waiting"]["reason"] == "claim"
-            line.join()
+            s3_link.restore()
             daemon_ops.until("the clone is fenced", lambda: copy.status()["claim"] == "lost")
             assert "fenced: another instance has claimed the bucket; rejecting Produce" in copy.log.read_text()
-            assert traffic.error_of_one(copy.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
-            verb = copy.verb("copy", "--wait", "--roll", expect=5)
-            assert "claimed by" in verb.stderr
-            copy.verb("evict", expect=5)
+            assert traffic.produce_one(copy.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
+            result = copy.run_command("copy", "--wait", "--roll", expect=5)
+            assert "claimed by" in result.stderr
+            copy.run_command("evict", expect=5)
             assert copy.partition("t")["local_start"] == 0
             assert copy.stop() == 0
         finally:
@@ -57,11 +59,11 @@ def test_clone_started_during_an_outage_is_fenced(tmp_path: Path, weed_server: S
         row = tierd.partition("t")
         assert row["local_start"] == row["copied_to"] == row["log_end"] == len(sent)
         daemon_ops.read_back(tierd, "t", sent)
-        committed = bucket.ranges(daemon_ops.state_of(tierd), "t")
+        committed = bucket.ranges(daemon_ops.state_dir_of(tierd), "t")
         assert [base for base, _ in committed] == [0, *(stop for _, stop in committed[:-1])]
-        manifests = [key for key in remotely.objects() if key.endswith(".rsm-manifest")]
+        manifests = [key for key in remote_bucket.objects() if key.endswith(".rsm-manifest")]
         assert len(manifests) == len(committed), "one object for each range"
-        assert bucket.find_orphans(remotely, daemon_ops.state_of(tierd)) == []
+        assert bucket.find_orphans(remote_bucket, daemon_ops.state_dir_of(tierd)) == []
 
 
 def test_stale_state_directory_catches_up_with_the_bucket(tmp_path: Path) -> None:
@@ -102,7 +104,7 @@ def test_stale_state_directory_catches_up_with_the_bucket(tmp_path: Path) -> Non
         more = daemon_ops.fill(tierd, "old", 1, start=len(sent["old"]))
         daemon_ops.copy(tierd, roll=True)
         daemon_ops.read_back(tierd, "old", sent["old"] + more)
-        committed = bucket.ranges(daemon_ops.state_of(tierd), "old")
+        committed = bucket.ranges(daemon_ops.state_dir_of(tierd), "old")
         assert [base for base, _ in committed] == [0, *(stop for _, stop in committed[:-1])]
         assert tierd.stop() == 0
 

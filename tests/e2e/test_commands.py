@@ -25,7 +25,7 @@ RunCommand = Callable[..., cli.CliResult]
 
 
 @pytest.fixture
-def verb(capsys: pytest.CaptureFixture[str]) -> RunCommand:
+def run_command(capsys: pytest.CaptureFixture[str]) -> RunCommand:
     """Run commands in this process, since starting a new one takes longer than the command."""
 
     def ask(daemon: Daemon, *args: str, code: int = 0) -> cli.CliResult:
@@ -36,8 +36,8 @@ def verb(capsys: pytest.CaptureFixture[str]) -> RunCommand:
     return ask
 
 
-def printed(verb: RunCommand, daemon: Daemon) -> dict[str, Any]:
-    document: dict[str, Any] = json.loads(verb(daemon, "status", "--json").out)
+def printed(run_command: RunCommand, daemon: Daemon) -> dict[str, Any]:
+    document: dict[str, Any] = json.loads(run_command(daemon, "status", "--json").out)
     return document
 
 
@@ -49,14 +49,14 @@ def partition_row(document: dict[str, Any], topic: str) -> dict[str, Any]:
     return {name: row[name] for name in NUMBERS} | {"waiting": row["waiting"]}
 
 
-def test_status_has_the_same_schema_online_and_offline(tmp_path: Path, verb: RunCommand) -> None:
+def test_status_has_the_same_schema_online_and_offline(tmp_path: Path, run_command: RunCommand) -> None:
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         daemon_ops.create(tierd, "here", remote_storage_enable="false")
         daemon_ops.fill(tierd, "here", 2)
         daemon_ops.fill(tierd, "t", 3)
-        verb(tierd, "copy", "--wait")
-        verb(tierd, "evict")
-        document = printed(verb, tierd)
+        run_command(tierd, "copy", "--wait")
+        run_command(tierd, "evict")
+        document = printed(run_command, tierd)
         assert {name: type(document[name]) for name in TOP} == TOP
         assert (document["running"], document["claim"]) == (True, "held")
         row, end = partition_row(document, "t"), 3 * daemon_ops.PER_MIB
@@ -66,43 +66,43 @@ def test_status_has_the_same_schema_online_and_offline(tmp_path: Path, verb: Run
         (active,) = (tierd.data / "t-0").glob("*.log")
         assert row["local_bytes"] == active.stat().st_size
         assert row["remote_bytes"] == sum(path.stat().st_size for path in (tmp_path / "bucket").glob("t-*/0/*.log"))
-        verb(tierd, "copy", "--wait", "--roll")
-        verb(tierd, "evict")
-        row = partition_row(printed(verb, tierd), "t")
+        run_command(tierd, "copy", "--wait", "--roll")
+        run_command(tierd, "evict")
+        row = partition_row(printed(run_command, tierd), "t")
         assert row == row | {"local_start": end, "copied_to": end, "local_bytes": 0, "waiting": None}
-        report = json.loads(verb(tierd, "verify", "--deep", "--json").out)
+        report = json.loads(run_command(tierd, "verify", "--deep", "--json").out)
         assert (report["verdict"], report["complete"]) == ("OK", True), (
             "verify finds the bucket through the daemon's state"
         )
         assert [item["copied_to"] for item in report["partitions"]] == [end]
-        here = partition_row(printed(verb, tierd), "here")
+        here = partition_row(printed(run_command, tierd), "here")
         assert here == here | {"local_start": 0, "copied_to": None, "remote_bytes": 0}
         assert here["waiting"]["reason"] == "untiered"
         assert tierd.stop() == 0
-        offline = printed(verb, tierd)
+        offline = printed(run_command, tierd)
         assert offline.keys() >= TOP.keys()
         assert offline["running"] is False
-        alone = json.loads(tierd.verb("status", "--json").stdout)
+        alone = json.loads(tierd.run_command("status", "--json").stdout)
         assert alone["partitions"] == offline["partitions"], "a separate process gives the same result"
         assert partition_row(offline, "t") == row
         assert partition_row(offline, "here") == here
 
 
-def test_copy_without_wait_only_queues(tmp_path: Path, verb: RunCommand) -> None:
+def test_copy_without_wait_only_queues(tmp_path: Path, run_command: RunCommand) -> None:
     bucket, unmounted = tmp_path / "bucket", tmp_path / "away"
     with running(tmp_path / "data", f"file:{bucket}", *SMALL) as tierd:
         bucket.rename(unmounted)
         sent = daemon_ops.fill(tierd, "t", 3)
-        assert "queued" in verb(tierd, "copy", "--roll").out
+        assert "queued" in run_command(tierd, "copy", "--roll").out
         assert tierd.partition("t")["copied_to"] is None
-        assert "directory has disappeared" in verb(tierd, "copy", "--wait", "--timeout", "0.1", code=5).err
+        assert "directory has disappeared" in run_command(tierd, "copy", "--wait", "--timeout", "0.1", code=5).err
         unmounted.rename(bucket)
         daemon_ops.until("what was queued is copied", lambda: tierd.partition("t")["copied_to"] == len(sent))
-        assert verb(tierd, "evict").out.startswith("evicted: ")
+        assert run_command(tierd, "evict").out.startswith("evicted: ")
         daemon_ops.read_back(tierd, "t", sent)
 
 
-def test_dry_run_with_roll_predicts_the_copy(tmp_path: Path, verb: RunCommand) -> None:
+def test_dry_run_with_roll_predicts_the_copy(tmp_path: Path, run_command: RunCommand) -> None:
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *SMALL) as tierd:
         sent = daemon_ops.fill(tierd, "t", 1)
         daemon_ops.copy(tierd, roll=True)
@@ -110,39 +110,39 @@ def test_dry_run_with_roll_predicts_the_copy(tmp_path: Path, verb: RunCommand) -
             before = tierd.partition("t")
             sent += traffic.stream("t", len(sent), len(sent) + 5, 100)
             traffic.produce_confluent(tierd.address, "t", sent[-5:])
-            planned = verb(tierd, "copy", "--dry-run", "--roll", "--wait")
+            planned = run_command(tierd, "copy", "--dry-run", "--roll", "--wait")
             assert f"t-0: offsets {before['copied_to']} to {len(sent) - 1}: 1 segment," in planned.out
             assert tierd.partition("t")["copied_to"] == before["copied_to"], "nothing was rolled or copied"
-        done = verb(tierd, "copy", "--roll", "--wait")
+        done = run_command(tierd, "copy", "--roll", "--wait")
         assert done.out.replace("copied", "would be copied") in planned.out
         assert tierd.stop() == 0
 
 
-def test_hanging_transaction_is_reported_with_exit_code_3(tmp_path: Path, verb: RunCommand) -> None:
+def test_hanging_transaction_is_reported_with_exit_code_3(tmp_path: Path, run_command: RunCommand) -> None:
     """Of two adopted partitions, only one is pinned by an open transaction."""
     for name in ("hanging-0", "txn-0"):
         shutil.copytree(golden("kafka") / "final" / name, tmp_path / "data" / name)
     shutil.copy(golden("kafka") / "final" / "meta.properties", tmp_path / "data")
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}") as tierd:
-        done = tierd.verb("copy", "--wait", "--roll", expect=3)
+        done = tierd.run_command("copy", "--wait", "--roll", expect=3)
         assert "left: hanging-0: pinned: " in done.stderr
         assert "transaction" in done.stderr
         assert "txn-0" not in done.stderr
-        left = json.loads(verb(tierd, "copy", "--wait", "--json", code=3).out)["left"]
+        left = json.loads(run_command(tierd, "copy", "--wait", "--json", code=3).out)["left"]
         assert [(item["topic"], item["partition"], item["reason"]) for item in left] == [("hanging", 0, "pinned")]
-        verb(tierd, "evict")
+        run_command(tierd, "evict")
         rows = {topic: tierd.partition(topic) for topic in ("hanging", "txn")}
         assert rows["txn"]["local_start"] == rows["txn"]["log_end"] == rows["txn"]["copied_to"]
         assert rows["hanging"]["local_start"] == (rows["hanging"]["copied_to"] or 0) < rows["hanging"]["log_end"]
 
 
-def test_usage_errors_exit_with_2(tmp_path: Path, capsys: pytest.CaptureFixture[str], verb: RunCommand) -> None:
+def test_usage_errors_exit_with_2(tmp_path: Path, capsys: pytest.CaptureFixture[str], run_command: RunCommand) -> None:
     """A wrong directory is a one-line usage error, like a wrong argument."""
     daemon = Daemon(tmp_path / "data")
-    assert "does not exist" in verb(daemon, "copy", code=2).err
+    assert "does not exist" in run_command(daemon, "copy", code=2).err
     for args in (["copy", "--timeout", "1"], ["evict", "--wait"], ["copy", "--wait", "--timeout", "soon"], ["copi"]):
-        result = verb(daemon, *args, code=2)
+        result = run_command(daemon, *args, code=2)
         assert result.out == ""
         assert len(result.err.splitlines()) == 1, result.err
     with running(tmp_path / "data") as tierd:
-        assert "--remote" in verb(tierd, "copy", code=2).err
+        assert "--remote" in run_command(tierd, "copy", code=2).err

@@ -25,7 +25,7 @@ SPARE = 500
 BYTES_EACH = 24 * 1024
 GREEDY, ASKED = 4, 100
 STALL_S = 2.0
-"""Even on a busy machine: 48 MiB are under way to each greedy reader, and nobody waits for all of them."""
+"""Even on a busy machine: 48 MiB are in flight to each greedy reader, and no client waits for all of it."""
 
 
 def memory(daemon: Daemon) -> int:
@@ -95,12 +95,12 @@ class GreedyConsumer(threading.Thread):
 
     def run(self) -> None:
         frame = request_frame(ApiKey.FETCH, 12, 1, **fetch_all_fields())
-        room = memoryview(bytearray(64 * MIB))
+        buffer = memoryview(bytearray(64 * MIB))
         with socket.create_connection(self._address) as sock:
             while not self._over.is_set():
                 sock.sendall(frame)
                 size = int.from_bytes(sock.recv(4, socket.MSG_WAITALL), "big")
-                self.bytes += sock.recv_into(room, size, socket.MSG_WAITALL)
+                self.bytes += sock.recv_into(buffer, size, socket.MSG_WAITALL)
 
 
 def test_greedy_consumers_do_not_starve_other_clients(tmp_path: Path) -> None:
@@ -125,9 +125,8 @@ def test_greedy_consumers_do_not_starve_other_clients(tmp_path: Path) -> None:
             for reader in readers:
                 reader.join()
         took.sort()
-        print(
-            f"p50 {took[ASKED // 2]:.4f} s, p99 {took[-2]:.4f} s beside {sum(r.bytes for r in readers) / MIB:.0f} MiB"
-        )
+        read_mib = sum(r.bytes for r in readers) / MIB
+        print(f"p50 {took[ASKED // 2]:.4f} s, p99 {took[-2]:.4f} s while other clients read {read_mib:.0f} MiB")
         assert took[-1] < STALL_S
         assert min(reader.bytes for reader in readers) > 48 * MIB, "each reader gets its share"
         assert daemon.stop() == 0

@@ -54,7 +54,7 @@ def test_disk_failure_takes_only_its_partitions_offline(tmp_path: Path) -> None:
         )  # the directory and its partitions
         assert all(any(reason.startswith(f"t-{number}: is offline") for reason in report["reasons"]) for number in bad)
         assert 'tierd_archiving_failures{operation="archive"} 2.0' in metrics
-        assert "the partition is offline" in daemon.verb("copy", "--wait", expect=3).stderr
+        assert "the partition is offline" in daemon.run_command("copy", "--wait", expect=3).stderr
         assert daemon.stop() == 0
 
         daemon.start()  # the disk is still dead
@@ -113,7 +113,7 @@ def test_startup_is_refused_if_the_only_directory_is_unusable(tmp_path: Path) ->
         with pytest.raises(StartupFailed) as refused, tierd(disk.path / "data", state=tmp_path / "state"):
             pass
         assert refused.value.exit_code == 4
-        assert "no data directory can be used" in refused.value.said
+        assert "no data directory can be used" in refused.value.output
 
 
 def test_daemon_exits_when_its_last_disk_fails(tmp_path: Path) -> None:
@@ -135,8 +135,8 @@ def test_daemon_exits_when_its_last_disk_fails(tmp_path: Path) -> None:
 def refused(*data: Path, state: Path, remote: Path | None = None) -> str:
     with pytest.raises(StartupFailed) as caught, tierd(*data, state=state, remote=remote):
         pass
-    assert caught.value.exit_code == 4, caught.value.said
-    return caught.value.said
+    assert caught.value.exit_code == 4, caught.value.output
+    return caught.value.output
 
 
 def test_directory_can_be_added_and_an_empty_one_omitted(tmp_path: Path) -> None:

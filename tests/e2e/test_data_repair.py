@@ -100,7 +100,7 @@ def test_loss_is_reported_without_a_bucket(tmp_path: Path) -> None:
         tierd.start()
         ((start, stop),) = tierd.partition("torn")["gaps"]
         assert 0 < start < stop < tierd.partition("torn")["log_end"] == RECORDS
-        assert f"torn-0: offsets {start} to {stop - 1} are lost" in tierd.verb("status").stdout
+        assert f"torn-0: offsets {start} to {stop - 1} are lost" in tierd.run_command("status").stdout
         assert tierd.stop() == 0
         assert tierd.partition("torn")["gaps"] == [[start, stop]], "also reported offline"
 
@@ -127,8 +127,8 @@ def test_producer_state_and_epochs_are_recovered_from_the_bucket(tmp_path: Path)
         assert {entry.producer_id for entry in parse_snapshot(newest.read_bytes())} == known
 
 
-def _damage(remotely: bucket.BucketFixture, key: str, how: str) -> None:
-    store = remotely.bucket.store
+def _damage(remote_bucket: bucket.BucketFixture, key: str, how: str) -> None:
+    store = remote_bucket.bucket.store
     raw = store.get(key)
     store.delete([key])
     if how == "truncated":
@@ -141,17 +141,17 @@ def test_damaged_object_is_reported_and_uploaded_again(
     tmp_path: Path, kind: str, how: str, request: pytest.FixtureRequest
 ) -> None:
     if kind == "file":
-        remotely = bucket.in_folder(tmp_path / "bucket")
+        remote_bucket = bucket.in_folder(tmp_path / "bucket")
     else:
-        remotely = bucket.in_weed(request.getfixturevalue("weed_server"), f"lost-{how}")
-    sets = [item for name, value in remotely.settings.items() for item in ("--set", f"{name}={value}")]
-    with running(tmp_path / "data", remotely.url, *SMALL, *HEALTH, *sets, env=remotely.env) as tierd:
+        remote_bucket = bucket.in_s3(request.getfixturevalue("weed_server"), f"lost-{how}")
+    sets = [item for name, value in remote_bucket.settings.items() for item in ("--set", f"{name}={value}")]
+    with running(tmp_path / "data", remote_bucket.url, *SMALL, *HEALTH, *sets, env=remote_bucket.env) as tierd:
         sent = daemon_ops.fill(tierd, "t", 4)
         daemon_ops.copy(tierd, roll=True)
-        key = sorted(key for key in remotely.objects() if key.endswith(".log"))[1]
-        _damage(remotely, key, how)
+        key = sorted(key for key in remote_bucket.objects() if key.endswith(".log"))[1]
+        _damage(remote_bucket, key, how)
         base = int(key.rpartition("/")[2][:20])
-        assert key in tierd.verb("evict", expect=3).stderr
+        assert key in tierd.run_command("evict", expect=3).stderr
         assert key in tierd.log.read_text()
         daemon_ops.read_back(tierd, "t", sent)
         daemon_ops.until("the second copy", lambda: "segment copied again" in tierd.log.read_text())
@@ -167,14 +167,14 @@ def test_damaged_object_is_reported_and_uploaded_again(
 
 
 def test_loss_in_both_tiers_is_reported(tmp_path: Path) -> None:
-    remotely = bucket.in_folder(tmp_path / "bucket")
-    with running(tmp_path / "data", remotely.url, *SMALL, *HEALTH) as tierd:
+    remote_bucket = bucket.in_folder(tmp_path / "bucket")
+    with running(tmp_path / "data", remote_bucket.url, *SMALL, *HEALTH) as tierd:
         daemon_ops.fill(tierd, "t", 3)
         daemon_ops.copy(tierd, roll=True)
         daemon_ops.evict(tierd)
-        key = sorted(key for key in remotely.objects() if key.endswith(".log"))[1]
-        _damage(remotely, key, "deleted")
-        assert "cannot be read from the bucket" in tierd.verb("evict", expect=3).stderr
+        key = sorted(key for key in remote_bucket.objects() if key.endswith(".log"))[1]
+        _damage(remote_bucket, key, "deleted")
+        assert "cannot be read from the bucket" in tierd.run_command("evict", expect=3).stderr
         for _ in range(2):
             (problem,) = tierd.status()["problems"]
             assert (problem["kind"], problem["where"]) == ("lost in bucket", "t-0")

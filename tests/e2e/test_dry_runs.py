@@ -102,7 +102,10 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         daemon_ops.evict(daemon)
         add_segment(daemon, "orders")
         traffic.produce_confluent(daemon.address, "orders", traffic.stream("orders", 20, 30, 100))
-        assert tierd(capsys, "users", "add", "alice", "--password-file", tmp_path / "password", *daemon.place).code == 0
+        assert (
+            tierd(capsys, "users", "add", "alice", "--password-file", tmp_path / "password", *daemon.location_args).code
+            == 0
+        )
         daemon.stop()
         shutil.copytree(bucket, tmp_path / "copy")
         rounds.append(run_all(capsys, tmp_path))
@@ -120,8 +123,8 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         assert evicted.err.count(".rsm-manifest is missing from the bucket") == 1
         assert "would be evicted: 0 segments" in evicted.out
 
-        tierd(capsys, "evict", *daemon.place)  # records the losses, so that `gaps accept` has work
-        tierd(capsys, "copy", "--wait", *daemon.place)
+        tierd(capsys, "evict", *daemon.location_args)  # records the losses, so that `gaps accept` has work
+        tierd(capsys, "copy", "--wait", *daemon.location_args)
         rounds.append(run_all(capsys, tmp_path))
         daemon.stop()
         rounds.append(run_all(capsys, tmp_path))

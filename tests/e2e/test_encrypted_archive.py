@@ -18,30 +18,30 @@ RECORDS = 3000
 
 
 @pytest.fixture(params=["file", pytest.param("s3", marks=pytest.mark.s3)])
-def remotely(request: pytest.FixtureRequest, tmp_path: Path) -> BucketFixture:
+def remote_bucket(request: pytest.FixtureRequest, tmp_path: Path) -> BucketFixture:
     if request.param == "file":
         return bucket.in_folder(tmp_path / "bucket")
-    return bucket.in_weed(request.getfixturevalue("weed_server"), "encrypted")
+    return bucket.in_s3(request.getfixturevalue("weed_server"), "encrypted")
 
 
-def settings(file: Path, remotely: BucketFixture, keys: list[Path], active: Path) -> None:
+def settings(file: Path, remote_bucket: BucketFixture, keys: list[Path], active: Path) -> None:
     files = ", ".join(f'"{key_file}"' for key_file in keys)
     file.write_text(
-        f'[remote]\nurl = "{remotely.url}"\ncompression = "zstd"\nchunk.bytes = "64KiB"\n[remote.encryption]\n'
+        f'[remote]\nurl = "{remote_bucket.url}"\ncompression = "zstd"\nchunk.bytes = "64KiB"\n[remote.encryption]\n'
         f'key.active = "{active.stem}"\nkey.files = [{files}]\n[defaults]\nsegment.bytes = "1MiB"\n'
     )
 
 
 def test_offsets_stay_readable_across_a_key_rotation(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: BucketFixture
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remote_bucket: BucketFixture
 ) -> None:
     old, new, toml = tmp_path / "old.pem", tmp_path / "new.pem", tmp_path / "tierd.toml"
     for file in (old, new):
         assert run(["keys", "add", str(file)]) == 0
     sent = list(traffic.stream("whole", 0, RECORDS, 1000))
-    settings(toml, remotely, [old], old)
-    sets = [word for key, value in remotely.settings.items() for word in ("--set", f"{key}={value}")]
-    daemon = Daemon(tmp_path / "data", extra=("-c", str(toml), *sets), env=remotely.env)
+    settings(toml, remote_bucket, [old], old)
+    sets = [word for key, value in remote_bucket.settings.items() for word in ("--set", f"{key}={value}")]
+    daemon = Daemon(tmp_path / "data", extra=("-c", str(toml), *sets), env=remote_bucket.env)
     try:
         daemon.start()
         traffic.produce_confluent(daemon.address, "whole", sent)
@@ -49,12 +49,12 @@ def test_offsets_stay_readable_across_a_key_rotation(
         evict(daemon)
         assert daemon.partition("whole")["local_start"] == RECORDS
         read_back(daemon, "whole", sent)
-        objects = [remotely.bucket.store.get(key) for key in remotely.objects() if key.endswith(".log")]
+        objects = [remote_bucket.bucket.store.get(key) for key in remote_bucket.objects() if key.endswith(".log")]
         assert sum(map(len, objects)) < RECORDS * 500
         assert not any(sent[RECORDS // 2].value[:32] in raw for raw in objects)
         assert daemon.stop() == 0
 
-        settings(toml, remotely, [old, new], new)
+        settings(toml, remote_bucket, [old, new], new)
         daemon.start()
         dry = send_request(daemon.control, "rotate keys", dry_run=True)
         done = send_request(daemon.control, "rotate keys")
@@ -66,7 +66,7 @@ def test_offsets_stay_readable_across_a_key_rotation(
         ]
         assert daemon.stop() == 0
 
-        settings(toml, remotely, [new], new)
+        settings(toml, remote_bucket, [new], new)
         daemon.start()
         read_back(daemon, "whole", sent)
         assert daemon.stop() == 0

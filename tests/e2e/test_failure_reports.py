@@ -22,12 +22,12 @@ HTTP = ("--set", "http.address=127.0.0.1:0")
 
 
 def assert_reported(capsys, daemon, partition, operation, text):
-    copied = tierd(capsys, "copy", "--wait", "--roll", *daemon.place)
+    copied = tierd(capsys, "copy", "--wait", "--roll", *daemon.location_args)
     assert copied.code != 0
     assert text in copied.err
-    assert text in tierd(capsys, "status", *daemon.place).out
+    assert text in tierd(capsys, "status", *daemon.location_args).out
     assert operation in [row["operation"] for row in daemon.status()["failures"]]
-    assert text in tierd(capsys, "why", partition, *daemon.place).out
+    assert text in tierd(capsys, "why", partition, *daemon.location_args).out
     health = json.loads(daemon_ops.http(daemon, "/health"))
     assert health["status"] == "degraded"
     assert any(text in reason for reason in health["reasons"])
@@ -50,10 +50,10 @@ def test_failing_writes_are_reported_until_they_succeed(tmp_path, capsys):
             traffic.produce_confluent(daemon.address, "orders", traffic.stream("orders", 0, 10, 100))
             if folder == "groups":
                 commit_offset(daemon)
-            tierd(capsys, "copy", "--wait", *daemon.place)
+            tierd(capsys, "copy", "--wait", *daemon.location_args)
             assert_reported(capsys, daemon, "orders-0", operation, f"tierd/{folder}/")
             obstacle.unlink()
-            assert tierd(capsys, "copy", "--wait", *daemon.place).code == 0
+            assert tierd(capsys, "copy", "--wait", *daemon.location_args).code == 0
             assert daemon.status()["failures"] == []
             assert json.loads(daemon_ops.http(daemon, "/health"))["status"] == "ok"
 

@@ -31,10 +31,10 @@ def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, res
         assert client.produce("t", records).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert read_all(client, "t", 0, end) == list(range(end))
         assert directories(daemon)["data"]["state"] == "online"
-        daemon.verb("copy", "--wait")
+        daemon.run_command("copy", "--wait")
         copied = daemon.partition("t")["copied_to"]
         assert copied > end / 2
-        daemon.verb("evict")
+        daemon.run_command("evict")
         freed = daemon.partition("t")
         assert freed["local_start"] == copied
         response = _produce_when_space_is_free(client, records)

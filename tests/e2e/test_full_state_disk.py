@@ -92,7 +92,7 @@ def produce_again(daemon: Daemon, end: int) -> None:
 def test_eviction_frees_space_on_a_completely_full_disk(tmp_path: Path, killed: bool) -> None:
     with on_a_small_disk(tmp_path) as (disk, daemon):
         end = produce(daemon, 90)
-        daemon.verb("copy", "--wait")
+        daemon.run_command("copy", "--wait")
         copied = daemon.partition("t")["copied_to"]
         assert copied > end / 2
         assert (state(daemon) / BALLAST).exists()
@@ -103,7 +103,7 @@ def test_eviction_frees_space_on_a_completely_full_disk(tmp_path: Path, killed: 
         if killed:
             daemon.start()
         assert_produce_rejected(daemon)
-        daemon.verb("evict")
+        daemon.run_command("evict")
         assert daemon.partition("t")["local_start"] == copied
         assert killed or daemon.tierer_pids() == [tierer]
         produce_again(daemon, end)  # the evicted files have been deleted
@@ -125,8 +125,8 @@ def test_startup_without_ballast_fails_cleanly_and_can_be_retried(tmp_path: Path
         before = {name: (state(daemon) / name).stat().st_size for name in (REGISTRY, CATALOG)}
         with pytest.raises(StartupFailed) as failed:
             daemon.start()
-        assert failed.value.exit_code == 1, failed.value.said
-        assert "free space" in failed.value.said
+        assert failed.value.exit_code == 1, failed.value.output
+        assert "free space" in failed.value.output
         assert {name: (state(daemon) / name).stat().st_size for name in before} == before
         filler.unlink()
         daemon.start()
@@ -143,10 +143,10 @@ def test_tierer_continues_when_space_is_freed(tmp_path: Path) -> None:
         with connect(daemon) as client:
             client.create("other")
         assert_produce_rejected(daemon)
-        daemon.verb("copy", "--wait", "--timeout", "3", expect=None)
+        daemon.run_command("copy", "--wait", "--timeout", "3", expect=None)
         filler.unlink()
         produce_again(daemon, end)
-        daemon.verb("copy", "--wait")
+        daemon.run_command("copy", "--wait")
         assert daemon.partition("t")["copied_to"] > end / 2
         assert daemon.tierer_pids() == tierers
         read_all(daemon, end + RECORDS)
@@ -155,8 +155,8 @@ def test_tierer_continues_when_space_is_freed(tmp_path: Path) -> None:
 def test_remote_read_fails_while_the_cache_has_no_space(tmp_path: Path) -> None:
     with on_a_small_disk(tmp_path) as (disk, daemon):
         end = produce(daemon, 30)
-        daemon.verb("copy", "--wait")
-        daemon.verb("evict")
+        daemon.run_command("copy", "--wait")
+        daemon.run_command("evict")
         filler = mounts.fill(disk)
         with connect(daemon) as client:
             assert client.fetch("t", 0, max_wait=2000).error_code == ErrorCode.KAFKA_STORAGE_ERROR

@@ -47,8 +47,8 @@ def test_glacier_data_and_risky_bucket_settings_are_reported(tmp_path: Path, mot
         daemon_ops.copy(tierd, roll=True)
         daemon_ops.evict(tierd)
         warm = daemon_ops.fill(tierd, "warm", 1)
-        with KafkaConnection(tierd.address) as asker:
-            assert daemon_ops.until("the fetch fails", lambda: asker.fetch("cold", 0, MIB).error) == STORAGE_ERROR
+        with KafkaConnection(tierd.address) as connection:
+            assert daemon_ops.until("the fetch fails", lambda: connection.fetch("cold", 0, MIB).error) == STORAGE_ERROR
         daemon_ops.read_back(tierd, "warm", warm)
         status = tierd.status()
         (problem,) = [row for row in status["problems"] if row["where"] == "cold-0"]
@@ -57,7 +57,7 @@ def test_glacier_data_and_risky_bucket_settings_are_reported(tmp_path: Path, mot
         notes = daemon_ops.until("the bucket check", lambda: (tierd.status()["bucket"] or {}).get("notes"))
         assert any("lifecycle rule 'old'" in note and "offsets will be lost" in note for note in notes)
         assert any("versioning is enabled" in note for note in notes)
-        assert "bucket: lifecycle rule 'old'" in tierd.verb("status").stdout
+        assert "bucket: lifecycle rule 'old'" in tierd.run_command("status").stdout
 
         (frozen,) = [row["Key"] for row in _contents(client) if row["StorageClass"] == "DEEP_ARCHIVE"]
         client.restore_object(Bucket="frozen-e2e", Key=frozen, RestoreRequest={"Days": 1})

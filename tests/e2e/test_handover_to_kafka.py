@@ -52,10 +52,10 @@ def test_kafka_takes_over_from_the_exported_metadata(tmp_path: Path, capsys: pyt
         assert tierd(capsys, "export-metadata", *remote, *where).code == 0
         broker.start()
         _tier(broker.address, "plain")
-        with KafkaConnection(broker.address) as asker:
-            until("leads", lambda: asker.list_offsets("plain", LATEST).leader_epoch > 1)
-            until("knows", lambda: asker.list_offsets("plain", LATEST_TIERED).offset == 239)
-            until("evicts", lambda: asker.list_offsets("plain", EARLIEST_LOCAL).offset == 240)
+        with KafkaConnection(broker.address) as connection:
+            until("leads", lambda: connection.list_offsets("plain", LATEST).leader_epoch > 1)
+            until("knows", lambda: connection.list_offsets("plain", LATEST_TIERED).offset == 239)
+            until("evicts", lambda: connection.list_offsets("plain", EARLIEST_LOCAL).offset == 240)
         read = consume_confluent(broker.address, "plain", 0, 240)
         assert [message.offset for message in read] == list(range(240))
     finally:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kit.golden import golden
-from kit.harnesses.bucket import BucketFixture, in_weed
+from kit.harnesses.bucket import BucketFixture, in_s3
 from kit.harnesses.cli import CliResult, tierd
 from kit.harnesses.daemon_ops import until
 from kit.servers.seaweedfs import SeaweedServer
@@ -58,7 +58,7 @@ def place(
 ) -> ImportSetup:
     for name, value in weed_server.env.items():
         monkeypatch.setenv(name, value)
-    return ImportSetup(capsys, tmp_path, in_weed(weed_server, request.node.name[5:40].replace("_", "-").strip("-")))
+    return ImportSetup(capsys, tmp_path, in_s3(weed_server, request.node.name[5:40].replace("_", "-").strip("-")))
 
 
 def test_killed_import_resumes_and_restores_completely(place: ImportSetup, tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ def write_workload(address):
 @pytest.fixture(scope="module", params=[*kafka.ZOOKEEPER_VERSIONS, "4.3"])
 def source(request, tmp_path_factory, minio_bucket):
     version, home = request.param, tmp_path_factory.mktemp("kafka")
-    watched = minio_bucket.below(f"versions-{version}-watch")
+    watched = minio_bucket.with_prefix(f"versions-{version}-watch")
     started = kafka.running(home) if version == "4.3" else kafka.running_with_zookeeper(home, version)
     with started as broker:
         write_workload(broker.address)
@@ -84,7 +84,7 @@ def source(request, tmp_path_factory, minio_bucket):
 
         records = until("the last transaction is complete", read_completed, timeout_s=WAIT_S)
         with running_watcher(broker, home / "watch", watched) as watcher:
-            watcher.verb("copy", "--wait")
+            watcher.run_command("copy", "--wait")
             assert watcher.status()["failures"] == []
             served = read_all(watcher.address)
     assert (broker.data / f"{TOPIC}-0" / "partition.metadata").exists() == (version != "2.8.2")
@@ -96,13 +96,13 @@ def read_log(directory, partition, *, closed_only=False):
     return b"".join(path.read_bytes() for path in (segments[:-1] if closed_only else segments))
 
 
-def assert_archive_is_complete(source, remotely, home, *, closed_only=False):
-    cluster_workload.verify(remotely)
-    with cluster_workload.archive(home, remotely) as archive:
+def assert_archive_is_complete(source, remote_bucket, home, *, closed_only=False):
+    cluster_workload.verify(remote_bucket)
+    with cluster_workload.archive(home, remote_bucket) as archive:
         served = read_all(archive.address)
     for level, records in source.records.items():
         assert served[level] == (without_active(records) if closed_only else records), level
-    cluster_workload.run_command(remotely, "restore", "--to", str(home / "restored"))
+    cluster_workload.run_command(remote_bucket, "restore", "--to", str(home / "restored"))
     for partition in range(PARTITIONS):
         assert (home / "restored" / f"{TOPIC}-{partition}").is_dir()
         assert read_log(home / "restored", partition) == read_log(source.data, partition, closed_only=closed_only)
@@ -114,20 +114,20 @@ def test_watch(source, tmp_path):
 
 
 def test_import(source, tmp_path, minio_bucket):
-    remotely = minio_bucket.below(f"versions-{source.version}-import")
+    remote_bucket = minio_bucket.with_prefix(f"versions-{source.version}-import")
     cluster_workload.run_command(
-        remotely, "import", "--from", str(source.data), "--state", str(tmp_path / "import"), "--active"
+        remote_bucket, "import", "--from", str(source.data), "--state", str(tmp_path / "import"), "--active"
     )
-    assert_archive_is_complete(source, remotely, tmp_path)
+    assert_archive_is_complete(source, remote_bucket, tmp_path)
 
 
 def test_adopt(source, tmp_path, minio_bucket):
-    remotely = minio_bucket.below(f"versions-{source.version}-adopt")
+    remote_bucket = minio_bucket.with_prefix(f"versions-{source.version}-adopt")
     data = shutil.copytree(source.data, tmp_path / "data")
     if source.version == "2.8.2":
-        cluster_workload.run_command(remotely, "assign-ids", "--data", str(data))
-    with running(data, remotely.url, *remotely.sets, env=remotely.env) as daemon:
+        cluster_workload.run_command(remote_bucket, "assign-ids", "--data", str(data))
+    with running(data, remote_bucket.url, *remote_bucket.set_args, env=remote_bucket.env) as daemon:
         assert traffic.committed_confluent(daemon.address, TOPIC, GROUP) == COMMITTED_OFFSET
-        daemon.verb("copy", "--wait", "--roll")
+        daemon.run_command("copy", "--wait", "--roll")
         assert daemon.stop() == 0
-    assert_archive_is_complete(source, remotely, tmp_path)
+    assert_archive_is_complete(source, remote_bucket, tmp_path)

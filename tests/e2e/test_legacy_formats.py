@@ -94,9 +94,9 @@ def test_adopt_serve_copy_verify_and_restore(tmp_path, capsys, answers):
     assert tierd(capsys, "assign-ids", "--data", data).code == 0
     with running(data, remote) as daemon:
         assert_answers_like_kafka(daemon, answers)
-        daemon.verb("copy", "--wait", "--roll")
+        daemon.run_command("copy", "--wait", "--roll")
         assert logs(data, answers) == original
-        daemon.verb("evict")
+        daemon.run_command("evict")
         assert {daemon.partition(topic)["local_start"] for topic in answers} == {RECORDS}
         assert_answers_like_kafka(daemon, answers)
         assert daemon.stop() == 0

@@ -73,7 +73,7 @@ def test_tiering_cannot_be_disabled_for_evicted_topic(
 ) -> None:
     tierd, sent = archive
     untiered = Daemon(tierd.data, tierd.remote, None, (*SETTINGS, "--set", "remote.storage.enable=false"))
-    output = daemon_ops.refused(untiered)
+    output = daemon_ops.expect_startup_refused(untiered)
     assert f"remote.storage.enable=false for t-0, but its offsets 0 to {len(sent) - 1} are only in the bucket" in output
     tierd.start()
     _assert_log_intact(tierd, place, sent)
@@ -88,7 +88,7 @@ def test_unmounted_bucket_is_not_treated_as_a_new_one(
         path.unlink()
     (place / "bucket").rename(place / "elsewhere")
     (place / "bucket").mkdir()
-    assert "but the state directory belongs to archive" in daemon_ops.refused(tierd)
+    assert "but the state directory belongs to archive" in daemon_ops.expect_startup_refused(tierd)
     assert not list((place / "bucket").rglob("*.log"))
     (place / "bucket").rmdir()
     (place / "elsewhere").rename(place / "bucket")

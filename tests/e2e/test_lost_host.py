@@ -37,10 +37,10 @@ QUICK = (
 )
 
 
-def host(place: Path, name: str, remotely: BucketFixture, *flags: str) -> Daemon:
-    settings = [*QUICK, *(f"{key}={value}" for key, value in remotely.settings.items())]
+def host(place: Path, name: str, remote_bucket: BucketFixture, *flags: str) -> Daemon:
+    settings = [*QUICK, *(f"{key}={value}" for key, value in remote_bucket.settings.items())]
     sets = [word for setting in settings for word in ("--set", setting)]
-    return Daemon(place / name, remotely.url, None, (*sets, *flags), remotely.env)
+    return Daemon(place / name, remote_bucket.url, None, (*sets, *flags), remote_bucket.env)
 
 
 def commit(daemon: Daemon, group: str, topic: str, offset: int) -> None:
@@ -79,9 +79,9 @@ def config(daemon: Daemon, topic: str) -> dict[str, str]:
     return {name: entry.value for name, entry in found.items()}
 
 
-def backed_up_groups(remotely: BucketFixture) -> set[str]:
+def backed_up_groups(remote_bucket: BucketFixture) -> set[str]:
     """Return the groups in the newest group backup."""
-    raw = read_groups_backup(remotely.bucket)
+    raw = read_groups_backup(remote_bucket.bucket)
     return set() if raw is None else {group.group for group in parse_groups(raw, "the newest").groups}
 
 
@@ -95,7 +95,7 @@ def backdate_owner(folder: Path) -> None:
 def destroy_host(daemon: Daemon) -> None:
     daemon.kill()
     shutil.rmtree(daemon.data)
-    shutil.rmtree(daemon_ops.state_of(daemon))
+    shutil.rmtree(daemon_ops.state_dir_of(daemon))
 
 
 @pytest.mark.parametrize("kind", ["file", pytest.param("s3", marks=[pytest.mark.s3, pytest.mark.full])])
@@ -103,12 +103,12 @@ def test_new_host_continues_from_the_end_of_the_archive(
     tmp_path: Path, kind: str, request: pytest.FixtureRequest
 ) -> None:
     if kind == "file":
-        remotely = bucket.in_folder(tmp_path / "bucket")
+        remote_bucket = bucket.in_folder(tmp_path / "bucket")
     else:
         server: SeaweedServer = request.getfixturevalue("weed_server")
-        remotely = bucket.in_weed(server, "lost-host")
-    first = host(tmp_path, "first", remotely)
-    second = host(tmp_path, "second", remotely)
+        remote_bucket = bucket.in_s3(server, "lost-host")
+    first = host(tmp_path, "first", remote_bucket)
+    second = host(tmp_path, "second", remote_bucket)
     try:
         first.start()
         daemon_ops.create(first, "t", retention_ms="-1", max_message_bytes="2000000")
@@ -121,19 +121,19 @@ def test_new_host_continues_from_the_end_of_the_archive(
         traffic.produce_confluent(first.address, "t", lost)
         commit(first, "slow", "t", len(sent) - 10)
         commit(first, "quick", "t", len(sent) + 20)
-        daemon_ops.until("the group file", lambda: backed_up_groups(remotely) == {"slow", "quick"})
+        daemon_ops.until("the group file", lambda: backed_up_groups(remote_bucket) == {"slow", "quick"})
         daemon_ops.until(
             "the tombstone", lambda: not first.status()["problems"] and "gone" not in daemon_ops.topics(first)
         )
         before, epoch = config(first, "t"), first.status()["epoch"]
         destroy_host(first)
 
-        if remotely.folder is not None:
-            assert "recover from the bucket with `tierd serve --recover`" in daemon_ops.refused(second)
-            backdate_owner(remotely.folder)
-            second.extra = host(tmp_path, "", remotely, "--recover").extra
+        if remote_bucket.folder is not None:
+            assert "recover from the bucket with `tierd serve --recover`" in daemon_ops.expect_startup_refused(second)
+            backdate_owner(remote_bucket.folder)
+            second.extra = host(tmp_path, "", remote_bucket, "--recover").extra
         else:
-            second.extra = host(tmp_path, "", remotely, "--recover", "--take-over").extra
+            second.extra = host(tmp_path, "", remote_bucket, "--recover", "--take-over").extra
         second.start()
         log_text = second.log.read_text()
         assert "restored consumer group offsets from the bucket groups=2 offsets=2" in log_text
@@ -160,10 +160,10 @@ def test_new_host_continues_from_the_end_of_the_archive(
 
 
 def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
-    remotely = bucket.in_folder(tmp_path / "bucket")
+    remote_bucket = bucket.in_folder(tmp_path / "bucket")
     closed = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
-    first = host(tmp_path, "first", remotely, *closed)
-    second = host(tmp_path, "second", remotely, "--recover")
+    first = host(tmp_path, "first", remote_bucket, *closed)
+    second = host(tmp_path, "second", remote_bucket, "--recover")
     rule = AclBinding(
         ResourceType.TOPIC,
         "t",
@@ -181,12 +181,12 @@ def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
         daemon_ops.create(first, "t")
         admin = AdminClient({"bootstrap.servers": first.address})
         admin.create_acls([rule])[rule].result(60)
-        daemon_ops.until("the access file", lambda: _acl_count(remotely) == 1)
+        daemon_ops.until("the access file", lambda: _acl_count(remote_bucket) == 1)
         destroy_host(first)
-        assert remotely.folder is not None
-        backdate_owner(remotely.folder)
-        assert "authorizer.enable=true" in daemon_ops.refused(second)
-        second.extra = host(tmp_path, "", remotely, "--recover", *closed).extra
+        assert remote_bucket.folder is not None
+        backdate_owner(remote_bucket.folder)
+        assert "authorizer.enable=true" in daemon_ops.expect_startup_refused(second)
+        second.extra = host(tmp_path, "", remote_bucket, "--recover", *closed).extra
         second.start()
         admin = AdminClient({"bootstrap.servers": second.address})
         assert admin.describe_acls(everything).result(60) == [rule]
@@ -195,7 +195,7 @@ def test_acls_are_recovered_before_access_is_granted(tmp_path: Path) -> None:
         second.kill()
 
 
-def _acl_count(remotely: BucketFixture) -> int:
+def _acl_count(remote_bucket: BucketFixture) -> int:
     """Return the number of ACLs in the bucket."""
-    raw = read_access_backup(remotely.bucket)
+    raw = read_access_backup(remote_bucket.bucket)
     return 0 if raw is None else len(parse_access(raw, "the newest").acls)

@@ -69,20 +69,22 @@ def committed(daemon: Daemon, topic: str, offset: int | None = None) -> list[Any
         consumer.close()
 
 
-def test_responses_are_unchanged_after_state_is_lost(tmp_path: Path, remotely: BucketFixture) -> None:
+def test_responses_are_unchanged_after_state_is_lost(tmp_path: Path, remote_bucket: BucketFixture) -> None:
     """Covers topics created here, with and without configs, and topics adopted from Kafka."""
     for name in KAFKA:
         shutil.copytree(golden("kafka") / "clean" / name, tmp_path / "data" / name)
     quick = ("--set", "remote.head.interval.ms=100", "--set", "segment.bytes=1MiB", *NOT_CHANGING)
-    with running(tmp_path / "data", remotely.url, *remotely.sets, *quick) as daemon:
+    with running(tmp_path / "data", remote_bucket.url, *remote_bucket.set_args, *quick) as daemon:
         names = sorted({row["topic"] for row in daemon.status()["partitions"] if not row["topic"].startswith("__")})
         daemon_ops.create(daemon, "made", max_message_bytes="2000000")
         daemon_ops.create(daemon, "plain")
         daemon_ops.fill(daemon, "made", 2)
         committed(daemon, "made", 70)
-        daemon.verb("copy", "--wait", "--roll", expect=None)
-        daemon.verb("evict", expect=None)
-        daemon_ops.until("topic files", lambda: len(remotely.named("tierd/topics/*")) == len(names) + 2, timeout_s=20)
+        daemon.run_command("copy", "--wait", "--roll", expect=None)
+        daemon.run_command("evict", expect=None)
+        daemon_ops.until(
+            "topic files", lambda: len(remote_bucket.glob("tierd/topics/*")) == len(names) + 2, timeout_s=20
+        )
         before = collect_responses(daemon, [*names, "made"])
         assert daemon.stop() == 0
         shutil.rmtree(tmp_path / "data.tierd")

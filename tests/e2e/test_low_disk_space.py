@@ -17,11 +17,11 @@ from tierd.config.topic_settings import MIB
 pytestmark = pytest.mark.e2e
 
 
-def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remotely: BucketFixture) -> None:
+def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remote_bucket: BucketFixture) -> None:
     options = sets(
         segment_bytes="1MiB", local_retention_ms="-1", file_delete_delay_ms="0", tierd_disk_evict_bytes="23MiB"
     )
-    options += ["--remote", remotely.url, *remotely.sets]
+    options += ["--remote", remote_bucket.url, *remote_bucket.set_args]
     with (
         mounts.small_disk(tmp_path / "disk", 24 * MIB) as disk,
         tierd(disk / "data", state=tmp_path / "state", extra=options) as daemon,
@@ -40,18 +40,18 @@ def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remotely: Buck
 
 
 def breakable(
-    remotely: BucketFixture, request: pytest.FixtureRequest
+    remote_bucket: BucketFixture, request: pytest.FixtureRequest
 ) -> tuple[BucketFixture, Callable[[], object], Callable[[], object]]:
     """Return a bucket, a function that starts an outage, and one that ends it."""
-    if remotely.folder is not None:  # a directory without tierd's metadata looks unmounted
-        notes, aside = remotely.folder / META, remotely.folder.with_name("meta")
-        return remotely, lambda: notes.rename(aside), lambda: aside.rename(notes)
-    line: TcpProxy = request.getfixturevalue("line")
-    return remotely.through(line.endpoint), line.cut, line.join
+    if remote_bucket.folder is not None:  # a directory without tierd's metadata looks unmounted
+        notes, aside = remote_bucket.folder / META, remote_bucket.folder.with_name("meta")
+        return remote_bucket, lambda: notes.rename(aside), lambda: aside.rename(notes)
+    s3_link: TcpProxy = request.getfixturevalue("s3_link")
+    return remote_bucket.via_proxy(s3_link.endpoint), s3_link.cut, s3_link.restore
 
 
 def test_outage_drops_the_oldest_records_only_if_configured(
-    tmp_path: Path, remotely: BucketFixture, request: pytest.FixtureRequest
+    tmp_path: Path, remote_bucket: BucketFixture, request: pytest.FixtureRequest
 ) -> None:
     options = sets(
         segment_bytes="1MiB",
@@ -61,8 +61,8 @@ def test_outage_drops_the_oldest_records_only_if_configured(
         tierd_disk_evict_bytes="20MiB",
         tierd_disk_drop_bytes="20MiB",
     )
-    bucket, start_outage, end_outage = breakable(remotely, request)
-    options += ["--remote", bucket.url, *bucket.sets]
+    bucket, start_outage, end_outage = breakable(remote_bucket, request)
+    options += ["--remote", bucket.url, *bucket.set_args]
     with (
         mounts.small_disk(tmp_path / "disk", 32 * MIB) as disk,
         tierd(disk / "data", state=tmp_path / "state", extra=options) as daemon,
@@ -83,17 +83,17 @@ def test_outage_drops_the_oldest_records_only_if_configured(
         start_outage()
         end = produce(14 * MIB)
         until("free space", lambda: daemon.partition("t")["local_start"] > first or None)
-        (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
+        (gap,) = json.loads(daemon.run_command("gaps", "list", "--json").stdout)
         assert (gap["accepted"], gap["who"]) == (True, "tierd.disk.drop.bytes")
         assert any("dropped before upload" in note for note in daemon.status()["bucket"]["notes"])
-        assert "dropped" in daemon.verb("why", "t-0").stdout
+        assert "dropped" in daemon.run_command("why", "t-0").stdout
         assert read_from(client, gap["start"], end) == list(range(daemon.partition("t")["local_start"], end))
 
         end_outage()
-        daemon.verb("copy", "--wait", "--roll")
-        (gap,) = json.loads(daemon.verb("gaps", "list", "--json").stdout)
-        daemon.verb("evict")
-        daemon.verb("verify", "--deep", *bucket.sets)
+        daemon.run_command("copy", "--wait", "--roll")
+        (gap,) = json.loads(daemon.run_command("gaps", "list", "--json").stdout)
+        daemon.run_command("evict")
+        daemon.run_command("verify", "--deep", *bucket.set_args)
         assert read_from(client, 0, end) == [*range(gap["start"]), *range(gap["stop"], end)]
 
 

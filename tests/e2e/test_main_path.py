@@ -51,9 +51,11 @@ def test_records_survive_upload_eviction_and_restore(bucket, tmp_path, capsys):
         for topic, messages in sent.items():
             codec = {"compression.type": topic} if topic in CODECS else {}
             traffic.produce_confluent(daemon.address, topic, messages, **codec)
-        command("copy", "--wait", "--roll", *daemon.place)
-        command("evict", *daemon.place)
-        local_starts = {row["topic"]: row["local_start"] for row in command("status", *daemon.place)["partitions"]}
+        command("copy", "--wait", "--roll", *daemon.location_args)
+        command("evict", *daemon.location_args)
+        local_starts = {
+            row["topic"]: row["local_start"] for row in command("status", *daemon.location_args)["partitions"]
+        }
         assert local_starts == {topic: len(messages) for topic, messages in sent.items()}
         assert_serves_everything(daemon)
         assert daemon.stop() == 0

@@ -17,18 +17,18 @@ COUNT = 3_000
 
 
 def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
-    bucket = f"file:{tmp_path / 'beside' / 'bucket'}"
+    bucket = f"file:{tmp_path / 'watch' / 'bucket'}"
     sent = list(traffic.stream(TOPIC, 0, COUNT, 1000))
     with kafka_running(tmp_path / "kafka", {"log.segment.bytes": str(1024 * 1024)}) as kafka:
         traffic.produce_confluent(kafka.address, TOPIC, sent[: COUNT // 2])
-        with watching(kafka, tmp_path / "beside") as watcher:
-            watcher.verb("copy", "--wait")
+        with watching(kafka, tmp_path / "watch") as watcher:
+            watcher.run_command("copy", "--wait")
             assert watcher.stop() == 0
             traffic.produce_confluent(kafka.address, TOPIC, sent[COUNT // 2 :])
             kafka.stop()
             end = max(int(path.stem) for path in (kafka.data / f"{TOPIC}-0").glob("*.log"))
             assert end > COUNT // 2
-            watcher.start().verb("copy", "--wait")  # checked against Kafka's own files
+            watcher.start().run_command("copy", "--wait")  # checked against Kafka's own files
             assert watcher.stop() == 0
     with pytest.raises(StartupFailed, match="--recover"):
         running(tmp_path / "own", bucket).__enter__()
@@ -39,7 +39,7 @@ def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
         traffic.produce_confluent(daemon.address, TOPIC, more)
         read = traffic.consume_confluent(daemon.address, TOPIC, 0, end + len(more))
         assert traffic.digest(read) == traffic.digest([*sent[:end], *more])
-        daemon.verb("copy", "--wait", "--roll")
+        daemon.run_command("copy", "--wait", "--roll")
         assert daemon.partition(TOPIC)["copied_to"] == end + len(more)
         assert daemon.stop() == 0
     with pytest.raises(StartupFailed, match="use a separate prefix"):

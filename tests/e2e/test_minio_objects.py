@@ -31,38 +31,48 @@ def upload_as_multipart(store, key):
 
 
 def test_archive_stays_usable_after_every_object_gets_a_new_etag(tmp_path, minio_bucket):
-    remotely = minio_bucket.below("new-etags")
-    with running(tmp_path / "data", remotely.url, *remotely.sets, env=remotely.env) as daemon:
+    remote_bucket = minio_bucket.with_prefix("new-etags")
+    with running(tmp_path / "data", remote_bucket.url, *remote_bucket.set_args, env=remote_bucket.env) as daemon:
         daemon_ops.create(daemon, "t")
         sent = daemon_ops.fill(daemon, "t", 1)
         daemon_ops.copy(daemon, roll=True)
         daemon_ops.evict(daemon)
         sent += daemon_ops.fill(daemon, "t", 1, start=len(sent))
         daemon_ops.copy(daemon, roll=True)
-        for key in remotely.objects():
+        for key in remote_bucket.objects():
             if "/probe-" not in key:
-                upload_as_multipart(remotely.bucket.store, key)
+                upload_as_multipart(remote_bucket.bucket.store, key)
         daemon_ops.evict(daemon)
         daemon_ops.read_back(daemon, "t", sent)
         daemon_ops.alter(daemon, "t", retention_ms="-1")  # rewrites the topic file
         daemon_ops.fill(daemon, "t", 1, start=len(sent))
         daemon_ops.copy(daemon, roll=True)  # rewrites the head
-        assert json.loads(daemon.verb("verify", "--deep", "--json", *remotely.sets).stdout)["verdict"] == "OK"
+        assert (
+            json.loads(daemon.run_command("verify", "--deep", "--json", *remote_bucket.set_args).stdout)["verdict"]
+            == "OK"
+        )
 
 
 def test_topic_names_are_accepted_up_to_the_limit(tmp_path, minio_bucket, capsys, monkeypatch):
-    remotely, longest = minio_bucket.below("long-names"), "n" * 227
-    for name, value in remotely.env.items():
+    remote_bucket, longest = minio_bucket.with_prefix("long-names"), "n" * 227
+    for name, value in remote_bucket.env.items():
         monkeypatch.setenv(name, value)
 
     def restored_partitions(directory):
         ended = tierd(
-            capsys, "restore", "--json", "--remote", remotely.url, *remotely.sets, "--to", tmp_path / directory
+            capsys,
+            "restore",
+            "--json",
+            "--remote",
+            remote_bucket.url,
+            *remote_bucket.set_args,
+            "--to",
+            tmp_path / directory,
         )
         return [row["topic"] for row in json.loads(ended.out)["partitions"]]
 
     with (
-        running(tmp_path / "data", remotely.url, *remotely.sets, env=remotely.env) as daemon,
+        running(tmp_path / "data", remote_bucket.url, *remote_bucket.set_args, env=remote_bucket.env) as daemon,
         connect(daemon) as client,
     ):
         for length in (228, 249):
@@ -82,11 +92,11 @@ def test_topic_names_are_accepted_up_to_the_limit(tmp_path, minio_bucket, capsys
 
 @pytest.mark.parametrize("length", [230, 249])
 def test_adopted_topic_with_a_long_name_reports_the_limit(tmp_path, minio_bucket, length):
-    remotely = minio_bucket.below(f"adopted-{length}")
+    remote_bucket = minio_bucket.with_prefix(f"adopted-{length}")
     shutil.copytree(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data" / f"{'n' * length}-0")
     shutil.copytree(golden("kafka") / "clean" / "codec-gzip-0", tmp_path / "data" / "short-0")
-    with running(tmp_path / "data", remotely.url, *remotely.sets, env=remotely.env) as daemon:
-        copied = daemon.verb("copy", "--wait", expect=None)
+    with running(tmp_path / "data", remote_bucket.url, *remote_bucket.set_args, env=remote_bucket.env) as daemon:
+        copied = daemon.run_command("copy", "--wait", expect=None)
         assert copied.returncode != 0
         assert LIMIT in copied.stdout + copied.stderr
         daemon_ops.until("status names the limit", lambda: LIMIT in json.dumps(daemon.status()))
@@ -96,5 +106,5 @@ def test_adopted_topic_with_a_long_name_reports_the_limit(tmp_path, minio_bucket
         daemon_ops.until("status names the limit after a restart", lambda: LIMIT in json.dumps(daemon.status()))
         daemon_ops.delete(daemon, "n" * length)
         daemon_ops.until(
-            "the deletion clears the failure", lambda: daemon.verb("copy", "--wait", expect=None).returncode == 0
+            "the deletion clears the failure", lambda: daemon.run_command("copy", "--wait", expect=None).returncode == 0
         )

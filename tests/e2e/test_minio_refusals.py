@@ -32,7 +32,7 @@ def set_quota(server, bucket, size_bytes):
 
 def assert_shown(capsys, daemon, text):
     for command in (("status",), ("why", "orders-0"), ("copy", "--wait")):
-        ended = tierd(capsys, *command, *daemon.place)
+        ended = tierd(capsys, *command, *daemon.location_args)
         assert text in ended.out + ended.err
     health = json.loads(daemon_ops.http(daemon, "/health"))
     assert (health["status"], health["claim"]) == ("degraded", "pending")
@@ -40,9 +40,9 @@ def assert_shown(capsys, daemon, text):
 
 
 def test_wrong_secret_is_shown(tmp_path, capsys, minio_bucket):
-    bucket = minio_bucket.below("wrong-secret")
+    bucket = minio_bucket.with_prefix("wrong-secret")
     env = bucket.env | {"AWS_SECRET_ACCESS_KEY": "wrong"}
-    with running(tmp_path / "data", bucket.url, *bucket.sets, *HTTP, env=env) as daemon:
+    with running(tmp_path / "data", bucket.url, *bucket.set_args, *HTTP, env=env) as daemon:
         daemon_ops.create(daemon, "orders")
         assert_shown(capsys, daemon, "SignatureDoesNotMatch")
 
@@ -51,14 +51,14 @@ def test_wrong_secret_is_shown(tmp_path, capsys, minio_bucket):
 def test_retention_frees_a_bucket_at_its_quota(tmp_path, capsys, minio_server):
     bucket = in_s3(minio_server, "quota")
     sets = ("--set", "log.retention.check.interval.ms=1s", "--set", "segment.bytes=1MiB")
-    with running(tmp_path / "data", bucket.url, *bucket.sets, *HTTP, *sets, env=bucket.env) as daemon:
+    with running(tmp_path / "data", bucket.url, *bucket.set_args, *HTTP, *sets, env=bucket.env) as daemon:
         daemon_ops.fill(daemon, "orders", 6)
         daemon_ops.copy(daemon, roll=True)
         set_quota(minio_server, "quota", 4 * MIB)
 
         def is_full():
             daemon_ops.alter(daemon, "orders", segment_ms=str(next(segment_ms)))
-            return tierd(capsys, "copy", "--wait", *daemon.place).code == 5
+            return tierd(capsys, "copy", "--wait", *daemon.location_args).code == 5
 
         segment_ms = iter(range(10**9, 10**10))
         daemon_ops.until("the quota is enforced", is_full, timeout_s=SCANNER_S)
@@ -68,9 +68,9 @@ def test_retention_frees_a_bucket_at_its_quota(tmp_path, capsys, minio_server):
         assert_shown(capsys, daemon, "to free space")
 
         daemon_ops.alter(daemon, "orders", retention_bytes=str(2 * MIB), tierd_delete_delay_ms="0")
-        daemon_ops.until("retention has freed space", lambda: len(bucket.named("orders-*.log")) <= 3)
+        daemon_ops.until("retention has freed space", lambda: len(bucket.glob("orders-*.log")) <= 3)
         set_quota(minio_server, "quota", 100 * MIB)  # the scanner can take 16 minutes to notice deletes
         daemon_ops.until("the claim is held", lambda: daemon.status()["claim"] == "held")
         daemon_ops.copy(daemon)
         assert daemon.status()["failures"] == []
-        daemon.verb("verify", "--deep")
+        daemon.run_command("verify", "--deep")

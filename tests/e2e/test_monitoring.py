@@ -18,7 +18,7 @@ def test_health_and_metrics_cover_both_tiers(tmp_path: Path) -> None:
     sets = ("--set", "http.address=127.0.0.1:0", "--set", "segment.bytes=1MiB")
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", *sets) as tierd:
         traffic.produce_confluent(tierd.address, "seen", traffic.stream("seen", 0, 3000, 1000))
-        tierd.verb("copy", "--wait")
+        tierd.run_command("copy", "--wait")
         health = json.loads(http(tierd, "/health"))
         assert (health["status"], health["claim"]) == ("ok", "held")
         metrics = http(tierd, "/metrics")
@@ -36,7 +36,7 @@ def test_startup_logs_the_bucket_capabilities(tmp_path: Path, weed_server: seawe
     remote = f"s3://{weed_server.bucket('probed')}/tier/"
     sets = ("--set", f"remote.s3.endpoint={weed_server.endpoint}", "--set", "remote.s3.region=us-east-1")
     with running(tmp_path / "data", remote, *sets, env=weed_server.env) as tierd:
-        tierd.verb("copy", "--wait")
+        tierd.run_command("copy", "--wait")
         tierd.stop()
         log_text = tierd.log.read_text()
     for capability in ("create if absent", "compare and swap", "multipart", "CRC-32C of parts"):

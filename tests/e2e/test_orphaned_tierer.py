@@ -17,15 +17,15 @@ pytestmark = pytest.mark.e2e
 def test_startup_waits_for_an_orphaned_tierer(tmp_path: Path) -> None:
     with (
         running(tmp_path / "data", f"file:{tmp_path / 'bucket'}", "--set", "segment.bytes=1MiB") as tierd,
-        ThreadPoolExecutor(1) as beside,
+        ThreadPoolExecutor(1) as executor,
     ):
         sent = daemon_ops.fill(tierd, "t", 2)
-        lock = daemon_ops.state_of(tierd) / TIERER_LOCK
+        lock = daemon_ops.state_dir_of(tierd) / TIERER_LOCK
         (orphan,) = tierd.tierer_pids()
         os.kill(orphan, signal.SIGSTOP)
         try:
             tierd.kill()
-            starting = beside.submit(tierd.start)
+            starting = executor.submit(tierd.start)
             daemon_ops.until("the next tierer is at the lock", lambda: not starting.done() and _has_open(tierd, lock))
             assert not starting.done()
         finally:

@@ -22,35 +22,35 @@ SETS = (
 )
 
 
-def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServer, line: TcpProxy) -> None:
-    remotely = bucket.in_weed(weed_server, "outage")
-    sets = (*SETS, "--set", f"remote.s3.endpoint={line.endpoint}", "--set", "remote.s3.region=us-east-1")
-    with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
+def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy) -> None:
+    remote_bucket = bucket.in_s3(weed_server, "outage")
+    sets = (*SETS, "--set", f"remote.s3.endpoint={s3_link.endpoint}", "--set", "remote.s3.region=us-east-1")
+    with running(tmp_path / "data", remote_bucket.url, *sets, env=remote_bucket.env) as tierd:
         sent = daemon_ops.fill(tierd, "cut", 13)
         first = daemon_ops.until("one segment is copied", lambda: tierd.partition("cut")["copied_to"])
         daemon_ops.until("the segment is evicted", lambda: tierd.partition("cut")["local_start"] == first)
 
-        line.cut_after(7 * MIB)  # inside the second part of the next segment
+        s3_link.cut_after(7 * MIB)  # inside the second part of the next segment
         sent += daemon_ops.fill(tierd, "cut", 12, start=len(sent))
-        daemon_ops.until("the connection is cut", lambda: line.is_cut)
-        daemon_ops.until("the copy is tried again", lambda: daemon_ops.reason(tierd, "cut") == "retrying")
-        assert tierd.verb("copy", "--wait", "--json", expect=5).stdout.startswith("{")
-        assert "bucket" in tierd.verb("evict", expect=5).stderr
+        daemon_ops.until("the connection is cut", lambda: s3_link.is_cut)
+        daemon_ops.until("the copy is tried again", lambda: daemon_ops.wait_reason(tierd, "cut") == "retrying")
+        assert tierd.run_command("copy", "--wait", "--json", expect=5).stdout.startswith("{")
+        assert "bucket" in tierd.run_command("evict", expect=5).stderr
         sent += daemon_ops.fill(tierd, "cut", 1, start=len(sent))
         row = tierd.partition("cut")
         assert row["copied_to"] == row["local_start"] == first, "segments that are not uploaded must stay on disk"
         assert tierd.status()["claim"] == "held"
         daemon_ops.read_back(tierd, "cut", sent[first:])
 
-        line.join()
+        s3_link.restore()
         daemon_ops.until("uploads resume", lambda: tierd.partition("cut")["copied_to"] > first)
         daemon_ops.copy(tierd, roll=True)
         daemon_ops.evict(tierd)
         row = tierd.partition("cut")
         assert row["copied_to"] == row["local_start"] == row["log_end"] == len(sent)
         daemon_ops.read_back(tierd, "cut", sent)
-        committed = bucket.ranges(daemon_ops.state_of(tierd), "cut")
+        committed = bucket.ranges(daemon_ops.state_dir_of(tierd), "cut")
         assert [base for base, _ in committed] == [0, *(stop for _, stop in committed[:-1])]
         assert committed[-1][1] == len(sent)
-        assert bucket.find_orphans(remotely, daemon_ops.state_of(tierd)) == []
+        assert bucket.find_orphans(remote_bucket, daemon_ops.state_dir_of(tierd)) == []
         assert tierd.stop() == 0

@@ -15,32 +15,32 @@ SMALL = ("--set", "segment.bytes=1MiB", "--set", "local.retention.ms=-1")
 
 
 def test_reads_continue_while_paused_and_pause_survives_a_kill(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], remotely: BucketFixture
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], remote_bucket: BucketFixture
 ) -> None:
-    def verb(*args: str, code: int = 0) -> cli.CliResult:
+    def run_command(*args: str, code: int = 0) -> cli.CliResult:
         ended = cli.tierd(capsys, *args, "--data", tierd.data)
         assert ended.code == code, ended
         return ended
 
-    with running(tmp_path / "data", remotely.url, *remotely.sets, *SMALL) as tierd:
+    with running(tmp_path / "data", remote_bucket.url, *remote_bucket.set_args, *SMALL) as tierd:
         sent = daemon_ops.fill(tierd, "t", 3)
-        verb("copy", "--wait")
-        verb("evict")
-        copied = remotely.named("t-*.rsm-manifest")
-        assert "would be paused" in verb("pause", "--dry-run").out
-        assert json.loads(verb("resume", "--json").out)["changed"] is False
-        response = json.loads(verb("pause", "--why", "network maintenance", "--json").out)
+        run_command("copy", "--wait")
+        run_command("evict")
+        copied = remote_bucket.glob("t-*.rsm-manifest")
+        assert "would be paused" in run_command("pause", "--dry-run").out
+        assert json.loads(run_command("resume", "--json").out)["changed"] is False
+        response = json.loads(run_command("pause", "--why", "network maintenance", "--json").out)
         assert (response["paused"], response["changed"], response["why"]) == (True, True, "network maintenance")
         more = daemon_ops.fill(tierd, "t", 3, start=3 * daemon_ops.PER_MIB)
         tierd.kill()
         tierd.start()
         daemon_ops.read_back(tierd, "t", [*sent, *more])
-        left = verb("copy", "--wait", code=3)
+        left = run_command("copy", "--wait", code=3)
         assert "uploads are paused by `tierd pause`" in left.err
-        assert remotely.named("t-*.rsm-manifest") == copied
-        assert "bucket: uploads are paused by `tierd pause`" in verb("status").out
-        assert "tierd resume" in verb("why", "t-0").out
-        assert "resumed" in verb("resume").out
-        verb("copy", "--wait")
-        assert len(remotely.named("t-*.rsm-manifest")) > len(copied)
-        assert "bucket: uploads are paused" not in verb("status").out
+        assert remote_bucket.glob("t-*.rsm-manifest") == copied
+        assert "bucket: uploads are paused by `tierd pause`" in run_command("status").out
+        assert "tierd resume" in run_command("why", "t-0").out
+        assert "resumed" in run_command("resume").out
+        run_command("copy", "--wait")
+        assert len(remote_bucket.glob("t-*.rsm-manifest")) > len(copied)
+        assert "bucket: uploads are paused" not in run_command("status").out

@@ -22,8 +22,8 @@ def test_every_offset_is_served_from_either_tier(tmp_path: Path) -> None:
         before = traffic.consume_confluent(tierd.address, "whole", 0, RECORDS)
         assert traffic.digest(before) == traffic.digest(sent)
 
-        tierd.verb("copy", "--wait")
-        tierd.verb("evict")
+        tierd.run_command("copy", "--wait")
+        tierd.run_command("evict")
         row = tierd.partition("whole")
         assert row["local_start"] > 0, row
         assert row["copied_to"] == row["local_start"], row
@@ -42,8 +42,8 @@ def test_restart_preserves_the_log_and_group_offsets(tmp_path: Path) -> None:
         traffic.produce_confluent(tierd.address, "again", first)
         got = traffic.group_confluent(tierd.address, "again", "g", 3000)
         assert traffic.digest(got) == traffic.digest(first)
-        tierd.verb("copy", "--wait", "--roll")
-        tierd.verb("evict")
+        tierd.run_command("copy", "--wait", "--roll")
+        tierd.run_command("evict")
         assert tierd.stop() == 0
         offline = tierd.status()
         assert offline["running"] is False

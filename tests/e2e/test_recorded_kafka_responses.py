@@ -27,13 +27,13 @@ def adopted(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Daemon]:
         yield stack.enter_context(running(tmp_path / "data", remote, *sets, env=env))
 
 
-def test_responses_match_kafkas_recording(adopted: Daemon, figure: Callable[[str], None]) -> None:
+def test_responses_match_kafkas_recording(adopted: Daemon, report_figure: Callable[[str], None]) -> None:
     recording = golden("kafka") / "final.answers.jsonl"
     local = check(adopted.address, recording)
     print(f"all local\n{local}")
 
-    adopted.verb("copy", "--wait", "--roll", expect=None)
-    adopted.verb("evict")
+    adopted.run_command("copy", "--wait", "--roll", expect=None)
+    adopted.run_command("evict")
     rows = {row["topic"]: row for row in adopted.status()["partitions"]}
     for topic in {r["topic"] for r in rows.values()} - {"hanging"}:
         assert rows[topic]["local_start"] == rows[topic]["log_end"] > rows[topic]["log_start"], rows[topic]
@@ -43,6 +43,6 @@ def test_responses_match_kafkas_recording(adopted: Daemon, figure: Callable[[str
 
     kind = str(adopted.remote).partition(":")[0]
     for what, report in (("all local", local), ("closed segments in the bucket only", evicted)):
-        figure(f"Kafka's recorded answers, {kind}, {what}: {report.agreed} of {report.asked} agree")
+        report_figure(f"Kafka's recorded answers, {kind}, {what}: {report.matched} of {report.total} agree")
     for report in (local, evicted):
-        assert report.agreed == report.asked == 3_812, str(report)
+        assert report.matched == report.total == 3_812, str(report)

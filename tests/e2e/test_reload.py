@@ -37,24 +37,26 @@ def test_lifting_a_rate_limit_releases_waiting_uploads(daemon: Daemon, tmp_path:
         client.create("t")
         for _ in range(4):
             assert client.produce("t", batch(500, size=1000)).error_code == 0
-    daemon.verb("copy", "--roll", "--wait", "--timeout", "1", expect=1)
+    daemon.run_command("copy", "--roll", "--wait", "--timeout", "1", expect=1)
     assert not daemon.partition("t")["copied_to"]
 
     file = tmp_path / "tierd.toml"
     file.write_text('remote.upload.bytes.per.second = 0\nprices.egress = "much"')
-    failed = daemon.verb("config", "reload", expect=2)
+    failed = daemon.run_command("config", "reload", expect=2)
     assert "nothing was changed" in failed.stderr
     assert "prices.egress" in failed.stderr
     assert not daemon.partition("t")["copied_to"]
 
     file.write_text(FIRST.replace("10KiB", "0") + '[http]\naddress = "127.0.0.1:1"')
-    output = daemon.verb("config", "reload").stdout.splitlines()
+    output = daemon.run_command("config", "reload").stdout.splitlines()
     assert output == [
         "needs a restart: http.address: not set -> 127.0.0.1:1",
         "changed: remote.upload.bytes.per.second: 10KiB -> not set",
     ]
     until("a copy", lambda: daemon.partition("t")["copied_to"] == 2000)
-    assert [item["path"] for item in json.loads(daemon.verb("config", "reload", "--json").stdout)] == ["http.address"]
+    assert [item["path"] for item in json.loads(daemon.run_command("config", "reload", "--json").stdout)] == [
+        "http.address"
+    ]
 
     (tierer,) = daemon.tierer_pids()
     os.kill(tierer, signal.SIGKILL)
@@ -62,7 +64,7 @@ def test_lifting_a_rate_limit_releases_waiting_uploads(daemon: Daemon, tmp_path:
     with connect(daemon) as client:
         assert client.produce("t", batch(500, size=1000)).error_code == 0
     until("the tierer has started", lambda: not daemon.status()["trouble"])
-    daemon.verb("copy", "--roll", "--wait")
+    daemon.run_command("copy", "--roll", "--wait")
 
 
 def test_sighup_reloads_and_logs_the_result(daemon: Daemon, tmp_path: Path) -> None:
@@ -75,7 +77,7 @@ def test_sighup_reloads_and_logs_the_result(daemon: Daemon, tmp_path: Path) -> N
         file.write_text(text)
         os.kill(daemon.pid, signal.SIGHUP)
         until(output, lambda output=output: output in daemon.log.read_text())  # type: ignore[misc]
-    assert json.loads(daemon.verb("cost", "--json").stdout)["currency"] == "EUR"
+    assert json.loads(daemon.run_command("cost", "--json").stdout)["currency"] == "EUR"
 
 
 def test_closing_the_terminal_stops_the_daemon(tmp_path: Path) -> None:

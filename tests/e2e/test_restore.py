@@ -34,12 +34,14 @@ def restore(bucket: Path, to: Path, *how: str) -> None:
     assert (done.returncode, unexpected) == (0, []), done
 
 
-def test_restored_directory_matches_recorded_kafka_responses(tmp_path: Path, figure: Callable[[str], None]) -> None:
+def test_restored_directory_matches_recorded_kafka_responses(
+    tmp_path: Path, report_figure: Callable[[str], None]
+) -> None:
     """Excludes the topic with a hanging transaction, whose last records were never uploaded."""
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")
     bucket = tmp_path / "bucket"
     with running(tmp_path / "data", f"file:{bucket}", "--set", "remote.head.interval.ms=100") as owner:
-        owner.verb("copy", "--wait", "--roll", expect=None)
+        owner.run_command("copy", "--wait", "--roll", expect=None)
         ends = {(row["topic"], row["partition"]): row["copied_to"] or 0 for row in owner.status()["partitions"]}
         assert owner.stop() == 0
     before = tree(bucket)
@@ -53,8 +55,8 @@ def test_restored_directory_matches_recorded_kafka_responses(tmp_path: Path, fig
         assert {name: rows[name]["log_end"] for name in copied} == {name: ends[name] for name in copied}
         topics = {topic for topic, _ in copied} - {"hanging"}
         report = check(daemon.address, golden("kafka") / "final.answers.jsonl", topics=topics)
-        figure(f"Kafka's recorded answers, from a restored directory: {report.agreed} of {report.asked} agree")
-        assert report.agreed == report.asked >= 3_500, str(report)
+        report_figure(f"Kafka's recorded answers, from a restored directory: {report.matched} of {report.total} agree")
+        assert report.matched == report.total >= 3_500, str(report)
         assert " segments=0 bytes=0 " in next(
             line for line in daemon.log.read_text().splitlines() if "logs opened" in line
         ), "no segment needed recovery"
@@ -70,7 +72,7 @@ def test_restore_with_original_ids_continues_in_the_same_bucket(tmp_path: Path) 
     with running(tmp_path / "restored", f"file:{bucket}") as daemon:
         assert position(daemon.address, "readers", "plain") == {"plain": 100}
         produce_one(daemon.address, "plain", 240)
-        daemon.verb("copy", "--wait", "--roll")
+        daemon.run_command("copy", "--wait", "--roll")
         row = next(row for row in daemon.status()["partitions"] if row["topic"] == "plain")
         assert (row["log_start"], row["log_end"], row["copied_to"]) == (0, 241, 241)
         assert daemon.stop() == 0
@@ -95,7 +97,7 @@ def test_freshly_formatted_kafka_serves_and_appends(tmp_path: Path) -> None:
         with KafkaConnection(broker.address) as client:
             until("leads", lambda: all(client.list_offsets(topic, LATEST).leader_epoch > 1 for topic in ends))
             assert broker.recovered_nothing(len(ends) + 1)
-            assert broker.complaints() == []
+            assert broker.log_warnings() == []
             for topic, end in ends.items():
                 assert client.list_offsets(topic, LATEST).offset == end
                 assert read(client, topic, end) == b"".join(path.read_bytes() for path in logs(folders[topic]))

@@ -51,10 +51,10 @@ class Backdated(Provider):
 
 
 @contextmanager
-def daemon_on(data: Path, remotely: BucketFixture, *flags: str) -> Iterator[Daemon]:
+def daemon_on(data: Path, remote_bucket: BucketFixture, *flags: str) -> Iterator[Daemon]:
     """Not started yet; killed at the end."""
     sets = [word for setting in SETTINGS for word in ("--set", setting)]
-    daemon = Daemon(data, remotely.url, None, (*sets, *remotely.sets, *flags), remotely.env)
+    daemon = Daemon(data, remote_bucket.url, None, (*sets, *remote_bucket.set_args, *flags), remote_bucket.env)
     try:
         yield daemon
     finally:
@@ -74,13 +74,13 @@ def life_cycle(tmp_path, capsys, monkeypatch):
             monkeypatch.setenv(variable, value)
         direct = in_s3(server, f"life-cycle-{name}")
         with closing(direct.bucket.store), s3_fault_proxy(server.endpoint, provider=provider) as proxy:
-            remotely = direct if provider is None else direct.through(proxy.endpoint)
-            with daemon_on(tmp_path / "first", remotely, *flags) as daemon:
-                sent, originals = copy_evict_and_expire(daemon.start(), remotely)
+            remote_bucket = direct if provider is None else direct.via_proxy(proxy.endpoint)
+            with daemon_on(tmp_path / "first", remote_bucket, *flags) as daemon:
+                sent, originals = copy_evict_and_expire(daemon.start(), remote_bucket)
                 assert missing_features(daemon) == missing
                 assert daemon.stop() == 0
 
-            remote = ["--remote", remotely.url, *remotely.sets]
+            remote = ["--remote", remote_bucket.url, *remote_bucket.set_args]
             verified = tierd(capsys, "verify", "--deep", *remote)
             assert (verified.code, verified.out.splitlines()[0]) == (0, f"kept-0: OK: offsets 0 to {len(sent) - 1}")
             assert tierd(capsys, "restore", "--to", tmp_path / "restored", *remote).code == 0
@@ -88,7 +88,7 @@ def life_cycle(tmp_path, capsys, monkeypatch):
                 assert (tmp_path / "restored" / "kept-0" / file).read_bytes() == content
 
             proxy.provider = Backdated(provider)
-            with daemon_on(tmp_path / "second", direct.through(proxy.endpoint), "--recover", *flags) as daemon:
+            with daemon_on(tmp_path / "second", direct.via_proxy(proxy.endpoint), "--recover", *flags) as daemon:
                 sweep(daemon.start(), direct, capsys)
                 daemon_ops.read_back(daemon, "kept", sent)
                 assert daemon.stop() == 0
@@ -96,7 +96,9 @@ def life_cycle(tmp_path, capsys, monkeypatch):
     return run
 
 
-def copy_evict_and_expire(daemon: Daemon, remotely: BucketFixture) -> tuple[list[traffic.Message], dict[str, bytes]]:
+def copy_evict_and_expire(
+    daemon: Daemon, remote_bucket: BucketFixture
+) -> tuple[list[traffic.Message], dict[str, bytes]]:
     """Archive a multipart and a single-part segment, and let another topic expire. Returns records and files."""
     sent = daemon_ops.fill(daemon, "kept", 6)
     daemon_ops.fill(daemon, "expired", 1)
@@ -104,35 +106,35 @@ def copy_evict_and_expire(daemon: Daemon, remotely: BucketFixture) -> tuple[list
     sent += daemon_ops.fill(daemon, "kept", 1, start=len(sent))
     daemon_ops.copy(daemon, roll=True)
     originals = {file.name: file.read_bytes() for file in (daemon.data / "kept-0").glob("*.log") if file.stat().st_size}
-    etags = [remotely.bucket.store.head(key).etag for key in remotely.named("kept-*.log")]
+    etags = [remote_bucket.bucket.store.head(key).etag for key in remote_bucket.glob("kept-*.log")]
     assert ["-2" in etag for etag in etags] == [True, False], "the first one has two parts"
 
     daemon_ops.evict(daemon)
     assert daemon.partition("kept")["local_start"] == len(sent)
     daemon_ops.read_back(daemon, "kept", sent)
 
-    assert len(remotely.named("expired-*")) == 3
+    assert len(remote_bucket.glob("expired-*")) == 3
     daemon_ops.alter(daemon, "expired", retention_ms="1")
-    daemon_ops.until("the expired objects are deleted", lambda: not remotely.named("expired-*"))
+    daemon_ops.until("the expired objects are deleted", lambda: not remote_bucket.glob("expired-*"))
     assert daemon.status()["claim"] == "held"
     return sent, originals
 
 
-def sweep(daemon: Daemon, remotely: BucketFixture, capsys: pytest.CaptureFixture[str]) -> None:
+def sweep(daemon: Daemon, remote_bucket: BucketFixture, capsys: pytest.CaptureFixture[str]) -> None:
     """It removes an uncommitted object and an abandoned upload, and no segment."""
-    keys, segments = remotely.bucket.keys, remotely.named("kept-*")
+    keys, segments = remote_bucket.bucket.keys, remote_bucket.glob("kept-*")
     topic_id = keys.parse(segments[0]).name.topic_id
     orphan, abandoned = (
         keys.segment(SegmentName("kept", topic_id, 0, 0, Uuid(bytes([number]) * 16)), ObjectKind.LOG)
         for number in (1, 2)
     )
-    remotely.put(orphan, b"never committed")
-    remotely.bucket.store.begin_upload(abandoned)
-    assert len(find_orphans(remotely, daemon_ops.state_of(daemon))) == 2
-    swept = tierd(capsys, "sweep", *daemon.place)
+    remote_bucket.put(orphan, b"never committed")
+    remote_bucket.bucket.store.begin_upload(abandoned)
+    assert len(find_orphans(remote_bucket, daemon_ops.state_dir_of(daemon))) == 2
+    swept = tierd(capsys, "sweep", *daemon.location_args)
     assert swept.code == 0, swept
-    assert find_orphans(remotely, daemon_ops.state_of(daemon)) == []
-    assert remotely.named("kept-*") == segments
+    assert find_orphans(remote_bucket, daemon_ops.state_dir_of(daemon)) == []
+    assert remote_bucket.glob("kept-*") == segments
 
 
 def test_minio(life_cycle, minio_server):
@@ -157,13 +159,13 @@ def test_ceph_rgw(life_cycle):
 
 
 def test_startup_names_the_opt_in_when_conditional_writes_are_rejected(minio_bucket, minio_server, tmp_path):
-    remotely = minio_bucket.below("rejected-conditions")
+    remote_bucket = minio_bucket.with_prefix("rejected-conditions")
     with (
         s3_fault_proxy(minio_server.endpoint, provider=BackblazeB2()) as proxy,
-        daemon_on(tmp_path / "data", remotely.through(proxy.endpoint)) as daemon,
+        daemon_on(tmp_path / "data", remote_bucket.via_proxy(proxy.endpoint)) as daemon,
     ):
-        assert OPT_IN in daemon_ops.refused(daemon)
-    assert remotely.objects() == []
+        assert OPT_IN in daemon_ops.expect_startup_refused(daemon)
+    assert remote_bucket.objects() == []
 
 
 class NoRangesAndThrottledUploads(Provider):
@@ -179,11 +181,11 @@ def test_no_eviction_without_ranged_reads_and_the_probe_is_retried(minio_bucket,
     provider = NoRangesAndThrottledUploads()
     with (
         s3_fault_proxy(minio_server.endpoint, provider=provider) as proxy,
-        daemon_on(tmp_path / "data", minio_bucket.below("no-ranges").through(proxy.endpoint)) as daemon,
+        daemon_on(tmp_path / "data", minio_bucket.with_prefix("no-ranges").via_proxy(proxy.endpoint)) as daemon,
     ):
         sent = daemon_ops.fill(daemon.start(), "t", 1)
         daemon_ops.copy(daemon, roll=True)
-        evicted = tierd(capsys, "evict", *daemon.place)
+        evicted = tierd(capsys, "evict", *daemon.location_args)
         assert evicted.code != 0
         assert "does not support ranged reads" in evicted.out + evicted.err
         assert daemon.partition("t")["local_start"] == 0

@@ -26,7 +26,7 @@ def memory_mib(place: Path, segments: int) -> int:
 
 
 @pytest.mark.full
-def test_memory_is_flat(tmp_path: Path, figure: Callable[[str], None]) -> None:
+def test_memory_is_flat(tmp_path: Path, report_figure: Callable[[str], None]) -> None:
     few_mib, many_mib = memory_mib(tmp_path, FEW), memory_mib(tmp_path, MANY)
-    figure(f"the tierer has {few_mib} MiB with {FEW:,} segments, {many_mib} MiB with {MANY:,}")
+    report_figure(f"the tierer has {few_mib} MiB with {FEW:,} segments, {many_mib} MiB with {MANY:,}")
     assert many_mib - few_mib <= GROWTH_MIB

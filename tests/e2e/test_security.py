@@ -79,7 +79,10 @@ def python_settings(tierd: SecuredDaemon, listener: str, mechanism: str | None) 
     conf["security_protocol"] = {"TLS": "SSL", "MUTUAL": "SSL", "SASL": "SASL_PLAINTEXT", "BOTH": "SASL_SSL"}[listener]
     conf["ssl_cafile"] = str(tierd.authority.file)
     if listener == "MUTUAL":
-        conf |= {"ssl_certfile": str(tierd.shown.certificate), "ssl_keyfile": str(tierd.shown.key)}
+        conf |= {
+            "ssl_certfile": str(tierd.client_certificate.certificate),
+            "ssl_keyfile": str(tierd.client_certificate.key),
+        }
     if mechanism == "OAUTHBEARER":
         return conf | {"sasl_mechanism": mechanism, "sasl_oauth_token_provider": Provider(tierd)}
     named = {"sasl_mechanism": mechanism, "sasl_plain_username": USER, "sasl_plain_password": PASSWORD}
@@ -111,7 +114,11 @@ class AioProvider(AioTokenProvider):
 @pytest.mark.parametrize("way", [way for way in WAYS if way[0] != "SASL"], ids=ids)
 def test_aiokafka(tierd: SecuredDaemon, way: Way) -> None:
     listener, mechanism = way
-    shown = (str(tierd.shown.certificate), str(tierd.shown.key)) if listener == "MUTUAL" else (None, None)
+    shown = (
+        (str(tierd.client_certificate.certificate), str(tierd.client_certificate.key))
+        if listener == "MUTUAL"
+        else (None, None)
+    )
     conf: dict[str, Any] = {
         "bootstrap_servers": tierd.address(listener),
         "security_protocol": "SSL" if mechanism is None else "SASL_SSL",
@@ -165,7 +172,7 @@ def manage_users(tierd: SecuredDaemon, kafkas: kafka_tools.ToolRunner) -> None:
     created = "SCRAM-SHA-256=[iterations=8192,password=zoes]"
     output = kafkas.run("kafka.admin.ConfigCommand", "--alter", *entity, "--add-config", created)
     assert output.status == 0, output
-    listed = tierd.daemon.verb("users", "list").stdout
+    listed = tierd.daemon.run_command("users", "list").stdout
     assert "zoe    SCRAM-SHA-256  8192 iterations" in listed, listed
     zoe = tierd.librdkafka("SASL", "SCRAM-SHA-256") | {"sasl.username": "zoe", "sasl.password": "zoes"}
     assert AdminClient(zoe).list_topics(timeout=20).brokers
@@ -173,7 +180,7 @@ def manage_users(tierd: SecuredDaemon, kafkas: kafka_tools.ToolRunner) -> None:
     assert "SCRAM credential configs for user-principal 'zoe' are SCRAM-SHA-256=iterations=8192" in output.text, output
     output = kafkas.run("kafka.admin.ConfigCommand", "--alter", *entity, "--delete-config", "SCRAM-SHA-256")
     assert output.status == 0, output
-    assert "zoe" not in tierd.daemon.verb("users", "list").stdout
+    assert "zoe" not in tierd.daemon.run_command("users", "list").stdout
     output = kafkas.run("kafka.admin.ConfigCommand", "--alter", *entity, "--delete-config", "SCRAM-SHA-256")
     assert output.status != 0
     wrong = str(tierd.java("BOTH", "PLAIN", password="wrong"))
@@ -231,11 +238,11 @@ def test_renewed_certificates_are_loaded(tierd: SecuredDaemon) -> None:
 
 def test_user_is_removed_while_connected(tierd: SecuredDaemon, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("brief")
-    tierd.daemon.verb("users", "add", "brief", "--password-file", str(tmp_path / "password"))
+    tierd.daemon.run_command("users", "add", "brief", "--password-file", str(tmp_path / "password"))
     conf = tierd.librdkafka("SASL", "SCRAM-SHA-512") | {"sasl.username": "brief", "sasl.password": "brief"}
     client = AdminClient(conf | {"log_level": 0})
     assert client.list_topics(timeout=20).brokers
-    tierd.daemon.verb("users", "remove", "brief")
+    tierd.daemon.run_command("users", "remove", "brief")
     with pytest.raises(KafkaException):
         client.list_topics(timeout=1)
     assert "its user was removed" in tierd.daemon.log.read_text()

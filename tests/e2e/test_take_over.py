@@ -35,14 +35,14 @@ def test_clone_takes_over_and_the_previous_owner_is_fenced(tmp_path: Path) -> No
         sent += daemon_ops.fill(tierd, "t", 2, start=len(sent))
         daemon_ops.copy(tierd, roll=True)
         copy = Daemon(tmp_path / "copy" / "data", remote, None, SMALL)
-        assert "--take-over" in daemon_ops.refused(copy)
+        assert "--take-over" in daemon_ops.expect_startup_refused(copy)
         taker = with_take_over(copy)
         try:
             taker.start()
             output = taker.log.read_text()
             assert "taking over the archive" in output
             assert "epoch 1" in output, "the log names the previous claim"
-            assert tierd.verb("evict", expect=5).returncode == 5
+            assert tierd.run_command("evict", expect=5).returncode == 5
             assert tierd.status()["claim"] == "lost"
             assert "fenced: another instance has claimed the bucket; rejecting Produce" in tierd.log.read_text()
             assert tierd.stop() == 0
@@ -54,7 +54,9 @@ def test_clone_takes_over_and_the_previous_owner_is_fenced(tmp_path: Path) -> No
             assert taker.stop() == 0
         finally:
             taker.kill()
-        assert "claimed by another data directory" in daemon_ops.refused(Daemon(tierd.data, remote, None, SMALL))
+        assert "claimed by another data directory" in daemon_ops.expect_startup_refused(
+            Daemon(tierd.data, remote, None, SMALL)
+        )
         with running(copy.data, remote, *SMALL) as again:  # from now on it is the owner
             daemon_ops.read_back(again, "t", sent)
 
@@ -64,17 +66,17 @@ def test_takeover_requires_a_reachable_bucket(tmp_path: Path) -> None:
     sets = ("--set", "remote.s3.endpoint=http://127.0.0.1:9")
     env = {"AWS_ACCESS_KEY_ID": "x", "AWS_SECRET_ACCESS_KEY": "y"}
     daemon = Daemon(tmp_path / "data", "s3://nobody/tier/", None, sets, env)
-    assert "no partitions in" in daemon_ops.refused(with_take_over(daemon))
+    assert "no partitions in" in daemon_ops.expect_startup_refused(with_take_over(daemon))
     try:
         daemon.start()
-        assert traffic.error_of_one(daemon.address, "t") is None
+        assert traffic.produce_one(daemon.address, "t") is None
         daemon.stop()
     finally:
         daemon.kill()
     with pytest.raises(StartupFailed) as caught:
         with_take_over(daemon).start()
     assert caught.value.exit_code == 5
-    assert "cannot take over" in caught.value.said
+    assert "cannot take over" in caught.value.output
 
 
 def _replace_contents(target: Path, source: Path) -> None:
@@ -87,11 +89,11 @@ def _replace_contents(target: Path, source: Path) -> None:
 @pytest.mark.s3
 @pytest.mark.parametrize("catalog", [pytest.param("lost", marks=pytest.mark.full), "kept"])
 def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
-    tmp_path: Path, catalog: str, weed_server: SeaweedServer, line: TcpProxy
+    tmp_path: Path, catalog: str, weed_server: SeaweedServer, s3_link: TcpProxy
 ) -> None:
-    remotely = bucket.in_weed(weed_server, f"fallen-behind-{catalog}")
-    sets = (*SMALL, *HEALTH, "--set", f"remote.s3.endpoint={line.endpoint}")
-    with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
+    remote_bucket = bucket.in_s3(weed_server, f"fallen-behind-{catalog}")
+    sets = (*SMALL, *HEALTH, "--set", f"remote.s3.endpoint={s3_link.endpoint}")
+    with running(tmp_path / "data", remote_bucket.url, *sets, env=remote_bucket.env) as tierd:
         sent = daemon_ops.fill(tierd, "t", 2)
         tierd.stop()
         shutil.copytree(tmp_path / "data", tmp_path / "older")
@@ -102,15 +104,15 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
         _replace_contents(tmp_path / "data", tmp_path / "older")
         for stale in (tmp_path / "data.tierd").glob("catalog.sqlite*") if catalog == "lost" else ():
             stale.unlink()
-        line.cut()
+        s3_link.cut()
         tierd.start()
         assert tierd.status()["claim"] == "pending"
-        assert traffic.error_of_one(tierd.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
+        assert traffic.produce_one(tierd.address, "t") == confluent_kafka.KafkaError.KAFKA_STORAGE_ERROR
         health = json.loads(daemon_ops.http(tierd, "/health"))
         assert "t-0: rejects writes until the bucket is reachable" in health["reasons"]
         daemon_ops.read_back(tierd, "t", sent[: tierd.partition("t")["log_end"]])
-        assert traffic.error_of_one(tierd.address, "new") is None, "a new topic cannot be behind the bucket"
-        line.join()
+        assert traffic.produce_one(tierd.address, "new") is None, "a new topic cannot be behind the bucket"
+        s3_link.restore()
         daemon_ops.until("the claim is held", lambda: tierd.status()["claim"] == "held")
         daemon_ops.until("the log end matches the bucket", lambda: tierd.partition("t")["log_end"] == len(sent))
         sent += daemon_ops.fill(tierd, "t", 1, start=len(sent))
@@ -123,11 +125,11 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
 
 @pytest.mark.s3
 def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
-    tmp_path: Path, weed_server: SeaweedServer, line: TcpProxy
+    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
 ) -> None:
-    remotely = bucket.in_weed(weed_server, "two-histories")
-    sets = (*SMALL, "--set", f"remote.s3.endpoint={line.endpoint}")
-    with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
+    remote_bucket = bucket.in_s3(weed_server, "two-histories")
+    sets = (*SMALL, "--set", f"remote.s3.endpoint={s3_link.endpoint}")
+    with running(tmp_path / "data", remote_bucket.url, *sets, env=remote_bucket.env) as tierd:
         sent = daemon_ops.fill(tierd, "t", 2)
         daemon_ops.copy(tierd, roll=True)
         tierd.stop()
@@ -140,14 +142,14 @@ def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
         tierd.stop()
         for name in ("data", "data.tierd"):  # restore both from a backup during an outage
             _replace_contents(tmp_path / name, tmp_path / "older" / name)
-        line.cut()
+        s3_link.cut()
         tierd.start()
         traffic.produce_confluent(tierd.address, "t", traffic.stream("strange", first, first + 20, 100))
-        line.join()
+        s3_link.restore()
         daemon_ops.until("the claim is lost", lambda: tierd.status()["claim"] == "lost")
         tierd.stop()
         for _ in range(2):
-            output = daemon_ops.refused(tierd)
+            output = daemon_ops.expect_startup_refused(tierd)
             assert f"t-0 from offset {first}" in output
             assert "--take-over" in output
         taker = with_take_over(tierd)

@@ -24,15 +24,15 @@ def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ToolRunner]:
         assert daemon.stop() == 0
 
 
-def test_tool_output_matches_kafka(kafka: ToolRunner, figure: Callable[[str], None]) -> None:
-    short = [wrong for use in ALL if (wrong := kafka.use(use)) is not None]
-    figure(f"Kafka's tools: {len(ALL) - len(short)} of {len(ALL)} uses passed")
+def test_tool_output_matches_kafka(kafka: ToolRunner, report_figure: Callable[[str], None]) -> None:
+    short = [wrong for use in ALL if (wrong := kafka.check(use)) is not None]
+    report_figure(f"Kafka's tools: {len(ALL) - len(short)} of {len(ALL)} uses passed")
     assert not short, "\n".join(short)
 
 
 def test_active_group_is_described_and_cannot_be_deleted(kafka: ToolRunner) -> None:
     topic, group = "at-work", "workers"
-    assert kafka.use(ToolCommand("TopicCommand", f"--create --topic {topic} --partitions 2")) is None
+    assert kafka.check(ToolCommand("TopicCommand", f"--create --topic {topic} --partitions 2")) is None
     consumer = confluent_kafka.Consumer(
         {"bootstrap.servers": kafka.address, "group.id": group, "client.id": "me", "auto.offset.reset": "earliest"}
     )
@@ -41,7 +41,7 @@ def test_active_group_is_described_and_cannot_be_deleted(kafka: ToolRunner) -> N
         consumer.poll(0.1)
     consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 0, 0)], asynchronous=False)
     short = [
-        kafka.use(ToolCommand(GROUPS, args, expect))
+        kafka.check(ToolCommand(GROUPS, args, expect))
         for args, expect in (
             ("--list --state Stable", f"^{group} .*Stable"),
             (f"--describe --group {group} --state", r"range +Stable +1"),
@@ -53,5 +53,5 @@ def test_active_group_is_described_and_cannot_be_deleted(kafka: ToolRunner) -> N
         )
     ]
     consumer.close()
-    short.append(kafka.use(ToolCommand(GROUPS, f"--delete --group {group}", "successful")))
+    short.append(kafka.check(ToolCommand(GROUPS, f"--delete --group {group}", "successful")))
     assert not [wrong for wrong in short if wrong is not None]

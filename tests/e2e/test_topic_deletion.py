@@ -22,9 +22,9 @@ SETS = (
 
 def test_topic_deleted_during_an_outage_is_removed_from_the_bucket_later(tmp_path: Path) -> None:
     folder, unmounted = tmp_path / "bucket", tmp_path / "away"
-    remotely = bucket.in_folder(folder)
-    with running(tmp_path / "data", remotely.url, *SETS) as tierd:
-        state = daemon_ops.state_of(tierd)
+    remote_bucket = bucket.in_folder(folder)
+    with running(tmp_path / "data", remote_bucket.url, *SETS) as tierd:
+        state = daemon_ops.state_dir_of(tierd)
         for name, delay_ms in (("soon", "1000"), ("late", "3600000"), ("stays", "0")):
             daemon_ops.create(tierd, name, tierd_delete_delay_ms=delay_ms)
             daemon_ops.fill(tierd, name, 2)
@@ -47,7 +47,7 @@ def test_topic_deleted_during_an_outage_is_removed_from_the_bucket_later(tmp_pat
         unmounted.rename(folder)
         tierd.start()
         assert "late" not in daemon_ops.topics(tierd)
-        daemon_ops.until("the tombstones", lambda: _tombstones(remotely) == {"soon", "late"})
+        daemon_ops.until("the tombstones", lambda: _tombstones(remote_bucket) == {"soon", "late"})
         tierd.kill()
         assert daemon_ops.bases(folder, "late") == uploaded["late"]
         tierd.start()
@@ -61,12 +61,12 @@ def test_topic_deleted_during_an_outage_is_removed_from_the_bucket_later(tmp_pat
             uploaded["stays"],
         )
         assert tierd.partition("stays")["copied_to"] == 2 * daemon_ops.PER_MIB
-        assert bucket.find_orphans(remotely, state) == []
+        assert bucket.find_orphans(remote_bucket, state) == []
         assert tierd.stop() == 0
 
 
-def _tombstones(remotely: bucket.BucketFixture) -> set[str]:
-    store, keys = remotely.bucket.store, remotely.bucket.keys
+def _tombstones(remote_bucket: bucket.BucketFixture) -> set[str]:
+    store, keys = remote_bucket.bucket.store, remote_bucket.bucket.keys
     files = [read_topic(store, keys, key.topic, key.topic_id) for key in list_topic_keys(store, keys)]
     return {file.topic for file in files if file is not None and file.deleted_ms is not None}
 

@@ -80,11 +80,11 @@ class Writer:
 
 
 @dataclass
-class World:
+class KillScenario:
     """A daemon with a kill point, and the expected outcomes. A transaction's number is its record size."""
 
     tierd: Daemon
-    mine: Path
+    kill_point_file: Path
     promised: int = 0
     """The last one whose end was acknowledged as a commit."""
 
@@ -97,17 +97,17 @@ class World:
         with self.connect() as client:
             writer = Writer(client)
             writer.init()
-            step.lay(self.mine)
+            step.arm(self.kill_point_file)
             try:
                 writer.transaction(number, commit=commit)
                 self.promised = number if commit else self.promised
                 self._after(client)
             except ConnectionError:
                 pass
-        self.mine.unlink(missing_ok=True)
+        self.kill_point_file.unlink(missing_ok=True)
         self.tierd.kill()
         self.tierd.start()
-        return hit_file(self.mine).exists()
+        return hit_file(self.kill_point_file).exists()
 
     def _after(self, client: Client) -> None:
         """Markers can be written after the response, so wait for them or for the kill."""
@@ -159,18 +159,16 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    mine = tmp_path / "mine"
-    tierd = Daemon(
-        tmp_path / "data", None, None, SMALL, {KILL_POINT_ENV: str(mine), "PYTHONPATH": os.pathsep.join(_paths())},
-        program=("-m", MODULE), warm=True,
-    )  # fmt: skip
+def scenario(tmp_path: Path) -> Iterator[KillScenario]:
+    kill_point_file = tmp_path / "kill-point"
+    env = {KILL_POINT_ENV: str(kill_point_file), "PYTHONPATH": os.pathsep.join(_paths())}
+    tierd = Daemon(tmp_path / "data", None, None, SMALL, env, program=("-m", MODULE), warm=True)
     try:
         tierd.start()
         host, port = tierd.address.rsplit(":", 1)
         with Client((host, int(port))) as client:
             assert client.create("t", PARTITIONS).error_code == 0
-        yield World(tierd, mine)
+        yield KillScenario(tierd, kill_point_file)
     finally:
         tierd.kill()
 
@@ -180,25 +178,25 @@ def _paths() -> list[str]:
     return [str(tests), str(tests.parent)]
 
 
-def rounds(world: World, steps: list[tuple[int, bool, bool]]) -> int:
+def rounds(scenario: KillScenario, steps: list[tuple[int, bool, bool]]) -> int:
     """Run *steps* (nth write, kill after it, commit) and count those that killed the broker."""
     hits = 0
     for number, (nth, after, commit) in enumerate(steps, 1):
-        mine = KillPoint(role=BROKER, step=WRITES, nth=nth, after=after, victims=(BROKER,))
-        hits += world.die_at(number, mine, commit=commit)
-        world.check(number, commit=commit)
+        kill_point = KillPoint(role=BROKER, step=WRITES, nth=nth, after=after, victims=(BROKER,))
+        hits += scenario.die_at(number, kill_point, commit=commit)
+        scenario.check(number, commit=commit)
     return hits
 
 
-def test_transactions_are_atomic_under_selected_kills(world: World) -> None:
+def test_transactions_are_atomic_under_selected_kills(scenario: KillScenario) -> None:
     steps = [(3, True, True), (9, True, True), (10, True, True), (11, True, False), (12, False, True)]
-    assert rounds(world, steps) == len(steps)
+    assert rounds(scenario, steps) == len(steps)
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("after", [True, False])
-def test_transactions_are_atomic_under_a_kill_at_every_write(world: World, after: bool, commit: bool) -> None:
-    hits = rounds(world, [(nth, after, commit) for nth in range(1, STEPS + 1)])
+def test_transactions_are_atomic_under_a_kill_at_every_write(scenario: KillScenario, after: bool, commit: bool) -> None:
+    hits = rounds(scenario, [(nth, after, commit) for nth in range(1, STEPS + 1)])
     assert 12 <= hits < STEPS

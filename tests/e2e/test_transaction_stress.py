@@ -22,7 +22,7 @@ WRITERS, PARTITIONS, LASTS_S = 4, 2, 60.0
 
 @dataclass
 class Writer:
-    """Writes numbered records in transactions of any size and outcome until told to stop."""
+    """Writes numbered records in transactions of any size and outcome until it is stopped."""
 
     address: str
     number: int
@@ -90,8 +90,8 @@ def test_consumers_see_exactly_the_committed_records(tierd: Daemon, kills: bool)
         thread.start()
     rng, ends = random.Random(1), time.monotonic() + LASTS_S
     while time.monotonic() < ends:
-        tierd.verb("copy", "--wait", "--roll", expect=None)
-        tierd.verb("evict", expect=None)
+        tierd.run_command("copy", "--wait", "--roll", expect=None)
+        tierd.run_command("evict", expect=None)
         if kills and rng.random() < 0.5:
             tierd.kill()
             tierd.start()
@@ -102,8 +102,8 @@ def test_consumers_see_exactly_the_committed_records(tierd: Daemon, kills: bool)
     committed = sorted(value for writer in writers for value in writer.committed)
     assert len(committed) > 1000
     assert sorted(seen(tierd.address)) == committed
-    tierd.verb("copy", "--wait", "--roll")
-    tierd.verb("evict")
+    tierd.run_command("copy", "--wait", "--roll")
+    tierd.run_command("evict")
     assert tierd.partition("t")["local_start"] == tierd.partition("t")["log_end"]
     assert sorted(seen(tierd.address)) == committed
     assert tierd.stop() == 0

@@ -102,7 +102,7 @@ def test_kafka_python_commits_offsets_in_a_transaction(tierd: Daemon) -> None:
 
 def upload_and_evict(tierd: Daemon, topic: str, *, pinned: str = "") -> dict[str, Any]:
     """Upload and evict as much as possible. *pinned* is the expected reason why some segments stay."""
-    done = tierd.verb("copy", "--wait", "--roll", expect=3 if pinned else 0)
+    done = tierd.run_command("copy", "--wait", "--roll", expect=3 if pinned else 0)
     assert pinned in done.stderr
     daemon_ops.evict(tierd)
     return tierd.partition(topic)

@@ -28,9 +28,9 @@ def test_startup_without_the_bucket_serves_and_evicts_nothing(tmp_path: Path) ->
         row = next(r for r in status["partitions"] if r["topic"] == "away")
         assert row["local_start"] == 0
         assert row["waiting"]["reason"] == "claim"
-        assert daemon.verb("evict", expect=None).returncode == 5
+        assert daemon.run_command("evict", expect=None).returncode == 5
         for words in (("--wait", "--timeout", "2"), ("--wait", "--timeout", "2"), ("--dry-run",)):
-            assert daemon.verb("copy", *words, expect=None).returncode == 5
+            assert daemon.run_command("copy", *words, expect=None).returncode == 5
         assert daemon.stop(timeout_s=20) == 0
     finally:
         daemon.kill()
@@ -64,7 +64,7 @@ def test_corrupt_catalog_is_quarantined_and_rebuilt(tmp_path: Path) -> None:
         tierd.stop()
         catalog = tmp_path / "data.tierd" / "catalog.sqlite"
         catalog.write_bytes(b"not a database" * 500)
-        assert "catalog.sqlite" in tierd.verb("status", expect=1).stderr
+        assert "catalog.sqlite" in tierd.run_command("status", expect=1).stderr
         tierd.start()
         assert traffic.digest(traffic.consume_confluent(tierd.address, "kept", 0, 3000)) == traffic.digest(sent)
         assert len(list(catalog.parent.glob("catalog.sqlite.broken-*"))) == 1

@@ -27,10 +27,10 @@ def test_failing_partition_does_not_block_others(tmp_path: Path, weed_server: Se
         return request.method == "PUT" and f"/{BAD}-" in request.path
 
     plan = always([Fault.STALL, Fault.DRIP, Fault.INTERNAL], only=is_bad_upload)
-    remotely = bucket.in_weed(weed_server, "one-bad")
+    remote_bucket = bucket.in_s3(weed_server, "one-bad")
     with s3_fault_proxy(weed_server.endpoint, plan) as bad:
         sets = (*SETS, "--set", f"remote.s3.endpoint={bad.endpoint}")
-        with running(tmp_path / "data", remotely.url, *sets, env=remotely.env) as tierd:
+        with running(tmp_path / "data", remote_bucket.url, *sets, env=remote_bucket.env) as tierd:
             daemon_ops.fill(tierd, BAD, 2)
             daemon_ops.until("the bad one is tried", lambda: plan.done.total() > 0)
             for topic in GOOD:
@@ -43,6 +43,6 @@ def test_failing_partition_does_not_block_others(tmp_path: Path, weed_server: Se
                 lambda: (now := tierd.partition(BAD)["waiting"]) and now["reason"] == "retrying" and now,
             )
             assert "failed" in waiting["detail"]
-            plan.rest()
+            plan.stop()
             daemon_ops.until("the bad one is copied, too", lambda: tierd.partition(BAD)["copied_to"])
             assert tierd.stop() == 0

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.e2e
 
 
 def verdicts(daemon, *options):
-    report = json.loads(daemon.verb("verify", "--json", *options, expect=None).stdout)
+    report = json.loads(daemon.run_command("verify", "--json", *options, expect=None).stdout)
     return {
         partition["topic"]: [(item["verdict"], item["start"], item["stop"]) for item in partition["ranges"]]
         for partition in report["partitions"]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kit.fault_injection import tcp_proxy
-from kit.harnesses.bucket import in_weed
+from kit.harnesses.bucket import in_s3
 from kit.harnesses.daemon_ops import until
 from kit.servers import watch_fleet
 from kit.workloads import cluster_workload
@@ -29,21 +29,21 @@ SEED = int(os.environ.get("STORM_SEED", "1"))
 
 
 @pytest.fixture
-def storm(tmp_path: Path, weed_server: "SeaweedServer") -> Iterator[ClusterFaults]:
-    direct = in_weed(weed_server, f"watched-{os.urandom(4).hex()}")
-    with tcp_proxy.tcp_proxy_to(weed_server.endpoint) as line:
-        remotely = replace(direct, settings=direct.settings | {"remote.s3.endpoint": line.endpoint})
+def faults(tmp_path: Path, weed_server: "SeaweedServer") -> Iterator[ClusterFaults]:
+    direct = in_s3(weed_server, f"watched-{os.urandom(4).hex()}")
+    with tcp_proxy.tcp_proxy_to(weed_server.endpoint) as s3_link:
+        remote_bucket = replace(direct, settings=direct.settings | {"remote.s3.endpoint": s3_link.endpoint})
         with (
-            watch_fleet.running(tmp_path, remotely, {"remote.retry.max.ms": "3s"}) as running,
+            watch_fleet.running(tmp_path, remote_bucket, {"remote.retry.max.ms": "3s"}) as running,
             ClusterWorkload(running) as clients,
         ):
-            clients.more(1_000)
-            yield ClusterFaults(running, clients, line, random.Random(SEED))
+            clients.wait_for_records(1_000)
+            yield ClusterFaults(running, clients, s3_link, random.Random(SEED))
 
 
-def check_archive(storm: ClusterFaults, place: Path) -> int:
+def check_archive(faults: ClusterFaults, place: Path) -> int:
     """Check that every watcher, the bucket alone and a new Kafka match the cluster; return the record count."""
-    running, clients = storm.fleet, storm.clients
+    running, clients = faults.fleet, faults.clients
     clients.finish()
     for tierd in running.tierds.values():
         clients.compare(tierd.address)
@@ -54,29 +54,33 @@ def check_archive(storm: ClusterFaults, place: Path) -> int:
         assert tierd.stop() == 0
         assert not re.findall(r".*(?:Traceback| critical ).*", tierd.log.read_text())
     running.kafka.kill()
-    cluster_workload.verify(running.remotely)
-    with cluster_workload.archive(place, running.remotely) as alone:
+    cluster_workload.verify(running.remote_bucket)
+    with cluster_workload.archive(place, running.remote_bucket) as alone:
         clients.compare(alone.address)
-    with cluster_workload.restored(place, running.remotely) as restored:
+    with cluster_workload.restored(place, running.remote_bucket) as restored:
         return clients.compare(restored.address)
 
 
 @pytest.mark.timeout(900)
 def test_archive_has_every_record_exactly_once(
-    storm: ClusterFaults, tmp_path: Path, figure: Callable[[str], None]
+    faults: ClusterFaults, tmp_path: Path, report_figure: Callable[[str], None]
 ) -> None:
-    storm.both_away()
-    storm.reassigned()
-    storm.broker_killed()
-    figure(f"watch mode: {check_archive(storm, tmp_path)} records of a cluster of three, through kills and an outage")
+    faults.tierd_and_bucket_outage()
+    faults.reassign_replica()
+    faults.kill_broker()
+    report_figure(
+        f"watch mode: {check_archive(faults, tmp_path)} records of a cluster of three, through kills and an outage"
+    )
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(0)
 def test_archive_survives_an_hour_of_random_faults(
-    storm: ClusterFaults, tmp_path: Path, figure: Callable[[str], None]
+    faults: ClusterFaults, tmp_path: Path, report_figure: Callable[[str], None]
 ) -> None:
     end_s = time.monotonic() + 60 * MINUTES
     while time.monotonic() < end_s:
-        storm.anything()
-    figure(f"watch mode: {check_archive(storm, tmp_path)} records in {MINUTES:g} min through {dict(storm.done)}")
+        faults.inject_random()
+    report_figure(
+        f"watch mode: {check_archive(faults, tmp_path)} records in {MINUTES:g} min through {dict(faults.injected)}"
+    )

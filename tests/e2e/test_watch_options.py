@@ -114,7 +114,7 @@ def test_topics_are_selected_by_name_policy_and_permissions(kafka: Kafka, tmp_pa
         wanted.must_be_archived(watcher)
         wait_for_status(watcher, "not archived: the Kafka user in watch.client lacks the DescribeConfigs permission")
         until("health reports it", lambda: "DescribeConfigs" in http(watcher, "/health"))
-        failures = json.loads(watcher.verb("copy", "--wait", "--json", expect=3).stdout)["failures"]
+        failures = json.loads(watcher.run_command("copy", "--wait", "--json", expect=3).stdout)["failures"]
         assert [failure["topic"] for failure in failures] == ["shop-secret"]
     assert {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")} == {"shop-orders"}
 
@@ -122,7 +122,7 @@ def test_topics_are_selected_by_name_policy_and_permissions(kafka: Kafka, tmp_pa
 def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "state", cleanup_policy="compact", min_compaction_lag_ms=str(2**40))
     with watching(kafka, tmp_path, "watch.topics.include=state", "watch.compacted=true") as watcher:
-        watcher.verb("pause")
+        watcher.run_command("pause")
         topic.fill(key=b"one")
         end = int(topic.logs[-1].stem)
         until(
@@ -130,9 +130,9 @@ def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Pat
         )
         alter(kafka, "state", min_compaction_lag_ms="0")
         until("Kafka has cleaned it", lambda: traffic.consume_confluent(kafka.address, "state", 0, 1)[0].offset > 0)
-        watcher.verb("resume")
-        watcher.verb("copy", "--wait")
-        watcher.verb("verify", "--deep")
+        watcher.run_command("resume")
+        watcher.run_command("copy", "--wait")
+        watcher.run_command("verify", "--deep")
     with watching(
         kafka, tmp_path, "watch.topics.include=nothing"
     ) as watcher:  # the restarted watcher has only the bucket to go by
@@ -143,7 +143,7 @@ def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Pat
 def test_formerly_compacted_topic_is_archived_before_retention(kafka: Kafka, tmp_path: Path) -> None:
     topic = Topic(kafka, "turned", cleanup_policy="compact", min_compaction_lag_ms=str(2**40)).fill()
     with watching(kafka, tmp_path, "watch.topics.include=turned", "watch.rescan.interval.ms=1s") as watcher:
-        watcher.verb("copy", "--wait")
+        watcher.run_command("copy", "--wait")
         until("nothing of it is pinned", lambda: not any(kafka.home.rglob("*.tierd-pins/turned")))
         alter(kafka, "turned", cleanup_policy="delete", retention_bytes="50000")
         until("Kafka has deleted most", lambda: len(topic.logs) <= 3)
@@ -154,7 +154,7 @@ def test_segments_closed_before_an_unobserved_deletion_need_confirmation(kafka: 
     topic = Topic(kafka, "deleted").fill()
     with watching(kafka, tmp_path, "watch.topics.include=deleted") as watcher:
         topic.must_be_archived(watcher)
-        watcher.verb("copy", "--wait")
+        watcher.run_command("copy", "--wait")
     end = int(topic.fill().logs[-1].stem)
     delete(kafka, "deleted")
     until("it is renamed", lambda: not topic.logs)
@@ -186,12 +186,12 @@ def test_separate_user_keeps_segments_past_kafka_retention(
         with pytest.raises(StartupFailed, match="CAP_FOWNER"):
             watching(kafka, tmp_path, *sets, launcher=as_another_user()).__enter__()
     with watching(kafka, tmp_path, *sets, f"watch.pin={pin}", launcher=as_another_user(*capabilities)) as watcher:
-        watcher.verb("pause")
+        watcher.run_command("pause")
         topic.fill()
         until("Kafka has deleted most", lambda: len(topic.logs) <= 3)
         wait_for_status(watcher, "segments that Kafka has deleted are pinned")
         until("it is measured", lambda: re.search(r"(?m)^tierd_pinned_bytes [1-9]", http(watcher, "/metrics")))
-        watcher.verb("resume")
+        watcher.run_command("resume")
         topic.must_be_archived(watcher)
 
 
@@ -222,14 +222,14 @@ def test_log_directory_goes_offline_and_returns(kafka: Kafka, tmp_path: Path) ->
     stays.move(kafka.data)
     goes.move(kafka.data)
     with watching(kafka, tmp_path, "watch.topics.include=disk-*") as watcher:
-        watcher.verb("pause")
+        watcher.run_command("pause")
         goes.fill().move(disk / "data")
         goes.fill()
         until("it is pinned there", lambda: any(disk.glob("data.tierd-pins/disk-goes/*/stable")))
         disk.rename(unmounted)
         until("Kafka has noticed", lambda: f"Stopping serving logs in dir {disk}" in kafka.log.read_text())
         wait_for_status(watcher, f"cannot use log directory {disk}/data")
-        watcher.verb("resume")
+        watcher.run_command("resume")
         stays.fill().must_be_archived(watcher)
         assert watcher.stop() == 0
         wait_for_status(watcher.start(), f"cannot use log directory {disk}/data")
@@ -238,4 +238,4 @@ def test_log_directory_goes_offline_and_returns(kafka: Kafka, tmp_path: Path) ->
         kafka.start()
         goes.fill().must_be_archived(watcher)
         assert "cannot use log directory" not in json.dumps(watcher.status())
-        watcher.verb("verify", "--deep")
+        watcher.run_command("verify", "--deep")

@@ -30,8 +30,8 @@ def test_watcher_reports_failures_and_follows_its_archive(tmp_path, capsys, moto
         watcher.remote = "s3://mistyped/k/"
         watcher.start()
         assert "the bucket does not exist" in daemon_ops.http(watcher, "/health")
-        assert "the bucket does not exist" in tierd(capsys, "status", *watcher.place).out
-        copied = tierd(capsys, "copy", "--wait", *watcher.place)
+        assert "the bucket does not exist" in tierd(capsys, "status", *watcher.location_args).out
+        copied = tierd(capsys, "copy", "--wait", *watcher.location_args)
         assert (copied.code, "the bucket does not exist" in copied.err) == (5, True)
         watcher.stop()
 
@@ -43,24 +43,24 @@ def test_watcher_reports_failures_and_follows_its_archive(tmp_path, capsys, moto
         sent = list(traffic.stream("orders", 0, 200, 1000))
         traffic.produce_confluent(kafka.address, "orders", sent, **{"batch.size": 8000})
         daemon_ops.until("the topic file fails", lambda: is_failing(watcher, "topic_file"))
-        assert tierd(capsys, "copy", "--wait", *watcher.place).code != 0
-        assert "tierd/topics/" in tierd(capsys, "why", "orders-0", *watcher.place).out
+        assert tierd(capsys, "copy", "--wait", *watcher.location_args).code != 0
+        assert "tierd/topics/" in tierd(capsys, "why", "orders-0", *watcher.location_args).out
         assert json.loads(daemon_ops.http(watcher, "/health"))["status"] == "degraded"
         obstacle.unlink()
-        assert tierd(capsys, "copy", "--wait", *watcher.place).code == 0
+        assert tierd(capsys, "copy", "--wait", *watcher.location_args).code == 0
         watcher.stop()
 
         shutil.copytree(old, new)
         watcher.remote = f"file:{new}"
-        assert "tierd relocate" in daemon_ops.refused(watcher)
+        assert "tierd relocate" in daemon_ops.expect_startup_refused(watcher)
         last = max(new.glob("orders-*/0/*.log"))
         last.unlink()
-        assert tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.place).code == 1
+        assert tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.location_args).code == 1
         shutil.copy(old / last.relative_to(new), last)
-        moved = tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.place)
+        moved = tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.location_args)
         assert moved.code == 0, moved
         shutil.rmtree(old)
         watcher.start()
-        assert tierd(capsys, "copy", "--wait", *watcher.place).code == 0
-        assert tierd(capsys, "verify", "--deep", *watcher.place).code == 0
+        assert tierd(capsys, "copy", "--wait", *watcher.location_args).code == 0
+        assert tierd(capsys, "verify", "--deep", *watcher.location_args).code == 0
         daemon_ops.read_back(watcher, "orders", sent)

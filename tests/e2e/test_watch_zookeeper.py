@@ -33,7 +33,7 @@ def broker(tmp_path):
 
 
 @pytest.fixture
-def remotely(tmp_path):
+def remote_bucket(tmp_path):
     (tmp_path / "bucket").mkdir()
     return in_folder(tmp_path / "bucket")
 
@@ -52,43 +52,45 @@ def recreate(broker, label):
     return writer, fill(writer, label)
 
 
-def list_ids(remotely, topic="t"):
-    file, _ = read_topic_ids(remotely.bucket.store, remotely.bucket.keys, topic)
+def list_ids(remote_bucket, topic="t"):
+    file, _ = read_topic_ids(remote_bucket.bucket.store, remote_bucket.bucket.keys, topic)
     return [history.topic_id for history in file.histories]
 
 
 @contextmanager
-def unmounted(remotely):
-    hidden = remotely.folder.rename(remotely.folder.with_name("hidden"))
+def unmounted(remote_bucket):
+    hidden = remote_bucket.folder.rename(remote_bucket.folder.with_name("hidden"))
     try:
         yield
     finally:
-        hidden.rename(remotely.folder)
+        hidden.rename(remote_bucket.folder)
 
 
-def test_history_of_a_topic_name(broker, remotely, tmp_path):
+def test_history_of_a_topic_name(broker, remote_bucket, tmp_path):
     writer = TopicWriter(broker.address, "t", 2)
     fill(writer, "imported")
     broker.stop()
-    cluster_workload.run_command(remotely, "import", "--from", str(broker.data), "--state", str(tmp_path / "import"))
+    cluster_workload.run_command(
+        remote_bucket, "import", "--from", str(broker.data), "--state", str(tmp_path / "import")
+    )
     broker.start()
-    (imported_id,) = list_ids(remotely)
+    (imported_id,) = list_ids(remote_bucket)
 
-    with running_watcher(broker, tmp_path / "watch", remotely) as watcher:
+    with running_watcher(broker, tmp_path / "watch", remote_bucket) as watcher:
         first = fill(writer, "watched")
-        watcher.verb("copy", "--wait")
-        assert list_ids(remotely) == [imported_id]
+        watcher.run_command("copy", "--wait")
+        assert list_ids(remote_bucket) == [imported_id]
         assert read_to_end(watcher.address, "t", 2) == first
 
         _, second = recreate(broker, "recreated while running")
-        watcher.verb("copy", "--wait")
-        assert f"does not continue topic id {imported_id}" in watcher.verb("status").stdout
+        watcher.run_command("copy", "--wait")
+        assert f"does not continue topic id {imported_id}" in watcher.run_command("status").stdout
         assert read_to_end(watcher.address, "t", 2) == second
 
         assert watcher.stop() == 0
         writer, _ = recreate(broker, "recreated while stopped")
-        watcher.start().verb("copy", "--wait")
-        ids = list_ids(remotely)
+        watcher.start().run_command("copy", "--wait")
+        ids = list_ids(remote_bucket)
         assert len(ids) == 3
 
         broker.stop()
@@ -98,65 +100,69 @@ def test_history_of_a_topic_name(broker, remotely, tmp_path):
         third = fill(writer, "upgraded")
         fill(TopicWriter(broker.address, "modern", 2), "has an id from the start")
         assert (broker.data / "t-0" / "partition.metadata").exists()
-        until("it is archived", lambda: watcher.verb("copy", "--wait", expect=None).returncode == 0, timeout_s=WAIT_S)
-        assert (list_ids(remotely), list_ids(remotely, "modern")) == (ids, [])
+        until(
+            "it is archived",
+            lambda: watcher.run_command("copy", "--wait", expect=None).returncode == 0,
+            timeout_s=WAIT_S,
+        )
+        assert (list_ids(remote_bucket), list_ids(remote_bucket, "modern")) == (ids, [])
         assert read_to_end(watcher.address, "t", 2) == third
 
-    cluster_workload.verify(remotely)
-    assert {path.name for path in remotely.folder.glob("t-*")} == {f"t-{topic_id}" for topic_id in ids}
-    with cluster_workload.archive(tmp_path, remotely) as archive:
+    cluster_workload.verify(remote_bucket)
+    assert {path.name for path in remote_bucket.folder.glob("t-*")} == {f"t-{topic_id}" for topic_id in ids}
+    with cluster_workload.archive(tmp_path, remote_bucket) as archive:
         for name, records in zip((f"t.{ids[0]}", f"t.{ids[1]}", "t"), (first, second, third), strict=True):
             assert read_to_end(archive.address, name, 2) == without_last_offset(records), name
 
 
-def test_unarchived_partitions_are_reported_until_they_are_archived(broker, remotely, tmp_path):
+def test_unarchived_partitions_are_reported_until_they_are_archived(broker, remote_bucket, tmp_path):
     def list_failures():
         return {(row["topic"], row["operation"]): row["error"] for row in watcher.status()["failures"]}
 
-    with running_watcher(broker, tmp_path / "watch", remotely) as watcher:
-        watcher.verb("copy", "--wait")
-        with unmounted(remotely):
+    with running_watcher(broker, tmp_path / "watch", remote_bucket) as watcher:
+        watcher.run_command("copy", "--wait")
+        with unmounted(remote_bucket):
             writer = TopicWriter(broker.address, "t", 2)
             records = fill(writer, "only pinned", partitions=(0,))
             until("the topic is reported", lambda: ("t", "archive") in list_failures(), timeout_s=WAIT_S)
             assert "cannot resolve the topic id" in list_failures()["t", "archive"]
             until("the node report is reported", lambda: (None, "node_report") in list_failures(), timeout_s=WAIT_S)
-            assert watcher.verb("copy", "--wait", "--timeout", "2", expect=None).returncode != 0
+            assert watcher.run_command("copy", "--wait", "--timeout", "2", expect=None).returncode != 0
             delete_records(broker, "t", records[-1][1])
             until(
                 "Kafka deletes the segments", lambda: len(list(broker.data.glob("t-0/*.log*"))) == 1, timeout_s=WAIT_S
             )
-        watcher.verb("copy", "--wait")
+        watcher.run_command("copy", "--wait")
         until("nothing is reported", lambda: not list_failures(), timeout_s=WAIT_S)
 
         old = TopicWriter(broker.address, "old", 2, {"message.format.version": "0.10.2"})
         old_records = fill(old, "format v1")
-        result = json.loads(watcher.verb("copy", "--wait", "--json", expect=3).stdout)
+        result = json.loads(watcher.run_command("copy", "--wait", "--json", expect=3).stdout)
         assert {(row["topic"], row["partition"]) for row in result["failures"]} == {("old", 0), ("old", 1)}
         assert "tierd import" in list_failures()["old", "archive"]
-        assert "tierd import" in watcher.verb("why", "old-1").stdout
+        assert "tierd import" in watcher.run_command("why", "old-1").stdout
         until("health is degraded", lambda: "tierd import" in http(watcher, "/health"), timeout_s=WAIT_S)
         assert 'tierd_archiving_failures{operation="archive"} 2' in http(watcher, "/metrics")
         until("it is served", lambda: read_to_end(watcher.address, "old", 2) == old_records, timeout_s=WAIT_S)
 
-    with cluster_workload.archive(tmp_path, remotely) as archive:
+    with cluster_workload.archive(tmp_path, remote_bucket) as archive:
         assert read_to_end(archive.address, "t", 2) == without_active(records)
 
 
 @pytest.mark.full
-def test_two_brokers_agree_on_ids(broker, remotely, tmp_path):
+def test_two_brokers_agree_on_ids(broker, remote_bucket, tmp_path):
     """One topic has a different partition on each broker. The other is replicated and changes its leader."""
     other = kafka.ZooKeeperKafka(tmp_path / "other", broker.settings, version=OLD, zookeeper=broker.zookeeper)
     with ExitStack() as stack:
         stack.callback(other.kill)
         other.start()
         watchers = [
-            stack.enter_context(running_watcher(node, node.home / "watch", remotely)) for node in (broker, other)
+            stack.enter_context(running_watcher(node, node.home / "watch", remote_bucket)) for node in (broker, other)
         ]
 
         def copy_all(watchers):
             for watcher in watchers:
-                watcher.verb("copy", "--wait")
+                watcher.run_command("copy", "--wait")
 
         first = fill(TopicWriter(broker.address, "t", 2), "first")
         copy_all(watchers)
@@ -172,55 +178,55 @@ def test_two_brokers_agree_on_ids(broker, remotely, tmp_path):
         records = fill(replicated, "after the election")
         copy_all(watchers[:1])
 
-    ids = list_ids(remotely)
-    assert (len(ids), len(list_ids(remotely, "replicated"))) == (2, 1)
-    cluster_workload.verify(remotely)
-    with cluster_workload.archive(tmp_path, remotely) as archive:
+    ids = list_ids(remote_bucket)
+    assert (len(ids), len(list_ids(remote_bucket, "replicated"))) == (2, 1)
+    cluster_workload.verify(remote_bucket)
+    with cluster_workload.archive(tmp_path, remote_bucket) as archive:
         for name, written in {f"t.{ids[0]}": first, "t": second, "replicated": records}.items():
             assert read_to_end(archive.address, name, 2) == without_last_offset(written), name
 
 
 @pytest.mark.full
-def test_unusable_directories_are_reported(remotely, tmp_path):
+def test_unusable_directories_are_reported(remote_bucket, tmp_path):
     directories = [tmp_path / "kafka" / "data", tmp_path / "unwatched"]
     with kafka.running_with_zookeeper(tmp_path / "kafka", NEW, {"log.dirs": ",".join(map(str, directories))}) as broker:
         fill(TopicWriter(broker.address, "t", 2), "records")
         (watched,), (unwatched,) = (list(directory.glob("t-*")) for directory in directories)
         meta = parse_meta_properties((directories[0] / "meta.properties").read_bytes())
         (directories[0] / "meta.properties").write_text(f"version=0\r\nbroker.id={meta.node_id}\r\n")  # as before 2.4
-        with running_watcher(broker, tmp_path / "watch", remotely, f"watch.log.dirs={directories[0]}") as watcher:
+        with running_watcher(broker, tmp_path / "watch", remote_bucket, f"watch.log.dirs={directories[0]}") as watcher:
 
             def copy():
-                failures = json.loads(watcher.verb("copy", "--wait", "--json", expect=3).stdout)["failures"]
+                failures = json.loads(watcher.run_command("copy", "--wait", "--json", expect=3).stdout)["failures"]
                 return {failure["where"]: failure["error"] for failure in failures}
 
             assert "check watch.log.dirs" in copy()[unwatched.name]
-            assert read_archive(remotely.bucket.store, remotely.bucket.keys).kafka_cluster == meta.cluster_id
+            assert read_archive(remote_bucket.bucket.store, remote_bucket.bucket.keys).kafka_cluster == meta.cluster_id
             (watched / "partition.metadata").write_text("version: 7")
             (watched / "changed").touch()
             assert f"cannot read {watched}" in copy()[watched.name]
 
 
 @pytest.mark.full
-def test_unusual_closed_segments(broker, remotely, tmp_path):
+def test_unusual_closed_segments(broker, remote_bucket, tmp_path):
     topics = ("preallocated", "truncated", "unknown")
     records = {topic: fill(TopicWriter(broker.address, topic, 2), topic, partitions=(0,)) for topic in topics}
     preallocated, truncated, unknown = (broker.data / f"{topic}-0" / log_file(20) for topic in topics)
     preallocated.write_bytes(preallocated.read_bytes() + bytes(4096))
     truncated.write_bytes(b"")
     unknown.write_bytes(unknown.read_bytes()[:MAGIC_AT] + b"\3" + unknown.read_bytes()[MAGIC_AT + 1 :])
-    with running_watcher(broker, tmp_path / "watch", remotely) as watcher:
-        assert watcher.verb("copy", "--wait", expect=None).returncode != 0
+    with running_watcher(broker, tmp_path / "watch", remote_bucket) as watcher:
+        assert watcher.run_command("copy", "--wait", expect=None).returncode != 0
         failures = {failure["where"]: failure["error"] for failure in watcher.status()["failures"]}
         assert failures.keys() == {"truncated-0", "unknown-0"}
         assert "offsets 20 to 39" in failures["truncated-0"]
         assert "unknown message format v3" in failures["unknown-0"]
 
         def is_loss_verified():
-            return "truncated-0: FAILURE: offsets 20 to 39" in watcher.verb("verify", expect=None).stdout
+            return "truncated-0: FAILURE: offsets 20 to 39" in watcher.run_command("verify", expect=None).stdout
 
         until("verify reports the loss", is_loss_verified, timeout_s=WAIT_S)
-    with cluster_workload.archive(tmp_path, remotely) as archive:
+    with cluster_workload.archive(tmp_path, remote_bucket) as archive:
         assert read_to_end(archive.address, "preallocated", 2) == without_active(records["preallocated"])
 
 

@@ -26,8 +26,8 @@ def place(
     tiered."""
     folder = tmp_path_factory.mktemp("asking")
     bucket: BucketFixture = in_folder(folder) if bucket_kind == "file" else request.getfixturevalue("weed_bucket")
-    bucket = bucket.below("asking")
-    sets = ("--set", "log.retention.check.interval.ms=1d", "--set", "remote.head.interval.ms=100", *bucket.sets)
+    bucket = bucket.with_prefix("asking")
+    sets = ("--set", "log.retention.check.interval.ms=1d", "--set", "remote.head.interval.ms=100", *bucket.set_args)
     with running(folder / "data", bucket.url, *sets, env=bucket.env) as daemon:
         create(daemon, "t", segment_bytes="1048576", local_retention_ms="-1")
         create(daemon, "local", segment_bytes="1048576", remote_storage_enable="false", retention_bytes="1200000")
@@ -36,12 +36,12 @@ def place(
         copy(daemon, roll=True)
         alter(daemon, "t", **LIMITS)  # set after the upload, which triggers retention immediately
         get = bucket.bucket.store.get
-        until("the settings", lambda: any(b"2500000" in get(key) for key in bucket.named("tierd/topics/t-*")))
+        until("the settings", lambda: any(b"2500000" in get(key) for key in bucket.glob("tierd/topics/t-*")))
         yield daemon, bucket
 
 
 def why(capsys: pytest.CaptureFixture[str], daemon: Daemon, partition: str, *words: str) -> dict[str, Any] | None:
-    result = tierd(capsys, "why", partition, *words, "--json", *daemon.place)
+    result = tierd(capsys, "why", partition, *words, "--json", *daemon.location_args)
     assert result.code == 0, result.err
     found: dict[str, Any] | None = json.loads(result.out)["why"]
     return found
@@ -72,11 +72,11 @@ def test_why_reports_the_reason_and_its_details(
     assert (pinned["reason"], pinned["start"]) == ("pinned", 0)
     assert "transactional id writer-7, open since 20" in pinned["detail"]
     assert "end the transaction" in pinned["next"]
-    result = tierd(capsys, "why", "tx-0", "--local", *daemon.place)
+    result = tierd(capsys, "why", "tx-0", "--local", *daemon.location_args)
     assert [line.split(":")[0] for line in result.out.splitlines()] == ["tx-0", "reason", "next"]
     assert "reason: pinned: the segment is not in the bucket: " in result.out
     producer.abort_transaction(60)
-    assert tierd(capsys, "why", "nothing-0", *daemon.place).code == 2
+    assert tierd(capsys, "why", "nothing-0", *daemon.location_args).code == 2
 
 
 def rows(document: dict[str, Any], topic: str, tier: str) -> list[tuple[int, int, str]]:
@@ -102,11 +102,11 @@ def test_retention_preview_is_the_same_from_daemon_files_and_bucket(
         document: dict[str, Any] = json.loads(result.out)
         return document
 
-    online = preview(*daemon.place)
+    online = preview(*daemon.location_args)
     assert online["running"]
     assert online["trouble"] is None
     assert daemon.stop() == 0
-    offline = preview(*daemon.place)
+    offline = preview(*daemon.location_args)
     assert not offline["running"]
     stopped = why(capsys, daemon, "t-0", "--local")
     assert stopped is not None

@@ -13,12 +13,14 @@ from random import SystemRandom
 FIRST, LAST, EACH = 12_000, 22_000, 200
 
 
-def free_ports(count: int, *, twin: int = 0) -> list[int]:
-    """Return free ports. With *twin*, each port plus *twin* is free too. A port is reused only after the whole
-    block."""
+def free_ports(count: int, *, paired_offset: int = 0) -> list[int]:
+    """Return free ports. Each port plus *paired_offset* is free too.
+
+    A port is reused only after all others in the block.
+    """
     found: list[int] = []
     for port in itertools.islice(_own(), EACH):
-        if _is_free(port) and _is_free(port + twin):
+        if _is_free(port) and _is_free(port + paired_offset):
             found.append(port)
         if len(found) == count:
             return found

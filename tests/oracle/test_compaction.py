@@ -71,25 +71,25 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def write(place: DataDirectory, histories: list[KeyedWorkload], epoch: int) -> None:
-    with _opened(place) as directory:
+def write(data_dir: DataDirectory, histories: list[KeyedWorkload], epoch: int) -> None:
+    with _opened(data_dir) as directory:
         for number, history in enumerate(histories):
             tp = TopicPartition(TOPIC, number)
             log = directory.logs.get(tp) or directory.create(tp, TOPIC_ID, SETTINGS)
             log.begin(epoch, 0)
             history.write(log, 60)
-            history.settle(log)
+            history.finish(log)
 
 
 @contextmanager
-def _opened(place: DataDirectory) -> Iterator[LogDirectory]:
-    directory = place.open()
+def _opened(data_dir: DataDirectory) -> Iterator[LogDirectory]:
+    directory = data_dir.open()
     yield directory
     directory.close(clean=True)
 
 
-def cleaned_by_us(place: DataDirectory) -> None:
-    with _opened(place) as directory:
+def cleaned_by_us(data_dir: DataDirectory) -> None:
+    with _opened(data_dir) as directory:
         for log in directory.logs.values():
             log.settings = GROUPED
             assert clean(log, now_ms()) is not None

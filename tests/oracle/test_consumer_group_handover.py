@@ -75,4 +75,4 @@ def test_member_keeps_its_assignment_and_is_not_fenced(tmp_path: Path) -> None:
             output = again.tool(TOOL, "--describe", "--group", GROUP, "--members", "--verbose")
             assert was.member_id in output
             assert f"{TOPIC}:0,1,2" in output
-            assert not [line for line in again.complaints() if "GroupCoordinator" in line or "GroupMetadata" in line]
+            assert not [line for line in again.log_warnings() if "GroupCoordinator" in line or "GroupMetadata" in line]

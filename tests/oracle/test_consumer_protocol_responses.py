@@ -207,7 +207,7 @@ def run_protocol_migrations(address: str) -> list[list[tuple[Any, ...]]]:
         upgrade_and_downgrade(groups[1], eager=False)
         static(groups[2])
         non_consumer_group(groups[3])
-    return [group.said for group in groups]
+    return [group.transcript for group in groups]
 
 
 def test_protocol_migration_matches_kafka(kafka: str, tmp_path: Path) -> None:

@@ -51,19 +51,19 @@ GROUP, TXN_GROUP = "readers", "readers-in-transactions"
 
 def write_with_tierd(root: Path) -> Path:
     """Create a data directory with every kind of topic, through the storage engine and then through clients."""
-    place = DataDirectory(root)
-    directory = place.open()
+    data_dir = DataDirectory(root)
+    directory = data_dir.open()
     for topic, recording in REPLAYED.items():
         replay(directory, topic, golden("kafka") / recording / f"{topic}-0")
     replay(directory, "deleted", golden("kafka") / "clean" / "codec-none-0").move_log_start(137)
-    compact(directory, place.clock.now_ms())
+    compact(directory, data_dir.clock.now_ms())
     directory.close(clean=True)
-    with running(place.data, None, *SMALL) as tierd:
+    with running(data_dir.data, None, *SMALL) as tierd:
         by_clients(tierd.address)
         transactions(tierd.address, "by-txn")
         leave_transaction_open(tierd.address, "by-hanging")
         assert tierd.stop() == 0
-    return place.data
+    return data_dir.data
 
 
 def replay(directory: LogDirectory, topic: str, source: Path) -> Any:
@@ -123,7 +123,7 @@ def record_responses(kafka: Kafka, into: Path) -> Path:
 
 def assert_same_responses(address: str, recording: Path) -> None:
     report = check(address, recording)
-    assert report.agreed == report.asked > 3000, str(report)
+    assert report.matched == report.total > 3000, str(report)
 
 
 def committed(address: str) -> tuple[int, int]:
@@ -136,12 +136,12 @@ def test_kafka_opens_a_directory_written_by_tierd(tmp_path: Path) -> None:
     data = write_with_tierd(tmp_path / "tierd")
     logs = list(topics_in(data))
     with opened(tmp_path / "kafka", data, sorted(set(logs))) as kafka:
-        assert kafka.complaints() == []
+        assert kafka.log_warnings() == []
         assert kafka.recovered_nothing(len(logs))
         answers = record_responses(kafka, tmp_path / "kafkas.jsonl")
         offset = committed(kafka.address)
         traffic.produce_confluent(kafka.address, "by-zstd", traffic.stream("by-zstd", 700, 800, 1000))
-        assert kafka.complaints() == []
+        assert kafka.log_warnings() == []
     with running(data) as tierd:
         assert_same_responses(tierd.address, answers)
         assert committed(tierd.address) == offset == (300, 11)
@@ -223,7 +223,7 @@ def test_directory_goes_from_kafka_to_tierd_and_back(tmp_path: Path) -> None:
         assert tierd.stop() == 0
     logs = [topic for topic in topics_in(data) if topic != "__cluster_metadata"]
     with opened(tmp_path / "second", data, sorted(set(logs))) as kafka:
-        assert kafka.complaints() == []
+        assert kafka.log_warnings() == []
         assert kafka.recovered_nothing(len(logs))
         answers = record_responses(kafka, tmp_path / "second.jsonl")
         assert committed(kafka.address) == (450, 11)

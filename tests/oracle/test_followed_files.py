@@ -93,24 +93,24 @@ def test_followed_log_returns_every_record_written(kafka: Kafka, tmp_path: Path)
         for number, txn_values in enumerate(values):
             write(writer, TOPIC, txn_values, commit=number % 4 > 0)
 
-    place = DataDirectory(tmp_path / "reader").open()
+    data_dir = DataDirectory(tmp_path / "reader").open()
     (tmp_path / "pins").mkdir()
     try:
-        with KafkaConnection(kafka.address) as asker:
-            replica = Replica(kafka.data, TOPIC, asker, tmp_path / "pins")
-            seen = replica.look()
-            logs = FollowedLogPool(place.context, place.path, lambda _: None)
+        with KafkaConnection(kafka.address) as connection:
+            replica = Replica(kafka.data, TOPIC, connection, tmp_path / "pins")
+            seen = replica.describe()
+            logs = FollowedLogPool(data_dir.context, data_dir.path, lambda _: None)
             log = FollowedLog(logs, TopicPartition(TOPIC, 0), seen.id.topic_id, TopicSettings())
             committed, every = Reader(log, committed=True), Reader(log, committed=False)
             with ThreadPoolExecutor(1) as thread:
                 writing = thread.submit(produce)
-                while not writing.done() or replica.look().last_stable > committed.offset:
-                    log.follow(replica.look())
+                while not writing.done() or replica.describe().last_stable > committed.offset:
+                    log.follow(replica.describe())
                     committed.read_on()
                     every.read_on()
                 writing.result()
             for timestamp_ms in every.times[-200::7]:
-                found, theirs = run_search(log.by_time(timestamp_ms)), asker.list_offsets(TOPIC, timestamp_ms)
+                found, theirs = run_search(log.by_time(timestamp_ms)), connection.list_offsets(TOPIC, timestamp_ms)
                 assert found is not None
                 assert (found.offset, found.timestamp_ms, found.leader_epoch) == (
                     theirs.offset,
@@ -123,4 +123,4 @@ def test_followed_log_returns_every_record_written(kafka: Kafka, tmp_path: Path)
         _must_equal(every.values, [value for txn_values in values for value in txn_values])
         assert not (kafka.data / f"{TOPIC}-0" / f"{0:020d}.log").exists(), "Kafka has deleted nothing"
     finally:
-        place.close(clean=False)
+        data_dir.close(clean=False)

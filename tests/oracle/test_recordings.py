@@ -16,9 +16,9 @@ def test_kafka_reproduces_every_recorded_response(tmp_path: Path) -> None:
     topics = sorted({line.split('"topic": "')[1].split('"')[0] for line in recording.read_text().splitlines()})
     with opened(tmp_path, golden("kafka") / "final", topics) as kafka:
         report = check(kafka.address, recording)
-    assert report.asked == 3812
-    assert report.agreed == report.asked, report
-    assert not report.repeats
+    assert report.total == 3812
+    assert report.matched == report.total, report
+    assert not report.retries
 
 
 def test_kafka_can_be_killed_and_restarted(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ async def running_instances(root: Path, cluster: Cluster, topic: str) -> AsyncIt
 
 async def rounds(instances: Instances) -> None:
     for instance in instances.values():
-        await instance.round()
+        await instance.run_cycle()
 
 
 async def repeat_until(step: Callable[[], Awaitable[object]], done: Callable[[], object]) -> None:
@@ -116,7 +116,7 @@ def test_every_record_is_archived_once_across_leader_changes(tmp_path: Path, clu
         sent: list[bytes] = []
         async with running_instances(tmp_path, cluster, "moving") as instances:
             for leader in (1, 2, 3, 1):
-                cluster.lead("moving", 0, leader)
+                cluster.move_leader("moving", 0, leader)
                 sent += fill(cluster, "moving", len(sent), 100)
                 await archive(instances)
             for instance in instances.values():
@@ -157,20 +157,20 @@ def test_unresponsive_bucket_does_not_block_pinning(tmp_path: Path, cluster: Clu
 
 def test_follower_fills_the_gap_that_the_leaders_tierd_missed(tmp_path: Path, cluster: Cluster) -> None:
     part = PartitionId(cluster.create("missed", **SMALL), 0)
-    cluster.lead("missed", 0, 1)
+    cluster.move_leader("missed", 0, 1)
 
     async def run() -> None:
         async with running_instances(tmp_path, cluster, "missed") as instances:
             sent = fill(cluster, "missed", 0, 60)
             await archive(instances)
             for leader in (2, 1):  # no head records the intermediate epoch
-                cluster.lead("missed", 0, leader)
+                cluster.move_leader("missed", 0, leader)
                 sent += fill(cluster, "missed", len(sent), 100)
             await pin(instances[2])
             await pin(instances[3])
             expire(cluster, "missed", 180)
             await repeat_until(
-                instances[1].round, lambda: instances[1].survey.scan()[part.topic_id].partitions[0].awaited
+                instances[1].run_cycle, lambda: instances[1].inventory.scan()[part.topic_id].partitions[0].awaited
             )
             await archive(instances)
             sent += fill(cluster, "missed", len(sent), 60)  # the leader's next head keeps the filled segments
@@ -193,10 +193,10 @@ def test_partition_reassigned_during_an_outage_is_archived_from_its_start(tmp_pa
             cluster.reassign("moved", 0, [2])
             sent += fill(cluster, "moved", len(sent), 60)
             await archive({2: instances[2]})
-            assert instances[2].survey.heads[part].log_start >= 100
+            assert instances[2].inventory.heads[part].log_start >= 100
             await archive(instances)
             assert_archived(instances[3], part, sent)
-            assert instances[3].survey.heads[part].log_start == 0
+            assert instances[3].inventory.heads[part].log_start == 0
 
     asyncio.run(run())
 
@@ -235,7 +235,7 @@ def test_pins_dropped_at_the_limit_are_recorded_as_a_gap(tmp_path: Path, cluster
             expire(cluster, "limited", 120)
             await pin(leader)
             assert 0 < leader.tierer.pin_manager.sole_copy_bytes <= 50_000
-            await repeat_until(leader.round, lambda: not leader.tierer.pin_manager.dropped)
+            await repeat_until(leader.run_cycle, lambda: not leader.tierer.pin_manager.dropped)
             await archive(instances)
             (gap,) = await leader.tierer.gaps.list_gaps()
             assert (gap.start, gap.accepted, gap.who) == (0, True, "watch.pin.max.bytes")
@@ -255,7 +255,7 @@ def test_pins_dropped_at_the_limit_are_recorded_as_a_gap(tmp_path: Path, cluster
 
 def test_gap_that_all_instances_missed_is_listed_and_can_be_accepted_anywhere(tmp_path: Path, cluster: Cluster) -> None:
     part = PartitionId(cluster.create("quiet", **SMALL), 0)
-    cluster.lead("quiet", 0, 1)
+    cluster.move_leader("quiet", 0, 1)
 
     async def run() -> None:
         async with running_instances(tmp_path, cluster, "quiet") as instances:
@@ -263,7 +263,7 @@ def test_gap_that_all_instances_missed_is_listed_and_can_be_accepted_anywhere(tm
             await archive(instances)
             cluster.alter("quiet", retention_ms=1)
             expire(cluster, "quiet", 60)
-            await repeat_until(lambda: rounds(instances), lambda: instances[2].survey.heads[part].copied_to == 60)
+            await repeat_until(lambda: rounds(instances), lambda: instances[2].inventory.heads[part].copied_to == 60)
             (gap,) = await instances[2].tierer.gaps.list_gaps()
             assert (gap.start, gap.stop, gap.accepted) == (len(instances[2].records(part)), 60, False)
             accepted = await instances[2].tierer.gaps.accept("quiet", 0, None, None, who="me", why="gone", dry=False)
@@ -276,7 +276,7 @@ def led_by_one_of_two(cluster: Cluster, topic: str) -> PartitionId:
     """Create a topic on brokers 1 and 2. Broker 1 leads and may acknowledge alone."""
     part = PartitionId(cluster.create(topic, min_insync_replicas=1, **SMALL), 0)
     cluster.reassign(topic, 0, [1, 2])
-    cluster.lead(topic, 0, 1)
+    cluster.move_leader(topic, 0, 1)
     return part
 
 
@@ -300,8 +300,8 @@ def test_records_discarded_by_an_unclean_election_are_removed_from_the_archive(
             await archive(instances)
             assert_archived(instances[3], part, sent)
             cluster.nodes[1].start()
-            until("it has cut its log", lambda: cluster.is_whole("unclean"), timeout_s=START_S)
-            cluster.lead("unclean", 0, 1)
+            until("it has cut its log", lambda: cluster.is_fully_replicated("unclean"), timeout_s=START_S)
+            cluster.move_leader("unclean", 0, 1)
             sent += fill(cluster, "unclean", len(sent), 60)
             await archive(instances)
             assert_archived(instances[3], part, sent)
@@ -325,8 +325,8 @@ def test_sole_copies_are_truncated_after_an_unclean_election(tmp_path: Path, clu
             assert cluster.elect_unclean("undone", 0).leader == 2
             sent += fill(cluster, "undone", len(sent), 200)
             cluster.nodes[1].start()
-            until("broker 1 has restarted its log", lambda: cluster.is_whole("undone"), timeout_s=START_S)
-            cluster.lead("undone", 0, 1)
+            until("broker 1 has restarted its log", lambda: cluster.is_fully_replicated("undone"), timeout_s=START_S)
+            cluster.move_leader("undone", 0, 1)
             await archive({1: instances[1]})
             assert_archived(instances[1], part, sent)
 

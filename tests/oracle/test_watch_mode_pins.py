@@ -134,14 +134,14 @@ def test_pins_survive_retention_and_topic_deletion(tmp_path: Path) -> None:
         )
         kafka.stop()
         kafka.start()
-        assert not [line for line in kafka.complaints() if "NetworkClient" not in line]
+        assert not [line for line in kafka.log_warnings() if "NetworkClient" not in line]
 
 
 def test_pins_follow_the_truncation_after_an_unclean_election(tmp_path: Path) -> None:
     """The old leader truncates pinned files to the new leader's log."""
     with cluster_running(tmp_path, FAST_RETENTION) as cluster:
         cluster.create("t", internal_segment_bytes=40000, min_insync_replicas=1)
-        cluster.lead("t", 0, 1)
+        cluster.move_leader("t", 0, 1)
         watchers = {node: Watcher(kafka) for node, kafka in cluster.nodes.items()}
         produce(cluster.bootstrap, stream("both", 0, 100, RECORD_BYTES))
         cluster.nodes[2].stop()
@@ -158,7 +158,7 @@ def test_pins_follow_the_truncation_after_an_unclean_election(tmp_path: Path) ->
         cluster.elect_unclean("t", 0)
         produce(cluster.bootstrap, (message("new", n, 900) for n in range(100, 500)))
         cluster.nodes[1].start()
-        until("all are in sync", lambda: cluster.is_whole("t"))
+        until("all are in sync", lambda: cluster.is_fully_replicated("t"))
         for watcher in watchers.values():
             watcher.scan()
             replica, pinned = watcher.replica("t"), watcher.pinned(part)

@@ -46,7 +46,7 @@ def fill(kafka: Kafka) -> None:
 
 @pytest.fixture(scope="module")
 def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedKafka]:
-    root = tmp_path_factory.mktemp("beside")
+    root = tmp_path_factory.mktemp("watch")
     with running(root / "kafka", SETTINGS) as kafka:
         kafka.tool("TopicCommand", "--create", "--topic", TOPIC, "--config", f"retention.bytes={2 * 1024 * 1024}")
         with watching(kafka, root / "tierd") as served:
@@ -108,12 +108,12 @@ def test_consumer_reads_every_record_during_and_after_kafkas_retention(watched: 
 
 
 def test_tail_latency_does_not_depend_on_the_scan_interval(
-    watched: WatchedKafka, figure: Callable[[str], None]
+    watched: WatchedKafka, report_figure: Callable[[str], None]
 ) -> None:
     writer = confluent_kafka.Producer({"bootstrap.servers": watched.kafka.address, "linger.ms": 0})
     late_ms: list[int] = []
-    with KafkaConnection(watched.kafka.address) as asker:
-        end = asker.list_offsets(TOPIC, LATEST).offset
+    with KafkaConnection(watched.kafka.address) as connection:
+        end = connection.list_offsets(TOPIC, LATEST).offset
     settings = {"bootstrap.servers": watched.served.address, "group.id": "late", "isolation.level": "read_uncommitted"}
     with closing(confluent_kafka.Consumer({**settings, "enable.auto.commit": False})) as reader:
         reader.assign([confluent_kafka.TopicPartition(TOPIC, 0, end)])
@@ -124,7 +124,7 @@ def test_tail_latency_does_not_depend_on_the_scan_interval(
             late_ms.append(int((time.monotonic() - sent_s) * 1000))
             assert came is not None
             assert came.value() == b"late"
-    figure(
+    report_figure(
         f"from Kafka's acknowledgment to the read from tierd: median {median(late_ms[10:])} ms, max {max(late_ms[10:])}"
     )
     assert median(late_ms[10:]) < 1_000

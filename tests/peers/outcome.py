@@ -45,7 +45,7 @@ class Report:
         return [outcome for outcome in self.outcomes if outcome.result == FAILED and not outcome.known]
 
 
-def of_go(output: str) -> list[Outcome]:
+def parse_go_test(output: str) -> list[Outcome]:
     """Parse the output of `go test -v`. Subtests and fuzz seeds count as part of their top-level test."""
     found = re.findall(r"^--- (PASS|FAIL|SKIP): (\S+) ", output, re.MULTILINE)
     if not found:
@@ -53,7 +53,7 @@ def of_go(output: str) -> list[Outcome]:
     return [Outcome(test, _GO[result]) for result, test in found]
 
 
-def of_junit(text: str) -> list[Outcome]:
+def parse_junit(text: str) -> list[Outcome]:
     """Parse pytest's `--junitxml` report."""
     return [_of_case(case) for case in ElementTree.fromstring(text).iter("testcase")]  # pytest's own file
 

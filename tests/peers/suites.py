@@ -11,7 +11,7 @@ from typing import Final
 from kit.clients.franz_go import go
 from kit.servers.secured_daemon import PASSWORD, USER, SecuredDaemon
 from peers.environment import HERE, python
-from peers.outcome import Outcome, Reasons, of_go, of_junit
+from peers.outcome import Outcome, Reasons, parse_go_test, parse_junit
 
 RUN_S: Final = 1800
 AIOKAFKAS_PASSWORD: Final = "abcdefgh"
@@ -62,7 +62,7 @@ def _kgo(job: Job) -> list[Outcome]:
     env = {"KGO_SEEDS": job.address, "KGO_TEST_RF": "1", "KGO_TEST_RECORDS": "5000"}
     if job.secured is not None:
         env |= {"KGO_TEST_SCRAM": f"{USER}:{PASSWORD}", "KGO_TEST_SCRAM_SEEDS": job.secured.address("SASL")}
-    return of_go(_run_command(job, [str(binary), "-test.v", f"-test.timeout={RUN_S}s"], source, env))
+    return parse_go_test(_run_command(job, [str(binary), "-test.v", f"-test.timeout={RUN_S}s"], source, env))
 
 
 def _kafka_python(job: Job) -> list[Outcome]:
@@ -76,7 +76,7 @@ def _aiokafka(job: Job) -> list[Outcome]:
     host, _, port = job.address.rpartition(":")
     files = ("admin", "client", "conn", "consumer", "coordinator", "pep492", "producer", "sasl", "sender")
     tests = [f"tests/test_{name}.py" for name in (*files, "transactional_consumer", "transactional_producer")]
-    options = ["-p", "as_aiokafka_wants", "--docker-image", "apache:2.13_4.3.1", "-W", "ignore"]
+    options = ["-p", "aiokafka_plugin", "--docker-image", "apache:2.13_4.3.1", "-W", "ignore"]
     env = {"PEER_HOST": host, "PEER_PORT": port}
     directory = _copy(job, "aiokafka", "tests")
     if job.secured is not None:
@@ -100,7 +100,7 @@ def _user(secured: SecuredDaemon, name: str) -> None:
     """Add a user whose password is its name."""
     password = secured.folder / f"password-of-{name}"
     password.write_text(name)
-    secured.daemon.verb("users", "add", name, "--password-file", str(password))
+    secured.daemon.run_command("users", "add", name, "--password-file", str(password))
 
 
 def _confluent(protocol: str) -> Callable[[Job], list[Outcome]]:
@@ -130,7 +130,7 @@ def _pytest(job: Job, directory: Path, arguments: Sequence[str], env: Mapping[st
     printed = _run_command(job, command, directory, {**env, "PYTHONPATH": str(HERE / "stand_ins")})
     if not report.exists():
         raise RuntimeError(f"the suite did not run: {printed[-2000:]}")
-    return of_junit(report.read_text())
+    return parse_junit(report.read_text())
 
 
 def _run_command(job: Job, command: Sequence[str], directory: Path, env: Mapping[str, str]) -> str:
@@ -158,7 +158,7 @@ SUITES: Final = (
         _kgo,
         {
             "Share": _SHARE,
-            "OAuth": "sends tokens that nobody has signed, which are refused here",
+            "OAuth": "sends unsigned tokens, which tierd rejects",
             "TestIssueProduceBrokerTooOldFailsRecords": "only for brokers before 2.1",
         },
         secured=True,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from peers.outcome import FAILED, PASSED, SKIPPED, Outcome, Report, explained, of_go, of_junit, table
+from peers.outcome import FAILED, PASSED, SKIPPED, Outcome, Report, explained, parse_go_test, parse_junit, table
 
 GO = """=== RUN   TestOne
 --- PASS: TestOne (0.10s)
@@ -20,13 +20,13 @@ JUNIT = """<testsuites><testsuite name="pytest">
 
 
 def test_only_top_level_go_tests_are_counted() -> None:
-    assert of_go(GO) == [Outcome("TestOne", PASSED), Outcome("TestTwo", SKIPPED), Outcome("TestThree", FAILED)]
+    assert parse_go_test(GO) == [Outcome("TestOne", PASSED), Outcome("TestTwo", SKIPPED), Outcome("TestThree", FAILED)]
     with pytest.raises(RuntimeError, match="no test ran"):
-        of_go("cannot find package")
+        parse_go_test("cannot find package")
 
 
 def test_junit_report_is_parsed() -> None:
-    assert of_junit(JUNIT) == [
+    assert parse_junit(JUNIT) == [
         Outcome("TestA.test_one", PASSED),
         Outcome("test_a.test_two", FAILED, "E: no"),
         Outcome("test_a.test_three", SKIPPED, "not here"),
@@ -35,7 +35,7 @@ def test_junit_report_is_parsed() -> None:
 
 
 def test_reasons_apply_only_to_tests_that_did_not_pass() -> None:
-    found = explained(of_go(GO), {"One|Three": "not served"})
+    found = explained(parse_go_test(GO), {"One|Three": "not served"})
     assert found == [
         Outcome("TestOne", PASSED),
         Outcome("TestTwo", SKIPPED),
@@ -43,7 +43,7 @@ def test_reasons_apply_only_to_tests_that_did_not_pass() -> None:
     ]
     report = Report("go", "v1", found, 2.4)
     assert report.unexplained == []
-    assert Report("go", "v1", of_go(GO), 2.4).unexplained == [Outcome("TestThree", FAILED)]
+    assert Report("go", "v1", parse_go_test(GO), 2.4).unexplained == [Outcome("TestThree", FAILED)]
     text = table([report])
     assert "| go | v1 | 1 | 1 | 1 | 2 |" in text
     assert "| go | failed | TestThree | not served |" in text

@@ -11,9 +11,9 @@ from tierd.storage.log.log import Log
 
 @pytest.fixture
 def opened(tmp_path: Path) -> Iterator[OpenLog]:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    opened = OpenLog(place, directory, place.new_log(directory))
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    opened = OpenLog(data_dir, directory, data_dir.new_log(directory))
     yield opened
     opened.directory.close(clean=False)
 

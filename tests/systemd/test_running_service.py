@@ -63,8 +63,8 @@ def address(host: Systemd) -> Iterator[str]:
 
 
 def test_service_reports_readiness_and_status_and_restarts(host: Systemd, address: str) -> None:
-    assert host.said(NAME, "ActiveState") == "active"
-    assert "claim held" in host.said(NAME, "StatusText")
+    assert host.unit_property(NAME, "ActiveState") == "active"
+    assert "claim held" in host.unit_property(NAME, "StatusText")
     sent = list(traffic.stream("kept", 0, MESSAGES, 100))
     traffic.produce_confluent(address, "kept", sent)
     host.call("systemctl", "restart", NAME)
@@ -73,31 +73,31 @@ def test_service_reports_readiness_and_status_and_restarts(host: Systemd, addres
 
 def test_stop_is_a_clean_shutdown(host: Systemd, address: str) -> None:
     host.call("systemctl", "stop", NAME)
-    assert (host.said(NAME, "Result"), host.said(NAME, "ExecMainStatus")) == ("success", "0")
+    assert (host.unit_property(NAME, "Result"), host.unit_property(NAME, "ExecMainStatus")) == ("success", "0")
     assert (host.root / "var/lib/tierd/data/.kafka_cleanshutdown").exists()
 
 
 def test_reload_applies_changes_and_fails_on_an_invalid_file(host: Systemd, address: str) -> None:
-    before, settings = host.said(NAME, "MainPID"), host.root / "etc/tierd/tierd.toml"
+    before, settings = host.unit_property(NAME, "MainPID"), host.root / "etc/tierd/tierd.toml"
     whole = settings.read_text()
     settings.write_text(f'prices.currency = "EUR"\n{whole}')
     host.call("systemctl", "reload", NAME)
     assert "changed: prices.currency: USD -> EUR" in (host.root / "run/tierd.err").read_text()
     settings.write_text(f"no.such = 1\n{whole}")
     host.call("systemctl", "reload", NAME, expect=1)
-    assert (host.said(NAME, "ActiveState"), host.said(NAME, "MainPID")) == ("active", before)
+    assert (host.unit_property(NAME, "ActiveState"), host.unit_property(NAME, "MainPID")) == ("active", before)
 
 
 def test_watchdog_restarts_a_hung_daemon(host: Systemd, address: str) -> None:
-    hung = host.said(NAME, "MainPID")
+    hung = host.unit_property(NAME, "MainPID")
     host.call("kill", "-STOP", hung)
-    daemon_ops.until("the watchdog bites", lambda: host.said(NAME, "NRestarts") == "1")
-    daemon_ops.until("it runs again", lambda: host.said(NAME, "ActiveState") == "active")
-    assert host.said(NAME, "MainPID") != hung
+    daemon_ops.until("the watchdog bites", lambda: host.unit_property(NAME, "NRestarts") == "1")
+    daemon_ops.until("it runs again", lambda: host.unit_property(NAME, "ActiveState") == "active")
+    assert host.unit_property(NAME, "MainPID") != hung
 
 
 def test_invalid_settings_prevent_automatic_restarts(host: Systemd) -> None:
     write_settings(host, '0"\nno_such_setting = "1')
     host.call("systemctl", "start", NAME, expect=1)
-    assert (host.said(NAME, "ActiveState"), host.said(NAME, "ExecMainStatus")) == ("failed", "2")
-    assert host.said(NAME, "NRestarts") == "0"
+    assert (host.unit_property(NAME, "ActiveState"), host.unit_property(NAME, "ExecMainStatus")) == ("failed", "2")
+    assert host.unit_property(NAME, "NRestarts") == "0"

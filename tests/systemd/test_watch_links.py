@@ -57,7 +57,7 @@ def check_links_under(host: Systemd, unit: str, *more: str) -> str:
 
 def test_links_work_under_the_watch_unit(host: Systemd) -> None:
     assert check_links_under(host, "tierd-watch.service") == ""
-    assert host.said("try", "Result") == "success"
+    assert host.unit_property("try", "Result") == "success"
 
 
 def test_separate_mounts_are_explained(host: Systemd) -> None:

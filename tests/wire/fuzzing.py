@@ -37,7 +37,7 @@ BOUNDARY_VALUES: Final = [
 
 
 @dataclass(frozen=True, slots=True)
-class Tally:
+class FuzzResult:
     """The results of a run. *longest_s* is the CPU time of the slowest request, and *grown_bytes* the memory growth."""
 
     decoded: int
@@ -103,7 +103,7 @@ def decode(frame: memoryview) -> object:
     return decode_control(header.api_key, header.version, frame[position:])
 
 
-def fuzz(seed: int, count: int) -> Tally:
+def fuzz(seed: int, count: int) -> FuzzResult:
     rng = random.Random(seed)
     known = seeds()
     refused, longest_s = 0, 0.0
@@ -118,14 +118,14 @@ def fuzz(seed: int, count: int) -> Tally:
             refused += 1
         now = time.process_time()
         longest_s = max(longest_s, now - begun)
-    return Tally(count - refused, refused, longest_s, _peak_bytes() - before)
+    return FuzzResult(count - refused, refused, longest_s, _peak_bytes() - before)
 
 
 def _peak_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
-def side_by_side(seeds: Sequence[int], count: int) -> list[Tally]:
+def fuzz_in_parallel(seeds: Sequence[int], count: int) -> list[FuzzResult]:
     """Fuzz *count* requests in one process per seed. A failing process prints its error to stderr."""
     root = Path(__file__).resolve().parents[2]
     command = [sys.executable, "-m", "wire.fuzzing"]
@@ -133,7 +133,7 @@ def side_by_side(seeds: Sequence[int], count: int) -> list[Tally]:
     running = [subprocess.Popen([*command, str(s), str(count)], stdout=subprocess.PIPE, env=env) for s in seeds]
     outputs = [process.communicate()[0] for process in running]
     assert [process.returncode for process in running] == [0] * len(running), seeds
-    return [Tally(**json.loads(line)) for line in outputs]
+    return [FuzzResult(**json.loads(line)) for line in outputs]
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from typing import Final
 
 import pytest
 
-from wire.fuzzing import fuzz, side_by_side
+from wire.fuzzing import fuzz, fuzz_in_parallel
 
 IN_CI: Final = 1_000_000
 BY_MAKE_FUZZ: Final = 10_000_000
@@ -16,7 +16,7 @@ GROWS_BYTES: Final = 64 * 1024 * 1024
 
 
 def assert_fuzzing_is_bounded(seeds: list[int], count: int) -> None:
-    for tally in side_by_side(seeds, count // len(seeds)):
+    for tally in fuzz_in_parallel(seeds, count // len(seeds)):
         assert tally.longest_s < LONGEST_S
         assert tally.grown_bytes < GROWS_BYTES
         # Both outcomes must be common, or the mutations are too strong or too weak to be useful.

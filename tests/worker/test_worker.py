@@ -30,12 +30,12 @@ from tierd.worker.client import WorkerClient
 
 @pytest.fixture
 def written(tmp_path: Path) -> Iterator[tuple[LogDirectory, Log, KeyedWorkload]]:
-    place = DataDirectory(tmp_path, replace(COMPACTED, internal_segment_bytes=2000))
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, replace(COMPACTED, internal_segment_bytes=2000))
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     history = KeyedWorkload(Random(4))
     history.write(log, 60)
-    history.settle(log)
+    history.finish(log)
     yield directory, log, history
     directory.close(clean=True)
 
@@ -179,7 +179,7 @@ def test_validation_in_the_worker_matches_local_validation(memfd: bool, monkeypa
     ]
 
     async def work(client: WorkerClient) -> None:
-        requests = [(memoryview(raw), look) for raw in (good, bad, broken) for look in checks]
+        requests = [(memoryview(raw), record_checks) for raw in (good, bad, broken) for record_checks in checks]
         found = await asyncio.gather(*(client.validate(*request) for request in requests))
         assert list(found) == [validate_batch_bytes(*request) for request in requests]
         assert len({verdict.keyless for verdict in found}) == 2

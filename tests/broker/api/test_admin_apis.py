@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.harnesses.daemon_ops import until
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import TopicPartition
@@ -67,7 +67,7 @@ def test_compacted_topic_rejects_delete_records(tmp_path: Path) -> None:
         assert delete_records(client, "c", 0) == (ErrorCode.POLICY_VIOLATION, -1)
 
 
-def unpublished(broker: Running) -> int | None:
+def unpublished(broker: RunningBroker) -> int | None:
     document = broker.run(broker.broker.status())
     rows = document["partitions"]
     assert isinstance(rows, list)
@@ -83,7 +83,7 @@ def test_delete_records_waits_for_the_head_until_its_timeout(tmp_path: Path) -> 
         assert delete_records(client, "t", 5) == (ErrorCode.NONE, 5)
         assert len(tier.heads) == 1
         assert unpublished(broker) is None
-        tier.fails = RemoteUnavailable
+        tier.error = RemoteUnavailable
         assert delete_records(client, "t", 7, timeout_ms=50) == (ErrorCode.NONE, 7)
         assert unpublished(broker) == 7
 
@@ -94,9 +94,9 @@ def test_head_update_is_retried_after_disk_full(tmp_path: Path, monkeypatch: pyt
     with running(tmp_path, tier) as broker, Client(broker.address) as client:
         client.create("t")
         client.produce("t", batch(10))
-        tier.fails = DiskFull
+        tier.error = DiskFull
         assert delete_records(client, "t", 7, timeout_ms=50) == (ErrorCode.NONE, 7)
-        tier.fails = None
+        tier.error = None
         until("the head is written", lambda: unpublished(broker) is None)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -15,7 +15,7 @@ CLUSTER, TOPICS = ApiKey.DESCRIBE_CLUSTER, ApiKey.DESCRIBE_TOPIC_PARTITIONS
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path) as broker, Client(broker.address) as client:
         for name, partitions in (("a", 3), ("b", 1), ("c", 4)):
             client.create(name, partitions)
@@ -23,13 +23,13 @@ def broker(tmp_path: Path) -> Iterator[Running]:
 
 
 @pytest.fixture
-def client(broker: Running) -> Iterator[Client]:
+def client(broker: RunningBroker) -> Iterator[Client]:
     with Client(broker.address) as client:
         yield client
 
 
 @pytest.mark.parametrize("version", range(3))
-def test_describe_cluster_returns_one_broker(broker: Running, client: Client, version: int) -> None:
+def test_describe_cluster_returns_one_broker(broker: RunningBroker, client: Client, version: int) -> None:
     answer = client.call(CLUSTER, version, include_cluster_authorized_operations=False)
     assert answer.error_code == ErrorCode.NONE
     (node,) = answer.brokers
@@ -52,7 +52,7 @@ def quorum(client: Client, version: int, *asked: tuple[str, int]) -> Any:
 
 
 @pytest.mark.parametrize("version", range(3))
-def test_describe_quorum_returns_one_voter(broker: Running, client: Client, version: int) -> None:
+def test_describe_quorum_returns_one_voter(broker: RunningBroker, client: Client, version: int) -> None:
     answer = quorum(client, version, ("__cluster_metadata", 0))
     (topic,) = answer.topics
     (part,) = topic.partitions
@@ -81,7 +81,7 @@ def partition_numbers(answer: Any) -> list[tuple[str, list[int]]]:
     return [(topic.name, [part.partition_index for part in topic.partitions]) for topic in answer.topics]
 
 
-def test_describe_topic_partitions_matches_kafka(broker: Running, client: Client) -> None:
+def test_describe_topic_partitions_matches_kafka(broker: RunningBroker, client: Client) -> None:
     answer = described(client, "b")
     (topic,) = answer.topics
     (part,) = topic.partitions

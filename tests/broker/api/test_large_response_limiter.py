@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, request_frame
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.base.session import Session
 from tierd.broker.api.large_response_limiter import LARGE_RESPONSE_ROWS, LargeResponseLimiter
 from tierd.wire.api_versions import ApiKey
@@ -17,14 +17,14 @@ CLIENTS = 12
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     with running(tmp_path_factory.mktemp("listings")) as broker, Client(broker.address) as client:
         client.create("small", 3)
         client.create("large", LARGE_RESPONSE_ROWS + 1)
         yield broker
 
 
-def is_limited(broker: Running, key: ApiKey, version: int, **fields: Any) -> bool:
+def is_limited(broker: RunningBroker, key: ApiKey, version: int, **fields: Any) -> bool:
     frame = memoryview(request_frame(key, version, 1, **fields))[4:]
     header, position = parse_request_header(frame, Session())
     request = decode_control(key, version, frame[position:])
@@ -36,7 +36,7 @@ def named(*names: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("version", [0, 1, 9, 12, 13])
-def test_only_metadata_for_many_partitions_is_limited(broker: Running, version: int) -> None:
+def test_only_metadata_for_many_partitions_is_limited(broker: RunningBroker, version: int) -> None:
     assert not is_limited(broker, ApiKey.METADATA, version, topics=named("small", "nowhere"))
     assert is_limited(broker, ApiKey.METADATA, version, topics=named("small", "large"))
     assert is_limited(broker, ApiKey.METADATA, version, topics=() if version == 0 else None)
@@ -44,7 +44,7 @@ def test_only_metadata_for_many_partitions_is_limited(broker: Running, version: 
         assert not is_limited(broker, ApiKey.METADATA, version, topics=())
 
 
-def test_topics_requested_by_id_are_counted_too(broker: Running) -> None:
+def test_topics_requested_by_id_are_counted_too(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         topics = {row.name: row.topic_id for row in client.call(ApiKey.METADATA, 12, topics=None).topics}
     for name, limited in (("small", False), ("large", True)):
@@ -52,12 +52,13 @@ def test_topics_requested_by_id_are_counted_too(broker: Running) -> None:
         assert is_limited(broker, ApiKey.METADATA, 12, topics=request) is limited
 
 
-def test_all_concurrent_large_requests_complete(broker: Running) -> None:
+def test_all_concurrent_large_requests_complete(broker: RunningBroker) -> None:
     clients = [Client(broker.address) for _ in range(CLIENTS)]
     for client in clients:
         client.send(ApiKey.METADATA, 12, topics=None, allow_auto_topic_creation=False)
     for client in clients:
         with client:
             assert (
-                sum(len(row.partitions) for row in client.answer(ApiKey.METADATA, 12).topics) == LARGE_RESPONSE_ROWS + 4
+                sum(len(row.partitions) for row in client.receive(ApiKey.METADATA, 12).topics)
+                == LARGE_RESPONSE_ROWS + 4
             )

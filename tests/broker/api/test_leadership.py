@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.golden import golden
 from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import ErrorCode
@@ -57,7 +57,7 @@ def ends(client: Client, version: int, topic: str, epoch: int, current: int = -1
 
 
 @pytest.mark.parametrize("version", versions(EPOCHS))
-def test_latest_epoch_ends_at_the_log_end(broker: Running, client: Client, version: int) -> None:
+def test_latest_epoch_ends_at_the_log_end(broker: RunningBroker, client: Client, version: int) -> None:
     client.create("t")
     client.produce("t", batch(3))
     epoch = broker.log("t").leader_epoch

@@ -6,7 +6,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.wire.api_versions import ApiKey
 
 
@@ -16,7 +16,7 @@ def described_bytes(client: Client) -> int:
     return size
 
 
-def local_bytes(broker: Running) -> int:
+def local_bytes(broker: RunningBroker) -> int:
     return broker.call(lambda: broker.log("x").size_bytes)
 
 
@@ -30,6 +30,6 @@ def test_size_includes_remote_bytes_if_configured(tmp_path: Path, with_remote: b
         client.produce("x", batch(1, size=10))
         total_bytes = local_bytes(broker)
         assert described_bytes(client) == total_bytes
-        broker.give_to_tier("x", 10)
+        broker.copy_and_evict("x", 10)
         assert local_bytes(broker) < 1000
         assert described_bytes(client) == (total_bytes if with_remote else local_bytes(broker))

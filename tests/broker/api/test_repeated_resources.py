@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.wire.api_versions import ApiKey
 
 REPEATS = 3_000
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     with (
         running(tmp_path_factory.mktemp("often"), offsets_topic_partitions=1) as broker,
         Client(broker.address) as client,
@@ -74,13 +74,13 @@ REQUESTS: dict[str, tuple[ApiKey, int, dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_repeated_resource_is_returned_once(broker: Running, name: str) -> None:
+def test_repeated_resource_is_returned_once(broker: RunningBroker, name: str) -> None:
     key, version, fields, rows = REQUESTS[name]
     with Client(broker.address) as client:
         assert len(getattr(client.call(key, version, **fields), rows)) == 2
 
 
-def test_repeated_partition_is_returned_once_by_describe_producers(broker: Running) -> None:
+def test_repeated_partition_is_returned_once_by_describe_producers(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         request = [{"name": "t", "partition_indexes": [0, 1] * REPEATS}]
         (topic,) = client.call(ApiKey.DESCRIBE_PRODUCERS, 0, topics=request).topics

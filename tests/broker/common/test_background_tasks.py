@@ -10,11 +10,11 @@ from tierd.broker.common.tasks import BackgroundTasks
 
 class Work:
     def __init__(self) -> None:
-        self.go = asyncio.Event()
+        self.gate = asyncio.Event()
         self.done = False
 
     async def run(self, error: Exception | None = None) -> str:
-        await self.go.wait()
+        await self.gate.wait()
         self.done = True
         if error is not None:
             raise error
@@ -28,7 +28,7 @@ def test_work_completes_after_its_caller_is_cancelled() -> None:
         await asyncio.sleep(0)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
-        work.go.set()
+        work.gate.set()
         await tasks.drain()
         assert work.done
 
@@ -40,7 +40,7 @@ def test_only_unexpected_errors_are_reported(error: Exception, heard: int) -> No
     async def scenario() -> None:
         faults: list[BaseException] = []
         tasks, work = BackgroundTasks(faults.append), Work()
-        work.go.set()
+        work.gate.set()
         with pytest.raises(type(error)):
             await tasks.run_shielded(work.run(error))
         await tasks.drain()
@@ -54,7 +54,7 @@ def test_errors_go_to_the_loop_exception_handler_by_default() -> None:
         reported: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
         tasks, work, fault = BackgroundTasks(), Work(), KeyError("fault")
-        work.go.set()
+        work.gate.set()
         tasks.spawn(work.run(fault))
         await tasks.drain()
         assert reported == [fault]

@@ -13,7 +13,7 @@ import pytest
 
 from broker.client import Client, batch, request_frame
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.base.session import NO_SESSION
 from tierd.storage.view import LogSlice
 from tierd.wire.header import parse_request_header
@@ -23,7 +23,7 @@ MAX_BYTES_VALUES = (0, 1, 60, 300, 700, 2000, 5900, 1 << 20, 2**31 - 1)
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     """Topic `t`, whose oldest segments are only remote, and topic `u`, which is local. Batch sizes vary."""
     root: Path = tmp_path_factory.mktemp("again")
     rng = random.Random(1)
@@ -33,7 +33,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
                 client.create(topic, **SMALL)
                 for _ in range(120):
                     assert client.produce(topic, batch(rng.randint(1, 40))).error_code == 0
-        started.give_to_tier("t", started.log("t").closed()[3].base)
+        started.copy_and_evict("t", started.log("t").closed()[3].base)
         yield started
 
 
@@ -56,7 +56,7 @@ def frame_of(offset: int, **fields: Any) -> memoryview:
     )
 
 
-def normal_path(broker: Running, frame: memoryview, connection: Any) -> Any:
+def normal_path(broker: RunningBroker, frame: memoryview, connection: Any) -> Any:
     header, position = parse_request_header(frame)
     return broker.broker.components.fetch(header, frame, position, connection)
 
@@ -75,7 +75,7 @@ def contents(reply: Any) -> Any:
     return parts
 
 
-def random_request(rng: random.Random, broker: Running) -> dict[str, Any]:
+def random_request(rng: random.Random, broker: RunningBroker) -> dict[str, Any]:
     topic, version = rng.choice("tu"), rng.choice([12, 13, 14, 15, 17, 18])
     known = broker.partitions.topic(topic)
     assert known is not None
@@ -93,7 +93,7 @@ def random_request(rng: random.Random, broker: Running) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_fast_and_normal_path_agree(served: Running, seed: int) -> None:
+def test_fast_and_normal_path_agree(served: RunningBroker, seed: int) -> None:
     rng = random.Random(seed)
 
     def compare() -> int:
@@ -119,7 +119,7 @@ def test_fast_and_normal_path_agree(served: Running, seed: int) -> None:
     assert served.call(compare) > 0
 
 
-def test_different_request_takes_the_normal_path(served: Running) -> None:
+def test_different_request_takes_the_normal_path(served: RunningBroker) -> None:
     def declined() -> list[bool]:
         connection = SimpleNamespace(fetch_fast_path=None, session=NO_SESSION)
         first = frame_of(0, topic="u")
@@ -141,7 +141,7 @@ def test_different_request_takes_the_normal_path(served: Running) -> None:
     assert all(served.call(declined))
 
 
-def test_mutated_requests_agree_or_are_declined(served: Running) -> None:
+def test_mutated_requests_agree_or_are_declined(served: RunningBroker) -> None:
     def compare() -> int:
         rng, fast_hits = random.Random(5), 0
         connection = SimpleNamespace(fetch_fast_path=None, session=NO_SESSION)
@@ -173,7 +173,7 @@ def test_deleted_topic_is_not_served_by_the_fast_path(tmp_path: Path) -> None:
             assert client.fetch("v", 0).error_code == 3
 
 
-def test_fast_path_uses_each_requests_offset_and_correlation_id(served: Running) -> None:
+def test_fast_path_uses_each_requests_offset_and_correlation_id(served: RunningBroker) -> None:
     with Client(served.address) as client:
         for offset in (0, 5, 3, 70, 3):
             got = client.fetch("u", offset, partition_max_bytes=1)

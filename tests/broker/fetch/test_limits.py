@@ -73,7 +73,7 @@ def test_disconnect_releases_the_capacity_of_a_fetch(tmp_path: Path, monkeypatch
             assert len(first.fetched()) == PARTS, "it responds long before its max wait"
             while broker.call(lambda: limiter.rows) != PARTS:
                 pass
-            assert not second.has_answer()
+            assert not second.has_response()
         while broker.call(lambda: limiter.rows):
             pass
         with Client(broker.address) as third:

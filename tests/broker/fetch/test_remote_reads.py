@@ -73,16 +73,16 @@ class GatedTier:
 
     def __init__(self) -> None:
         self.gate = asyncio.Event()
-        self.out = self.peak = 0
+        self.open_slices = self.peak = 0
 
     async def read(self, part: PartitionId, offset: int, **_: object) -> LogSlice:
         await self.gate.wait()
-        self.out += 1
-        self.peak = max(self.peak, self.out)
+        self.open_slices += 1
+        self.peak = max(self.peak, self.open_slices)
         return LogSlice((FileSpan(0, 0, 10),), 10, (), offset + 1, self._release)
 
     def _release(self) -> None:
-        self.out -= 1
+        self.open_slices -= 1
 
 
 def test_unclaimed_results_are_released_when_descriptors_are_scarce(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,13 +99,13 @@ def test_unclaimed_results_are_released_when_descriptors_are_scarce(monkeypatch:
         tier.gate.set()
         await asyncio.wait(tasks)
         assert tier.peak <= 64
-        assert reads.descriptor_budget.used == tier.out
+        assert reads.descriptor_budget.used == tier.open_slices
         wanted = await reads.begin(RemoteReadRequest(partition, 650, 1000, 700, False))
         assert wanted.length == 10
         wanted.release()
         await reads.close()
         await asyncio.sleep(0)
-        assert (tier.out, reads.descriptor_budget.used) == (0, 0)
+        assert (tier.open_slices, reads.descriptor_budget.used) == (0, 0)
 
     asyncio.run(run())
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running
+from broker.running import RunningBroker
 from kit.fakes.clock import FakeClock
 from tierd.broker.fetch import sessions
 from tierd.broker.fetch.sessions import EVICT_AFTER_MS, FetchSessionCache
@@ -268,7 +268,7 @@ def topic_id(client: Client, name: str) -> Any:
     return client.call(3, 12, topics=[{"name": name, "topic_id": None}]).topics[0].topic_id
 
 
-def test_incremental_fetch_over_a_socket(broker: Running, client: Client) -> None:
+def test_incremental_fetch_over_a_socket(broker: RunningBroker, client: Client) -> None:
     client.create("t", 3)
     consumer = Consumer(client, topic_id(client, "t"))
     assert consumer.read({0: 0, 1: 0, 2: 0}) == {n: (0, 0, 0) for n in range(3)}
@@ -295,7 +295,7 @@ def test_incremental_fetch_over_a_socket(broker: Running, client: Client) -> Non
     assert consumer.fetch({}).error_code == ErrorCode.FETCH_SESSION_ID_NOT_FOUND
 
 
-def test_single_partition_session_reads_to_the_log_end(broker: Running, client: Client) -> None:
+def test_single_partition_session_reads_to_the_log_end(broker: RunningBroker, client: Client) -> None:
     """This alternates between the fast path and the normal path."""
     client.create("t")
     for _ in range(30):
@@ -312,7 +312,7 @@ def test_single_partition_session_reads_to_the_log_end(broker: Running, client: 
     assert consumer.epoch == 17
 
 
-def test_session_errors_for_deleted_and_recreated_topics(broker: Running, client: Client) -> None:
+def test_session_errors_for_deleted_and_recreated_topics(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     known = topic_id(client, "t")
     consumer, latecomer = Consumer(client, known), Consumer(client, known)
@@ -327,7 +327,7 @@ def test_session_errors_for_deleted_and_recreated_topics(broker: Running, client
     assert Consumer(client, topic_id(client, "t")).read({0: 0}) == {0: (0, 0, 0)}
 
 
-def test_produce_by_topic_id(broker: Running, client: Client) -> None:
+def test_produce_by_topic_id(broker: RunningBroker, client: Client) -> None:
     client.create("t")
     known = topic_id(client, "t")
 

@@ -10,7 +10,7 @@ import pytest
 
 from broker.client import T0, Client, batch, offsets_of
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.broker.fetch import list_offsets, remote_reads
 from tierd.remote.status.views import Claim, ClaimState
@@ -20,22 +20,22 @@ SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
 
 
 @pytest.fixture
-def tiered(tmp_path: Path) -> Iterator[Running]:
+def tiered(tmp_path: Path) -> Iterator[RunningBroker]:
     """Topic `t`, offsets 0-59 in 20 batches; 0-29 are only in the bucket."""
     with running(tmp_path, FileTier(tmp_path / "held")) as started:
         with Client(started.address) as client:
             client.create("t", **SMALL)
             for n in range(20):
                 assert client.produce("t", batch(t0=T0 + 10 * n)).error_code == 0
-        started.give_to_tier("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
+        started.copy_and_evict("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
         yield started
 
 
-def local_start(broker: Running, topic: str = "t") -> int:
+def local_start(broker: RunningBroker, topic: str = "t") -> int:
     return broker.log(topic).local_start
 
 
-def test_reads_cross_the_tier_boundary_without_gaps_or_duplicates(tiered: Running) -> None:
+def test_reads_cross_the_tier_boundary_without_gaps_or_duplicates(tiered: RunningBroker) -> None:
     assert local_start(tiered) >= 30
     with Client(tiered.address) as client:
         for max_bytes in (1, 700, 1 << 20):
@@ -50,10 +50,10 @@ def test_reads_cross_the_tier_boundary_without_gaps_or_duplicates(tiered: Runnin
                 offset = new[-1] + 1
             assert seen == list(range(60))
     assert isinstance(tiered.tier, FileTier)
-    assert tiered.tier.out == 0
+    assert tiered.tier.open_slices == 0
 
 
-def test_list_offsets_covers_both_tiers(tiered: Running) -> None:
+def test_list_offsets_covers_both_tiers(tiered: RunningBroker) -> None:
     with Client(tiered.address) as client:
         assert client.list_offsets("t", -2).offset == 0
         assert client.list_offsets("t", -4).offset == local_start(tiered)
@@ -74,7 +74,7 @@ def test_largest_timestamp_may_be_remote(tmp_path: Path) -> None:
         for time in times:
             assert client.produce("t", batch(t0=time)).error_code == 0
         found = client.list_offsets("t", -3)
-        started.give_to_tier("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
+        started.copy_and_evict("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
         assert local_start(started) <= 3 * times.index(T0 + 500, 2)
         again = client.list_offsets("t", -3)
         assert (again.offset, again.timestamp) == (found.offset, found.timestamp)
@@ -92,7 +92,7 @@ def test_remote_partitions_are_read_concurrently_within_one_budget(tmp_path: Pat
             client.create(name, **SMALL)
             for _ in range(20):
                 client.produce(name, batch())
-            started.give_to_tier(name, next(s.base for s in started.log(name).closed() if s.base >= 30))
+            started.copy_and_evict(name, next(s.base for s in started.log(name).closed() if s.base >= 30))
         tier.gate = asyncio.Event()
         client.send_fetch([(name, 0, 0, 2 * size) for name in names], max_bytes=5 * size, max_wait=60_000)
         with Client(started.address) as other:
@@ -104,7 +104,9 @@ def test_remote_partitions_are_read_concurrently_within_one_budget(tmp_path: Pat
         assert tier.reads == 3
 
 
-def test_remote_timestamp_lookup_times_out_before_the_client(tiered: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_timestamp_lookup_times_out_before_the_client(
+    tiered: RunningBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert list_offsets.REMOTE_WAIT_S <= 10, "Java clients drop the connection after 30 s"
     monkeypatch.setattr(list_offsets, "REMOTE_WAIT_S", 0.2)
     assert isinstance(tiered.tier, FileTier)
@@ -115,7 +117,7 @@ def test_remote_timestamp_lookup_times_out_before_the_client(tiered: Running, mo
         assert client.list_offsets("t", T0, version=10, timeout=50).error_code == ErrorCode.REQUEST_TIMED_OUT
 
 
-def test_slow_remote_read_returns_empty_and_is_reused(tiered: Running) -> None:
+def test_slow_remote_read_returns_empty_and_is_reused(tiered: RunningBroker) -> None:
     tier = tiered.tier
     assert isinstance(tier, FileTier)
     tier.gate = asyncio.Event()
@@ -128,7 +130,7 @@ def test_slow_remote_read_returns_empty_and_is_reused(tiered: Running) -> None:
         assert tier.reads == 1
 
 
-def test_unclaimed_remote_read_is_released(tiered: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unclaimed_remote_read_is_released(tiered: RunningBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote_reads, "KEEP_S", 0.05)
     tier = tiered.tier
     assert isinstance(tier, FileTier)
@@ -140,7 +142,7 @@ def test_unclaimed_remote_read_is_released(tiered: Running, monkeypatch: pytest.
             while tier.reads < 2:
                 client.list_offsets("t", -1)
         tiered.call(tier.gate.set)
-        while tier.out or tier.reads < 2:
+        while tier.open_slices or tier.reads < 2:
             client.list_offsets("t", -1)
 
 
@@ -150,15 +152,15 @@ def test_shutdown_releases_remote_reads_in_flight(tmp_path: Path) -> None:
         client.create("t", **SMALL)
         for _ in range(20):
             client.produce("t", batch())
-        started.give_to_tier("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
+        started.copy_and_evict("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
         tier.gate = asyncio.Event()
         assert not client.fetch("t", 0, max_wait=1).records
         assert tier.reads == 1
         started.call(tier.gate.set)
-    assert tier.out == 0
+    assert tier.open_slices == 0
 
 
-def test_slow_bucket_does_not_delay_local_data(tiered: Running) -> None:
+def test_slow_bucket_does_not_delay_local_data(tiered: RunningBroker) -> None:
     tier = tiered.tier
     assert isinstance(tier, FileTier)
     tier.gate = asyncio.Event()
@@ -180,28 +182,28 @@ def test_unavailable_bucket_gives_empty_responses_then_errors_after_30_s(tmp_pat
         client.create("t", **SMALL)
         for _ in range(20):
             client.produce("t", batch())
-        started.give_to_tier("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
-        tier.fails = RemoteUnavailable
+        started.copy_and_evict("t", next(s.base for s in started.log("t").closed() if s.base >= 30))
+        tier.error = RemoteUnavailable
         for _ in range(3):
             assert client.fetch("t", 0, max_wait=1).error_code == 0
             clock.advance(10_001)
         assert client.fetch("t", 0, max_wait=1).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert client.list_offsets("t", -3).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert client.fetch("t", started.log("t").local_start).error_code == 0
-        tier.fails = None
+        tier.error = None
         while client.fetch("t", 0).error_code:
             clock.advance(1)
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
 
 
-def test_corrupt_remote_data_fails_only_its_partition(tiered: Running) -> None:
+def test_corrupt_remote_data_fails_only_its_partition(tiered: RunningBroker) -> None:
     assert isinstance(tiered.tier, FileTier)
 
     class Corrupt(CorruptFile):
         def __init__(self, why: str) -> None:
             super().__init__("bucket", 0, why)
 
-    tiered.tier.fails = Corrupt
+    tiered.tier.error = Corrupt
     with Client(tiered.address) as client:
         client.create("fresh")
         client.produce("fresh", batch())
@@ -218,7 +220,7 @@ def remote_and_local_partitions(client: Client) -> list[tuple[str, int, int, int
     return [("t", 0, 0, 1 << 20), ("fresh", 0, 0, 1 << 20)]
 
 
-def test_byte_budget_covers_both_tiers(tiered: Running) -> None:
+def test_byte_budget_covers_both_tiers(tiered: RunningBroker) -> None:
     size = len(batch())
     with Client(tiered.address) as client:
         wanted = remote_and_local_partitions(client)
@@ -226,7 +228,7 @@ def test_byte_budget_covers_both_tiers(tiered: Running) -> None:
         assert len(new.records) + len(old.records or b"") <= 5 * size
 
 
-def test_neither_tier_starves_the_other(tiered: Running) -> None:
+def test_neither_tier_starves_the_other(tiered: RunningBroker) -> None:
     """The order in the request decides which partition gets the budget."""
     size = len(batch())
     with Client(tiered.address) as client:
@@ -239,7 +241,7 @@ def test_neither_tier_starves_the_other(tiered: Running) -> None:
         assert (len(old.records), len(new.records)) == (size, 3 * size)
 
 
-def test_fenced_broker_rejects_produce_and_serves_fetch(tiered: Running) -> None:
+def test_fenced_broker_rejects_produce_and_serves_fetch(tiered: RunningBroker) -> None:
     assert isinstance(tiered.tier, FileTier)
     lost = Claim(state=ClaimState.LOST, epoch=1, detail="another instance")
     tiered.tier.claim = lost
@@ -249,7 +251,7 @@ def test_fenced_broker_rejects_produce_and_serves_fetch(tiered: Running) -> None
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
 
 
-def test_moved_log_start_is_visible_to_consumers(tiered: Running) -> None:
+def test_moved_log_start_is_visible_to_consumers(tiered: RunningBroker) -> None:
     part = tiered.partitions.get("t", 0)
     assert part is not None
     assert tiered.run(tiered.local.move_log_start(part.id, 9)) == 9
@@ -259,21 +261,21 @@ def test_moved_log_start_is_visible_to_consumers(tiered: Running) -> None:
         assert client.list_offsets("t", -2).offset == 9
 
 
-def test_timestamp_lookup_finds_a_record_evicted_during_the_lookup(tiered: Running) -> None:
+def test_timestamp_lookup_finds_a_record_evicted_during_the_lookup(tiered: RunningBroker) -> None:
     tier, log = tiered.tier, tiered.log("t")
     assert isinstance(tier, FileTier)
     tier.gate = asyncio.Event()
     boundary = log.local_start
     with Client(tiered.address) as client, ThreadPoolExecutor(1) as threads:
         found = threads.submit(client.list_offsets, "t", T0 + 10 * (boundary // 3))
-        while not tier.asked:
+        while not tier.lookups:
             threading.Event().wait(0.01)
-        tiered.give_to_tier("t", log.closed()[-1].next_base)
+        tiered.copy_and_evict("t", log.closed()[-1].next_base)
         tiered.call(tier.gate.set)
         assert found.result(60).offset == boundary
 
 
-def test_unexpected_remote_error_fails_only_its_partition(tiered: Running) -> None:
+def test_unexpected_remote_error_fails_only_its_partition(tiered: RunningBroker) -> None:
     """For example, a disk error in the read cache. The connection stays open and no slice is leaked."""
     tier = tiered.tier
     assert isinstance(tier, FileTier)
@@ -281,7 +283,7 @@ def test_unexpected_remote_error_fails_only_its_partition(tiered: Running) -> No
         client.create("t2", **SMALL)
         for _ in range(20):
             client.produce("t2", batch())
-        tiered.give_to_tier("t2", next(s.base for s in tiered.log("t2").closed() if s.base >= 30))
+        tiered.copy_and_evict("t2", next(s.base for s in tiered.log("t2").closed() if s.base >= 30))
         partition = tiered.partitions.get("t", 0)
         assert partition is not None
         tier.broken = partition.id
@@ -289,4 +291,4 @@ def test_unexpected_remote_error_fails_only_its_partition(tiered: Running) -> No
         assert old.error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert (new.error_code, offsets_of(new.records)[0]) == (0, 0)
         assert tiered.broker.counters.remote_reads_failed == 1
-    assert tier.out == 0
+    assert tier.open_slices == 0

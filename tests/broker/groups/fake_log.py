@@ -15,7 +15,7 @@ class FakeLog:
         self.broken = False
         self.unreadable = False
         self.read = 0
-        self.wrong: dict[int, tuple[str, ...]] = {}
+        self.load_errors: dict[int, tuple[str, ...]] = {}
         self.max_batch_bytes = 1 << 20
         self.on_append: Callable[[], None] = lambda: None
         self._partitions = partitions
@@ -50,8 +50,8 @@ class FakeLog:
         self._ends[partition] = len(held), end
         return end
 
-    def report_load_errors(self, partition: int, wrong: Iterable[str]) -> None:
-        self.wrong[partition] = tuple(wrong)
+    def report_load_errors(self, partition: int, errors: Iterable[str]) -> None:
+        self.load_errors[partition] = tuple(errors)
 
     async def replay(self, partition: int) -> AsyncIterator[bytes]:
         self.read += 1

@@ -6,15 +6,15 @@ from tierd.wire.errors import ErrorCode
 
 
 class FakeVerifier:
-    """Accepts every producer, or rejects all with *answer*. Records the queries."""
+    """Accepts every producer, or rejects all with *error_code*. Records the queries."""
 
-    def __init__(self, answer: ErrorCode = ErrorCode.NONE) -> None:
-        self.answer = answer
-        self.asked: list[tuple[str, bool]] = []
+    def __init__(self, error_code: ErrorCode = ErrorCode.NONE) -> None:
+        self.error_code = error_code
+        self.queries: list[tuple[str, bool]] = []
 
-    def covers(self, question: VerificationQuery) -> bool:
+    def covers(self, query: VerificationQuery) -> bool:
         return False
 
-    async def verify(self, question: VerificationQuery, *, add: bool) -> dict[TopicPartition, ErrorCode]:
-        self.asked += [(str(place), add) for place in question.partitions]
-        return {} if self.answer is ErrorCode.NONE else dict.fromkeys(question.partitions, self.answer)
+    async def verify(self, query: VerificationQuery, *, add: bool) -> dict[TopicPartition, ErrorCode]:
+        self.queries += [(str(partition), add) for partition in query.partitions]
+        return {} if self.error_code is ErrorCode.NONE else dict.fromkeys(query.partitions, self.error_code)

@@ -27,7 +27,7 @@ from .fake_log import FakeLog, FakeNodes, FakeTopics
 from .fake_verifier import FakeVerifier
 
 
-class Rig:
+class CoordinatorHarness:
     """The group handlers on a fake log."""
 
     def __init__(
@@ -54,10 +54,10 @@ class Rig:
         admin = GroupAdminHandlers(self.coordinator, self.topics)
         self._table = {**handlers.table(), **consumers.table(), **admin.table()}
 
-    def restart(self) -> "Rig":
+    def restart(self) -> "CoordinatorHarness":
         """Return a new coordinator on the same log. Member ids are not reused."""
         self.close()
-        again = Rig(self.log)
+        again = CoordinatorHarness(self.log)
         for _ in range(next(self._ids) - 1):
             next(again._ids)
         return again
@@ -66,15 +66,15 @@ class Rig:
         self.consumers.close()
         self.coordinator.close()
 
-    async def ask(self, api_key: int, version: int, request: Any, client_id: str = "c") -> Any:
+    async def send(self, api_key: int, version: int, request: Any, client_id: str = "c") -> Any:
         header = RequestHeader(api_key, version, 1, client_id)
         fields = await self._table[ApiKey(api_key)](header, request)
         return make_response(api_key, version, **fields)
 
     def start(self, *args: Any) -> "asyncio.Task[Any]":
-        return asyncio.create_task(self.ask(*args))
+        return asyncio.create_task(self.send(*args))
 
-    async def pass_time(self, by_ms: int) -> None:
+    async def advance_time(self, by_ms: int) -> None:
         self.clock.advance(by_ms)
         self.coordinator.run_due()
         self.consumers.run_due()
@@ -156,27 +156,27 @@ def commit(version: int, offset: int, *, topic: str = "t1", metadata: str = "m",
     return request(ApiKey.OFFSET_COMMIT, version, **(values | who))
 
 
-async def fetched(rig: Rig, topics: Any = None, version: int = 9) -> dict[tuple[str, int], Any]:
+async def fetched(harness: CoordinatorHarness, topics: Any = None, version: int = 9) -> dict[tuple[str, int], Any]:
     group = {"group_id": "g", "topics": topics, "member_id": None, "member_epoch": -1}
     values: dict[str, Any] = group | {"groups": [group], "require_stable": True}
-    answer = await rig.ask(ApiKey.OFFSET_FETCH, version, request(ApiKey.OFFSET_FETCH, version, **values))
+    answer = await harness.send(ApiKey.OFFSET_FETCH, version, request(ApiKey.OFFSET_FETCH, version, **values))
     rows = answer.groups[0].topics if version >= 8 else answer.topics
     return {(topic.name, part.partition_index): part for topic in rows for part in topic.partitions}
 
 
-async def error_of_commit(rig: Rig, message: Any, version: int = 9) -> int:
-    answer = await rig.ask(ApiKey.OFFSET_COMMIT, version, message)
+async def error_of_commit(harness: CoordinatorHarness, message: Any, version: int = 9) -> int:
+    answer = await harness.send(ApiKey.OFFSET_COMMIT, version, message)
     return int(answer.topics[0].partitions[0].error_code)
 
 
-async def single_member(rig: Rig, version: int = 9) -> str:
+async def single_member(harness: CoordinatorHarness, version: int = 9) -> str:
     """Create a stable group with one member and return its id."""
-    answer = await rig.ask(ApiKey.JOIN_GROUP, version, join(version))
+    answer = await harness.send(ApiKey.JOIN_GROUP, version, join(version))
     if answer.error_code == ErrorCode.MEMBER_ID_REQUIRED:
-        answer = await rig.ask(ApiKey.JOIN_GROUP, version, join(version, answer.member_id))
+        answer = await harness.send(ApiKey.JOIN_GROUP, version, join(version, answer.member_id))
     assert answer.error_code == ErrorCode.NONE
     member: str = answer.member_id
-    await rig.ask(ApiKey.SYNC_GROUP, 5, sync(5, member, answer.generation_id, {member: b"work"}))
+    await harness.send(ApiKey.SYNC_GROUP, 5, sync(5, member, answer.generation_id, {member: b"work"}))
     return member
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
-from .harness import Rig, join, ms, request, sync
+from .harness import CoordinatorHarness, join, ms, request, sync
 
 PARTITIONS: Final = 2_000
 MAX_ROUNDS: Final = 100
@@ -21,48 +21,50 @@ _RETRIABLE |= {ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
 
 
 class LargeGroup:
-    """A group and its members. `rig` is replaced by a restart."""
+    """A group and its members. `harness` is replaced by a restart."""
 
-    def __init__(self, rig: Rig) -> None:
-        self.rig = rig
+    def __init__(self, harness: CoordinatorHarness) -> None:
+        self.harness = harness
         self.members: list[Member] = []
         self._busy: dict[Member, asyncio.Task[bool]] = {}
 
-    def come(self, count: int, *, static: bool = False) -> None:
-        """New members begin to join."""
+    def add_members(self, count: int, *, static: bool = False) -> None:
+        """Add *count* members, which start to join."""
         first = len(self.members)
         new = [Member(self, f"i{first + number}" if static else None) for number in range(count)]
         self.members += new
-        self._busy |= {member: asyncio.create_task(member.settle()) for member in new}
+        self._busy |= {member: asyncio.create_task(member.join_until_assigned()) for member in new}
 
     def restart(self) -> None:
         """Restart the broker. Members that were waiting for a response lose their connection."""
         for task in self._busy.values():
             task.cancel()
         self._busy.clear()
-        self.rig = self.rig.restart()
+        self.harness = self.harness.restart()
 
-    async def go(self, gone: "Iterable[Member]") -> None:
+    async def remove_members(self, gone: "Iterable[Member]") -> None:
         for member in list(gone):
             rows = [{"member_id": member.id, "group_instance_id": member.instance_id, "reason": None}]
-            await self.rig.ask(ApiKey.LEAVE_GROUP, 5, request(ApiKey.LEAVE_GROUP, 5, group_id="g", members=rows))
+            await self.harness.send(ApiKey.LEAVE_GROUP, 5, request(ApiKey.LEAVE_GROUP, 5, group_id="g", members=rows))
             self.members.remove(member)
 
-    async def calm(self) -> None:
+    async def stabilize(self) -> None:
         """Heartbeat and rejoin until the group is stable, then check that each partition has one owner."""
         for _ in range(MAX_ROUNDS):
-            if not await self.round():
+            if not await self.heartbeat_round():
                 break
         else:
             raise AssertionError(f"not stable after {MAX_ROUNDS} rounds")
         assert len({member.generation for member in self.members}) == 1
-        assert sorted(place for member in self.members for place in member.work) == list(range(PARTITIONS))
+        assert sorted(partition for member in self.members for partition in member.assignment) == list(
+            range(PARTITIONS)
+        )
 
-    async def round(self) -> bool:
+    async def heartbeat_round(self) -> bool:
         """Send a heartbeat from each idle member. Return whether any member is waiting or had to rejoin."""
         for member in self.members:
             if member not in self._busy:
-                self._busy[member] = asyncio.create_task(member.beat())
+                self._busy[member] = asyncio.create_task(member.heartbeat())
         for step in range(_MAX_STEPS):
             await asyncio.sleep(0)
             if step > _STEPS and any(task.done() for task in self._busy.values()):
@@ -75,14 +77,14 @@ class LargeGroup:
 class Member:
     """One client."""
 
-    def __init__(self, crowd: LargeGroup, instance_id: str | None) -> None:
-        self._crowd = crowd
+    def __init__(self, group: LargeGroup, instance_id: str | None) -> None:
+        self._group = group
         self.instance_id = instance_id
         self.id = ""
         self.generation = -1
-        self.work: list[int] = []
+        self.assignment: list[int] = []
 
-    async def settle(self) -> bool:
+    async def join_until_assigned(self) -> bool:
         """Join and sync until the member has an assignment."""
         while not await self._joined():
             await asyncio.sleep(0)
@@ -90,7 +92,7 @@ class Member:
 
     async def _joined(self) -> bool:
         asked = join(9, self.id, group_instance_id=self.instance_id, rebalance_timeout=_HOUR)
-        answer = await self._crowd.rig.ask(ApiKey.JOIN_GROUP, 9, asked)
+        answer = await self._group.harness.send(ApiKey.JOIN_GROUP, 9, asked)
         if answer.error_code == ErrorCode.MEMBER_ID_REQUIRED:
             self.id = answer.member_id
             return False
@@ -98,12 +100,12 @@ class Member:
             return False
         self.id, self.generation = answer.member_id, answer.generation_id
         leads = answer.leader == self.id and not answer.skip_assignment
-        plan = share([row.member_id for row in answer.members]) if leads else {}
+        plan = assign_round_robin([row.member_id for row in answer.members]) if leads else {}
         sync_request = sync(5, self.id, self.generation, plan, group_instance_id=self.instance_id)
-        synced = await self._crowd.rig.ask(ApiKey.SYNC_GROUP, 5, sync_request)
+        synced = await self._group.harness.send(ApiKey.SYNC_GROUP, 5, sync_request)
         if not self._is_success(synced.error_code):
             return False
-        self.work = json.loads(synced.assignment)
+        self.assignment = json.loads(synced.assignment)
         return True
 
     def _is_success(self, code: int) -> bool:
@@ -113,17 +115,17 @@ class Member:
             assert code in _RETRIABLE or code == ErrorCode.NONE, ErrorCode(code)
         return code == ErrorCode.NONE
 
-    async def beat(self) -> bool:
+    async def heartbeat(self) -> bool:
         """Send a heartbeat and return whether the member had to rejoin."""
         who: dict[str, Any] = {"member_id": self.id, "generation_id": self.generation}
         asked = request(ApiKey.HEARTBEAT, 4, group_id="g", group_instance_id=self.instance_id, **who)
-        answer = await self._crowd.rig.ask(ApiKey.HEARTBEAT, 4, asked)
+        answer = await self._group.harness.send(ApiKey.HEARTBEAT, 4, asked)
         if self._is_success(answer.error_code):
             return False
-        return await self.settle()
+        return await self.join_until_assigned()
 
 
-def share(members: list[str]) -> dict[str, bytes]:
+def assign_round_robin(members: list[str]) -> dict[str, bytes]:
     """Assign the partitions round-robin, as a group leader would."""
     count = len(members)
     return {

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from broker.client import Client
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.clients import traffic
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.classic.model import GroupRecord
@@ -18,12 +18,12 @@ from tierd.wire.errors import ErrorCode
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path, offsets_topic_partitions=1) as started:
         yield started
 
 
-def stored_groups(broker: Running) -> list[GroupRecord]:
+def stored_groups(broker: RunningBroker) -> list[GroupRecord]:
     log = broker.log(OFFSETS_TOPIC)
     records = [
         record for header, raw in broker.call(lambda: list(log.batches())) for record in iter_records(raw, header)
@@ -35,7 +35,7 @@ def stored_groups(broker: Running) -> list[GroupRecord]:
     ]
 
 
-def test_stored_member_has_its_client_host(broker: Running) -> None:
+def test_stored_member_has_its_client_host(broker: RunningBroker) -> None:
     address = "{}:{}".format(*broker.address)
     traffic.produce_confluent(address, "t", traffic.stream("t", 0, 10, 10))
     traffic.group_confluent(address, "t", "g", 10)
@@ -44,7 +44,7 @@ def test_stored_member_has_its_client_host(broker: Running) -> None:
 
 
 @pytest.mark.parametrize("version", [1, 3, 4, 6])
-def test_find_coordinator_returns_this_node_for_transactions(broker: Running, version: int) -> None:
+def test_find_coordinator_returns_this_node_for_transactions(broker: RunningBroker, version: int) -> None:
     with Client(broker.address) as client:
         asked = {"key": "x", "key_type": 1, "coordinator_keys": ("x",)}
         answer = client.call(int(ApiKey.FIND_COORDINATOR), version, **asked)
@@ -52,7 +52,7 @@ def test_find_coordinator_returns_this_node_for_transactions(broker: Running, ve
     assert (found.error_code, found.host, found.port) == (ErrorCode.NONE, *broker.address)
 
 
-def test_confluent_can_list_all_topics(broker: Running) -> None:
+def test_confluent_can_list_all_topics(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         client.create("t", 3)
     admin = AdminClient({"bootstrap.servers": "{}:{}".format(*broker.address)})

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.config.coordinators import GroupSettings
 from tierd.config.topic_settings import MIB
@@ -26,12 +26,12 @@ def started(root: Path, **limits: Any) -> Any:
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     with started(tmp_path) as instance:
         yield instance
 
 
-def coordinator(broker: Running) -> GroupCoordinator:
+def coordinator(broker: RunningBroker) -> GroupCoordinator:
     return broker.broker.components.coordinator
 
 
@@ -66,7 +66,7 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
 
-def test_oversized_member_is_rejected_without_retaining_memory(broker: Running) -> None:
+def test_oversized_member_is_rejected_without_retaining_memory(broker: RunningBroker) -> None:
     large = b"x" * (40 * MIB)
     before = resident_bytes()
     with Client(broker.address) as client:
@@ -78,7 +78,7 @@ def test_oversized_member_is_rejected_without_retaining_memory(broker: Running) 
     assert not broker.call(lambda: next(iter(coordinator(broker)._shards.ready.values())).groups)
 
 
-def test_join_that_overflows_the_group_record_leaves_group_unchanged(broker: Running) -> None:
+def test_join_that_overflows_the_group_record_leaves_group_unchanged(broker: RunningBroker) -> None:
     with Client(broker.address) as one, Client(broker.address) as other:
         member = join(one, "g", b"x" * 600_000).member_id
         assert one.call(int(SYNC), 3, **sync(member, b"work")).error_code == ErrorCode.NONE
@@ -92,7 +92,7 @@ def sync(member: str, work: bytes) -> dict[str, Any]:
     return {"group_id": "g", "generation_id": 1, "member_id": member, "assignments": rows}
 
 
-def test_oversized_assignment_is_rejected_as_in_kafka(broker: Running) -> None:
+def test_oversized_assignment_is_rejected_as_in_kafka(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         member = join(client).member_id
         answer = client.call(int(SYNC), 3, **sync(member, b"x" * (2 * MIB)))
@@ -101,18 +101,18 @@ def test_oversized_assignment_is_rejected_as_in_kafka(broker: Running) -> None:
         assert (again.error_code, again.generation_id) == (ErrorCode.NONE, 2)
 
 
-def test_follower_cannot_send_large_assignments(broker: Running) -> None:
+def test_follower_cannot_send_large_assignments(broker: RunningBroker) -> None:
     with Client(broker.address) as one, Client(broker.address) as other:
         leader = join(one).member_id
         other.send(int(JOIN), V3, **join_fields())
         broker.run(_members(broker, 2))
         assert join(one, member_id=leader).error_code == ErrorCode.NONE
-        follower = other.answer(int(JOIN), V3).member_id
+        follower = other.receive(int(JOIN), V3).member_id
         sync_request = sync(follower, b"x" * 100_000) | {"generation_id": 2}
         assert other.call(int(SYNC), 3, **sync_request).error_code == ErrorCode.INVALID_REQUEST
 
 
-async def _members(broker: Running, count: int) -> None:
+async def _members(broker: RunningBroker, count: int) -> None:
     """Wait until the group has *count* members."""
 
     shard = await coordinator(broker).shard("g")
@@ -192,6 +192,6 @@ def test_initial_delay_puts_members_in_one_generation(tmp_path: Path) -> None:
     ):
         one.send(int(JOIN), V3, **join_fields())
         two.send(int(JOIN), V3, **join_fields())
-        answers = [one.answer(int(JOIN), V3), two.answer(int(JOIN), V3)]
+        answers = [one.receive(int(JOIN), V3), two.receive(int(JOIN), V3)]
         assert [answer.generation_id for answer in answers] == [1, 1]
         assert sorted(len(answer.members) for answer in answers) == [0, 2]

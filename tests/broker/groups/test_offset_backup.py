@@ -8,7 +8,7 @@ from tierd.broker.groups.offset_backup import OffsetBackup, RestoreCounts, resto
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups
 from tierd.remote.status.views import Claim, ClaimState
 
-from .harness import Rig, commit, error_of_commit, fetched, run
+from .harness import CoordinatorHarness, commit, error_of_commit, fetched, run
 
 
 @dataclass
@@ -34,11 +34,11 @@ def offsets(raw: bytes) -> dict[str, list[tuple[str, int, int]]]:
 
 def test_backup_is_uploaded_after_changes_while_claim_is_held() -> None:
     async def scenario() -> None:
-        rig, tier = Rig(), Tier()
-        export = OffsetBackup(rig.coordinator, rig.log, tier, 60_000)
+        harness, tier = CoordinatorHarness(), Tier()
+        export = OffsetBackup(harness.coordinator, harness.log, tier, 60_000)
         await export.step()
         assert tier.kept == [], "no offsets yet"
-        await error_of_commit(rig, commit(9, 5))
+        await error_of_commit(harness, commit(9, 5))
         tier.claim = Claim(state=ClaimState.PENDING, epoch=1)
         await export.step()
         tier.claim, tier.unavailable = Claim(state=ClaimState.HELD, epoch=1), True
@@ -48,7 +48,7 @@ def test_backup_is_uploaded_after_changes_while_claim_is_held() -> None:
         await export.step()
         await export.step()
         assert [offsets(raw) for raw in tier.kept] == [{"g": [("t1", 0, 5)]}]
-        await error_of_commit(rig, commit(9, 6, topic="t2"))
+        await error_of_commit(harness, commit(9, 6, topic="t2"))
         await export.step()
         assert offsets(tier.kept[-1]) == {"g": [("t1", 0, 5), ("t2", 0, 6)]}
 
@@ -57,9 +57,9 @@ def test_backup_is_uploaded_after_changes_while_claim_is_held() -> None:
 
 def test_backup_includes_groups_not_loaded_since_startup() -> None:
     async def scenario() -> None:
-        rig = Rig()
-        await error_of_commit(rig, commit(9, 5))
-        again, tier = rig.restart(), Tier()
+        harness = CoordinatorHarness()
+        await error_of_commit(harness, commit(9, 5))
+        again, tier = harness.restart(), Tier()
         await OffsetBackup(again.coordinator, again.log, tier, 60_000).step()
         assert offsets(tier.kept[0]) == {"g": [("t1", 0, 5)]}
 
@@ -80,11 +80,11 @@ def test_restore_clamps_offsets_to_log_end_and_is_idempotent() -> None:
         return 50 if saved.topic in ("t1", "many") and saved.topic_id in (None, t1) else None
 
     async def scenario() -> None:
-        rig = Rig()
+        harness = CoordinatorHarness()
         for _ in range(2):
-            done = await restore(file, rig.coordinator, end_of)
+            done = await restore(file, harness.coordinator, end_of)
             assert done == RestoreCounts(groups=1, offsets=1002, clamped=1, dropped=2)
-        again = rig.restart()
+        again = harness.restart()
         got = await fetched(again)
         assert [got["t1", 0].committed_offset, got["t1", 1].committed_offset] == [50, 20]
         assert "gone" not in (await again.coordinator.shard("gone")).group_ids()

@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.base.ids import PartitionId
 from tierd.broker.topics.internal_topic import PartitionNotHosted
 from tierd.storage.format.batch import encode_batch, iter_batches
@@ -17,7 +17,7 @@ COMMIT, FETCH, FIND = 8, 9, 10
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path, FileTier(tmp_path / "held"), offsets_topic_partitions=3) as started:
         yield started
 
@@ -58,7 +58,7 @@ def test_offsets_survive_restart_and_are_never_tiered(tmp_path: Path) -> None:
             assert {name for name, _ in started.tier.topics} == {"t"}
 
 
-def test_offsets_of_a_deleted_topic_are_removed(broker: Running) -> None:
+def test_offsets_of_a_deleted_topic_are_removed(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         client.create("t")
         client.create("other")
@@ -69,14 +69,14 @@ def test_offsets_of_a_deleted_topic_are_removed(broker: Running) -> None:
         assert (committed(client, "g", "t"), committed(client, "g", "other")) == (-1, 6)
 
 
-def test_this_node_coordinates_groups_and_transactions(broker: Running) -> None:
+def test_this_node_coordinates_groups_and_transactions(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         for key_type in (0, 1):
             answer = client.call(FIND, 2, key="x", key_type=key_type)
             assert (answer.error_code, answer.node_id, answer.port) == (0, 1, broker.address[1])
 
 
-def test_replay_yields_every_batch_in_order(broker: Running) -> None:
+def test_replay_yields_every_batch_in_order(broker: RunningBroker) -> None:
     port = broker.broker.components.coordinator._log
     assert broker.run(port.ensure()) == 3 == port.count()
     for number in range(50):

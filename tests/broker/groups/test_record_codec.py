@@ -84,7 +84,7 @@ def test_every_truncated_value_is_rejected(name: str) -> None:
 
 
 def test_mutations_raise_only_corrupt_file() -> None:
-    dice = random.Random(3)
+    rng = random.Random(3)
     member = MemberRecord("m", "i", "c", "/h", 1, 2, b"sub", b"ass")
     values = [
         (decode_group, encode_group(GroupRecord("consumer", 3, "range", "m", (member, member)), 9)),
@@ -92,12 +92,12 @@ def test_mutations_raise_only_corrupt_file() -> None:
         (decode_key, encode_commit_key(CommitKey("g", "t", 1))),
     ]
     for _ in range(10_000):
-        decode, raw = dice.choice(values)
+        decode, raw = rng.choice(values)
         broken = bytearray(raw)
-        for _ in range(dice.randint(1, 3)):
-            broken[dice.randrange(len(broken))] = dice.choice([0, 0xFF, 0x7F, dice.randrange(256)])
+        for _ in range(rng.randint(1, 3)):
+            broken[rng.randrange(len(broken))] = rng.choice([0, 0xFF, 0x7F, rng.randrange(256)])
         try:
-            decode(bytes(broken[: dice.randint(0, len(broken))]), "x")
+            decode(bytes(broken[: rng.randint(0, len(broken))]), "x")
         except CorruptFile:
             continue
 

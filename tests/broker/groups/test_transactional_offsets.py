@@ -14,7 +14,7 @@ from tierd.wire.errors import ErrorCode
 
 from .fake_log import FakeLog
 from .fake_verifier import FakeVerifier
-from .harness import Rig, commit, error_of_commit, fetched, request, run, single_member
+from .harness import CoordinatorHarness, commit, error_of_commit, fetched, request, run, single_member
 
 PRODUCER = 7
 
@@ -36,21 +36,21 @@ def txn_commit(version: int, offset: int, *, topic: str = "t1", producer: int = 
     return request(ApiKey.TXN_OFFSET_COMMIT, version, **(values | who))
 
 
-async def commit_error(rig: Rig, message: Any, version: int = 5) -> ErrorCode:
-    answer = await rig.ask(ApiKey.TXN_OFFSET_COMMIT, version, message)
+async def commit_error(harness: CoordinatorHarness, message: Any, version: int = 5) -> ErrorCode:
+    answer = await harness.send(ApiKey.TXN_OFFSET_COMMIT, version, message)
     return ErrorCode(answer.topics[0].partitions[0].error_code)
 
 
-async def fetch_offset(rig: Rig) -> tuple[int, ErrorCode]:
-    row = (await fetched(rig, [{"name": "t1", "partition_indexes": [0]}]))["t1", 0]
+async def fetch_offset(harness: CoordinatorHarness) -> tuple[int, ErrorCode]:
+    row = (await fetched(harness, [{"name": "t1", "partition_indexes": [0]}]))["t1", 0]
     return row.committed_offset, ErrorCode(row.error_code)
 
 
-async def end(rig: Rig, *, commit: bool, producer: int = PRODUCER) -> None:
-    store = TransactionalOffsets(rig.coordinator)
-    index = (await rig.coordinator.shard("g")).index
+async def end(harness: CoordinatorHarness, *, commit: bool, producer: int = PRODUCER) -> None:
+    store = TransactionalOffsets(harness.coordinator)
+    index = (await harness.coordinator.shard("g")).index
     kind = ControlType.COMMIT if commit else ControlType.ABORT
-    rig.log.append(
+    harness.log.append(
         index,
         encode_control_batch(0, kind, producer_id=producer, producer_epoch=1, timestamp_ms=1, coordinator_epoch=0),
     )
@@ -62,40 +62,40 @@ async def end(rig: Rig, *, commit: bool, producer: int = PRODUCER) -> None:
 def test_offset_becomes_visible_when_its_transaction_commits(version: int) -> None:
     async def scenario() -> None:
         verifier = FakeVerifier()
-        rig = Rig(verifier=verifier)
-        await error_of_commit(rig, commit(9, 3))
-        assert await commit_error(rig, txn_commit(version, 8), version) is ErrorCode.NONE
-        index = (await rig.coordinator.shard("g")).index
-        assert verifier.asked == [(f"__consumer_offsets-{index}", version >= 5)]
-        held = rig.coordinator.memory.held_bytes
-        for again in (rig, rig.restart()):
+        harness = CoordinatorHarness(verifier=verifier)
+        await error_of_commit(harness, commit(9, 3))
+        assert await commit_error(harness, txn_commit(version, 8), version) is ErrorCode.NONE
+        index = (await harness.coordinator.shard("g")).index
+        assert verifier.queries == [(f"__consumer_offsets-{index}", version >= 5)]
+        held = harness.coordinator.memory.held_bytes
+        for again in (harness, harness.restart()):
             assert await fetch_offset(again) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
             # version 6 has no require_stable
             rows = await fetched(again, [{"name": "t1", "partition_indexes": [0]}], 6)
             assert rows["t1", 0].committed_offset == 3
             assert again.coordinator.memory.held_bytes == held
-        rig = again
-        await end(rig, commit=True)
-        for again in (rig, rig.restart()):
+        harness = again
+        await end(harness, commit=True)
+        for again in (harness, harness.restart()):
             assert await fetch_offset(again) == (8, ErrorCode.NONE)
         await error_of_commit(again, commit(9, 9))
         assert await fetch_offset(again) == (9, ErrorCode.NONE)
-        assert again.coordinator.memory.held_bytes == rig.coordinator.memory.held_bytes
+        assert again.coordinator.memory.held_bytes == harness.coordinator.memory.held_bytes
 
     run(scenario())
 
 
 def test_aborted_offset_is_discarded() -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=FakeVerifier())
-        await commit_error(rig, txn_commit(5, 8))
-        await commit_error(rig, txn_commit(5, 9, producer=11))
-        await end(rig, commit=False)
-        assert await fetch_offset(rig) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
-        await end(rig, commit=False, producer=11)
-        assert await fetch_offset(rig) == (-1, ErrorCode.NONE)
-        assert rig.coordinator.memory.held_bytes == 0
-        assert await fetch_offset(rig.restart()) == (-1, ErrorCode.NONE)
+        harness = CoordinatorHarness(verifier=FakeVerifier())
+        await commit_error(harness, txn_commit(5, 8))
+        await commit_error(harness, txn_commit(5, 9, producer=11))
+        await end(harness, commit=False)
+        assert await fetch_offset(harness) == (-1, ErrorCode.UNSTABLE_OFFSET_COMMIT)
+        await end(harness, commit=False, producer=11)
+        assert await fetch_offset(harness) == (-1, ErrorCode.NONE)
+        assert harness.coordinator.memory.held_bytes == 0
+        assert await fetch_offset(harness.restart()) == (-1, ErrorCode.NONE)
 
     run(scenario())
 
@@ -103,9 +103,9 @@ def test_aborted_offset_is_discarded() -> None:
 def test_offsets_are_written_as_a_transactional_batch() -> None:
     async def scenario() -> None:
         log = FakeLog()
-        rig = Rig(log, verifier=FakeVerifier())
-        await commit_error(rig, txn_commit(5, 8))
-        raw = bytes(log.batches[(await rig.coordinator.shard("g")).index])
+        harness = CoordinatorHarness(log, verifier=FakeVerifier())
+        await commit_error(harness, txn_commit(5, 8))
+        raw = bytes(log.batches[(await harness.coordinator.shard("g")).index])
         [(_, header)] = iter_batches(raw)
         assert (header.transactional, header.control, header.producer_id, header.producer_epoch) == (True, False, 7, 0)
         assert header.base_sequence == 0
@@ -129,53 +129,59 @@ def test_offsets_are_written_as_a_transactional_batch() -> None:
 )
 def test_verification_errors_are_translated_by_version(found: ErrorCode, version: int, expected: ErrorCode) -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=FakeVerifier(found))
-        assert await commit_error(rig, txn_commit(version, 8), version) is expected
-        assert await fetch_offset(rig) == (-1, ErrorCode.NONE)
-        assert not rig.log.batches
+        harness = CoordinatorHarness(verifier=FakeVerifier(found))
+        assert await commit_error(harness, txn_commit(version, 8), version) is expected
+        assert await fetch_offset(harness) == (-1, ErrorCode.NONE)
+        assert not harness.log.batches
 
     run(scenario())
 
 
 def test_group_membership_is_validated() -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=FakeVerifier())
-        assert await commit_error(rig, txn_commit(5, 8, group_id="")) is ErrorCode.INVALID_GROUP_ID
-        assert await commit_error(rig, txn_commit(5, 8, topic="nope")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        assert await commit_error(rig, txn_commit(5, 8, generation_id=3, member_id="m")) is ErrorCode.ILLEGAL_GENERATION
-        member = await single_member(rig)
-        assert await commit_error(rig, txn_commit(2, 8), 2) is ErrorCode.NONE  # version 2 has no member id
-        assert await commit_error(rig, txn_commit(5, 8, generation_id=1, member_id="m")) is ErrorCode.UNKNOWN_MEMBER_ID
+        harness = CoordinatorHarness(verifier=FakeVerifier())
+        assert await commit_error(harness, txn_commit(5, 8, group_id="")) is ErrorCode.INVALID_GROUP_ID
+        assert await commit_error(harness, txn_commit(5, 8, topic="nope")) is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
         assert (
-            await commit_error(rig, txn_commit(5, 8, generation_id=9, member_id=member)) is ErrorCode.ILLEGAL_GENERATION
+            await commit_error(harness, txn_commit(5, 8, generation_id=3, member_id="m"))
+            is ErrorCode.ILLEGAL_GENERATION
         )
-        assert await commit_error(rig, txn_commit(5, 8, generation_id=1, member_id=member)) is ErrorCode.NONE
-        rig.coordinator.close()
+        member = await single_member(harness)
+        assert await commit_error(harness, txn_commit(2, 8), 2) is ErrorCode.NONE  # version 2 has no member id
+        assert (
+            await commit_error(harness, txn_commit(5, 8, generation_id=1, member_id="m")) is ErrorCode.UNKNOWN_MEMBER_ID
+        )
+        assert (
+            await commit_error(harness, txn_commit(5, 8, generation_id=9, member_id=member))
+            is ErrorCode.ILLEGAL_GENERATION
+        )
+        assert await commit_error(harness, txn_commit(5, 8, generation_id=1, member_id=member)) is ErrorCode.NONE
+        harness.coordinator.close()
 
     run(scenario())
 
 
 def test_full_disk_and_memory_limit_reject_the_commit() -> None:
     async def scenario() -> None:
-        rig = Rig(limits=GroupLimits(memory_bytes=700), verifier=FakeVerifier())
-        rig.log.full = True
-        assert await commit_error(rig, txn_commit(5, 8)) is ErrorCode.COORDINATOR_NOT_AVAILABLE
-        assert rig.coordinator.memory.held_bytes == 0
-        rig.log.full = False
-        assert await commit_error(rig, txn_commit(5, 8)) is ErrorCode.NONE
-        assert await commit_error(rig, txn_commit(5, 9)) is ErrorCode.NONE  # replaces the first
-        assert await commit_error(rig, txn_commit(5, 9, topic="t2")) is ErrorCode.POLICY_VIOLATION
+        harness = CoordinatorHarness(limits=GroupLimits(memory_bytes=700), verifier=FakeVerifier())
+        harness.log.full = True
+        assert await commit_error(harness, txn_commit(5, 8)) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+        assert harness.coordinator.memory.held_bytes == 0
+        harness.log.full = False
+        assert await commit_error(harness, txn_commit(5, 8)) is ErrorCode.NONE
+        assert await commit_error(harness, txn_commit(5, 9)) is ErrorCode.NONE  # replaces the first
+        assert await commit_error(harness, txn_commit(5, 9, topic="t2")) is ErrorCode.POLICY_VIOLATION
 
     run(scenario())
 
 
 def test_pending_offsets_are_deleted_with_their_topic() -> None:
     async def scenario() -> None:
-        rig = Rig(verifier=FakeVerifier())
-        await commit_error(rig, txn_commit(5, 8))
-        assert await rig.coordinator.delete_topic_offsets("t1", rig.topics.ids["t1"]) == 1
-        await end(rig, commit=True)
-        for again in (rig, rig.restart()):
+        harness = CoordinatorHarness(verifier=FakeVerifier())
+        await commit_error(harness, txn_commit(5, 8))
+        assert await harness.coordinator.delete_topic_offsets("t1", harness.topics.ids["t1"]) == 1
+        await end(harness, commit=True)
+        for again in (harness, harness.restart()):
             assert await fetch_offset(again) == (-1, ErrorCode.NONE)
 
     run(scenario())

@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import T0, Client, batch, offsets_of
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
@@ -40,29 +40,29 @@ def tier(tmp_path: Path) -> FileTier:
 
 
 @pytest.fixture
-def tiered(tmp_path: Path, clock: FakeClock, tier: FileTier) -> Iterator[Running]:
+def tiered(tmp_path: Path, clock: FakeClock, tier: FileTier) -> Iterator[RunningBroker]:
     with running(tmp_path, tier, clock=clock) as started:
         yield started
 
 
 @pytest.fixture
-def plain(tmp_path: Path, clock: FakeClock) -> Iterator[Running]:
+def plain(tmp_path: Path, clock: FakeClock) -> Iterator[RunningBroker]:
     with running(tmp_path, clock=clock) as started:
         yield started
 
 
-def step(broker: Running) -> None:
+def step(broker: RunningBroker) -> None:
     broker.run(broker.broker.housekeeping.step())
 
 
-def fill(broker: Running, topic: str = "t", batches: int = 20, **config: str) -> None:
+def fill(broker: RunningBroker, topic: str = "t", batches: int = 20, **config: str) -> None:
     with Client(broker.address) as client:
         assert client.create(topic, **{**SMALL, **config}).error_code == 0
         for n in range(batches):
             assert client.produce(topic, batch(t0=T0 + n)).error_code == 0
 
 
-def test_closed_segments_are_flushed_and_reported_to_the_tierer(tiered: Running, tier: FileTier) -> None:
+def test_closed_segments_are_flushed_and_reported_to_the_tierer(tiered: RunningBroker, tier: FileTier) -> None:
     fill(tiered)
     step(tiered)
     log = tiered.log("t")
@@ -72,7 +72,7 @@ def test_closed_segments_are_flushed_and_reported_to_the_tierer(tiered: Running,
     assert view.active_append_ms is not None
 
 
-def test_catch_up_reports_closed_segments_immediately(tiered: Running, tier: FileTier) -> None:
+def test_catch_up_reports_closed_segments_immediately(tiered: RunningBroker, tier: FileTier) -> None:
     fill(tiered)
     fill(tiered, "local", remote_storage_enable="false")
     tiered.run(tiered.broker.housekeeping.catch_up())
@@ -80,7 +80,7 @@ def test_catch_up_reports_closed_segments_immediately(tiered: Running, tier: Fil
     assert tier.views[-1].recovery_point == tier.views[-1].active_base > 0
 
 
-def test_first_append_to_an_empty_segment_is_reported(tiered: Running, tier: FileTier) -> None:
+def test_first_append_to_an_empty_segment_is_reported(tiered: RunningBroker, tier: FileTier) -> None:
     fill(tiered, batches=0)
     step(tiered)
     assert tier.views[-1].active_append_ms is None
@@ -94,7 +94,7 @@ def test_first_append_to_an_empty_segment_is_reported(tiered: Running, tier: Fil
         assert len(tier.views) == reports, "not per append"
 
 
-def test_roll_closes_only_non_empty_tiered_segments(tiered: Running, tier: FileTier) -> None:
+def test_roll_closes_only_non_empty_tiered_segments(tiered: RunningBroker, tier: FileTier) -> None:
     fill(tiered, "a", batches=1)
     fill(tiered, "b", batches=0)
     fill(tiered, "local", batches=1, remote_storage_enable="false")
@@ -103,7 +103,7 @@ def test_roll_closes_only_non_empty_tiered_segments(tiered: Running, tier: FileT
     assert tiered.run(tiered.broker.housekeeping.roll()) == 0
 
 
-def test_archive_age_roll_waits_for_pending_uploads(tiered: Running, tier: FileTier, clock: FakeClock) -> None:
+def test_archive_age_roll_waits_for_pending_uploads(tiered: RunningBroker, tier: FileTier, clock: FakeClock) -> None:
     fill(tiered, batches=1)
     part = tiered.partitions.get("t", 0)
     assert part is not None
@@ -129,7 +129,7 @@ def _copied(part: PartitionId, start: int | None, stop: int | None, log_start: i
     return RemotePartition(id=part, start=start, copied_to=stop, log_start=log_start, size_bytes=1, leader_epoch=0)
 
 
-def test_segments_roll_by_wall_time_without_appends(plain: Running, clock: FakeClock) -> None:
+def test_segments_roll_by_wall_time_without_appends(plain: RunningBroker, clock: FakeClock) -> None:
     fill(plain, batches=1, segment_ms="60000")
     step(plain)
     clock.advance(70_001)
@@ -137,7 +137,7 @@ def test_segments_roll_by_wall_time_without_appends(plain: Running, clock: FakeC
     assert len(plain.call(plain.log("t").closed)) == 1
 
 
-def test_idle_producers_expire_unless_in_a_transaction(plain: Running, clock: FakeClock) -> None:
+def test_idle_producers_expire_unless_in_a_transaction(plain: RunningBroker, clock: FakeClock) -> None:
     with Client(plain.address) as client:
         assert client.create("t").error_code == 0
         begun = client.call(22, 4, transactional_id="x", transaction_timeout=60_000)
@@ -153,7 +153,7 @@ def test_idle_producers_expire_unless_in_a_transaction(plain: Running, clock: Fa
             assert [found.producer_id for found in producers] == left
 
 
-def test_flush_ms_moves_the_recovery_point_without_a_roll(plain: Running, clock: FakeClock) -> None:
+def test_flush_ms_moves_the_recovery_point_without_a_roll(plain: RunningBroker, clock: FakeClock) -> None:
     fill(plain, batches=1, flush_ms="5000", segment_bytes="1048576", internal_segment_bytes="1000000")
     step(plain)
     assert plain.log("t").recovery_point == 0
@@ -162,7 +162,7 @@ def test_flush_ms_moves_the_recovery_point_without_a_roll(plain: Running, clock:
     assert plain.log("t").recovery_point == 3
 
 
-def test_high_watermarks_are_checkpointed_every_5_s(plain: Running, clock: FakeClock, tmp_path: Path) -> None:
+def test_high_watermarks_are_checkpointed_every_5_s(plain: RunningBroker, clock: FakeClock, tmp_path: Path) -> None:
     clock.advance(100_000)
     fill(plain)
     step(plain)
@@ -177,7 +177,7 @@ def test_high_watermarks_are_checkpointed_every_5_s(plain: Running, clock: FakeC
     assert "t 0 63" in (tmp_path / "data" / "replication-offset-checkpoint").read_text()
 
 
-def test_recovery_points_are_checkpointed_every_60_s(plain: Running, clock: FakeClock, tmp_path: Path) -> None:
+def test_recovery_points_are_checkpointed_every_60_s(plain: RunningBroker, clock: FakeClock, tmp_path: Path) -> None:
     def rows(name: str) -> list[str]:
         return (tmp_path / "data" / f"{name}-offset-checkpoint").read_text().splitlines()[2:]
 
@@ -203,7 +203,7 @@ def test_recovery_points_are_checkpointed_every_60_s(plain: Running, clock: Fake
     assert rows("log-start") == ["t 0 7"], "written before the segments below are deleted"
 
 
-def test_retention_without_a_bucket(plain: Running, clock: FakeClock) -> None:
+def test_retention_without_a_bucket(plain: RunningBroker, clock: FakeClock) -> None:
     fill(plain, retention_ms="3600000")
     step(plain)
     assert plain.log("t").log_start == 0, "record times of 2023, but appended just now"
@@ -217,7 +217,7 @@ def test_retention_without_a_bucket(plain: Running, clock: FakeClock) -> None:
         assert offsets_of(client.fetch("t", log.log_start).records)
 
 
-def test_retention_leaves_tiered_partitions_to_the_tierer(tiered: Running, clock: FakeClock) -> None:
+def test_retention_leaves_tiered_partitions_to_the_tierer(tiered: RunningBroker, clock: FakeClock) -> None:
     fill(tiered, retention_ms="3600000")
     fill(tiered, "local", retention_ms="3600000", remote_storage_enable="false")
     clock.advance(2 * HOUR_MS)
@@ -226,7 +226,7 @@ def test_retention_leaves_tiered_partitions_to_the_tierer(tiered: Running, clock
     assert tiered.log("local").log_start > 0
 
 
-def test_segment_below_the_log_start_is_deleted_after_it_rolls(plain: Running, clock: FakeClock) -> None:
+def test_segment_below_the_log_start_is_deleted_after_it_rolls(plain: RunningBroker, clock: FakeClock) -> None:
     with Client(plain.address) as client:
         client.create("t")
         client.produce("t", batch())
@@ -301,7 +301,7 @@ def test_log_start_after_retention(given: PartitionView, expected: int) -> None:
 # Calls from the tierer.
 
 
-def test_eviction_is_idempotent_and_bounded_by_what_is_flushed(tiered: Running) -> None:
+def test_eviction_is_idempotent_and_bounded_by_what_is_flushed(tiered: RunningBroker) -> None:
     fill(tiered)
     part = tiered.partitions.get("t", 0)
     assert part is not None
@@ -318,7 +318,7 @@ def test_eviction_is_idempotent_and_bounded_by_what_is_flushed(tiered: Running) 
 def test_log_start_survives_eviction_and_restart(tmp_path: Path, tier: FileTier) -> None:
     with running(tmp_path, tier) as started:
         fill(started)
-        started.give_to_tier("t", started.call(started.log("t").closed)[-1].base)
+        started.copy_and_evict("t", started.call(started.log("t").closed)[-1].base)
         local_start = started.log("t").local_start
     with running(tmp_path, tier) as started, Client(started.address) as client:
         assert (started.log("t").log_start, started.log("t").local_start) == (0, local_start)
@@ -328,7 +328,7 @@ def test_log_start_survives_eviction_and_restart(tmp_path: Path, tier: FileTier)
 def test_lost_log_start_is_restored_from_the_bucket(tmp_path: Path, tier: FileTier) -> None:
     with running(tmp_path, tier) as started:
         fill(started)
-        started.give_to_tier("t", started.call(started.log("t").closed)[-1].base)
+        started.copy_and_evict("t", started.call(started.log("t").closed)[-1].base)
     (tmp_path / "data" / "log-start-offset-checkpoint").unlink()
     with running(tmp_path, tier) as started, Client(started.address) as client:
         assert started.log("t").log_start == 0 < started.log("t").local_start
@@ -339,7 +339,7 @@ def test_lost_log_start_is_restored_from_the_bucket(tmp_path: Path, tier: FileTi
 def test_higher_log_start_in_the_bucket_wins(tmp_path: Path, tier: FileTier) -> None:
     with running(tmp_path, tier) as started:
         fill(started)
-        started.give_to_tier("t", started.call(started.log("t").closed)[-1].base)
+        started.copy_and_evict("t", started.call(started.log("t").closed)[-1].base)
     part = next(iter(tier.partitions))
     real = tier.remote(part)
 
@@ -356,10 +356,10 @@ def test_higher_log_start_in_the_bucket_wins(tmp_path: Path, tier: FileTier) -> 
 # Status.
 
 
-def test_status_joins_both_tiers(tiered: Running, tier: FileTier) -> None:
+def test_status_joins_both_tiers(tiered: RunningBroker, tier: FileTier) -> None:
     fill(tiered)
     fill(tiered, "local", remote_storage_enable="false")
-    tiered.give_to_tier("t", tiered.call(tiered.log("t").closed)[2].base)
+    tiered.copy_and_evict("t", tiered.call(tiered.log("t").closed)[2].base)
     document = tiered.run(tiered.broker.status())
     assert (document["running"], document["claim"], document["epoch"]) == (True, "held", 0)
     rows = document["partitions"]
@@ -372,14 +372,14 @@ def test_status_joins_both_tiers(tiered: Running, tier: FileTier) -> None:
     assert both["local_bytes"] == log.size_bytes
     assert both["remote_bytes"] == tier.remote(next(iter(tier.partitions))).size_bytes
     assert local["waiting"]["reason"] == "untiered"
-    tier.fails = RemoteUnavailable
+    tier.error = RemoteUnavailable
     rows = tiered.run(tiered.broker.status())["partitions"]
     assert isinstance(rows, list)
     assert rows[1]["waiting"]["reason"] == "unknown"
     assert rows[1]["copied_to"] == log.local_start
 
 
-def test_status_without_a_bucket(plain: Running) -> None:
+def test_status_without_a_bucket(plain: RunningBroker) -> None:
     fill(plain)
     document = plain.run(plain.broker.status())
     (row,) = document["partitions"]  # type: ignore[misc]

@@ -69,13 +69,13 @@ class Tier:
         self.notifications.append((view.cleaning, view.cleaned_to))
 
 
-class Bench:
+class Harness:
     """Partitions filled with random histories, and a LogCleaner for them."""
 
     def __init__(self, root: Path, *settings: TopicSettings, tier: Tier | None = None) -> None:
-        place = DataDirectory(root)
+        data_dir = DataDirectory(root)
         self.clock = FakeClock()
-        self.directory: LogDirectory = place.open()
+        self.directory: LogDirectory = data_dir.open()
         self.partitions: list[Partition] = []
         self.waiting: set[PartitionId] = set()
         self.histories: list[KeyedWorkload] = []
@@ -84,7 +84,7 @@ class Bench:
             log.begin(0, 0)
             history = KeyedWorkload(Random(number), clock_ms=self.clock.now_ms())
             history.write(log, 30 + 10 * number)
-            history.settle(log)
+            history.finish(log)
             flush(log)
             self.partitions.append(Partition(log, PartitionId(TOPIC, number), internal=False))
             self.histories.append(history)
@@ -130,56 +130,56 @@ def cleaned(partition: Partition) -> bool:
 
 
 def test_missing_transaction_index_does_not_block_compaction(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, COMPACTED)
-    [partition] = bench.partitions
+    harness = Harness(tmp_path, COMPACTED)
+    [partition] = harness.partitions
     log, indexes = partition.log, sorted(partition.log.directory.glob("*.txnindex"))
     assert indexes
     for segment, path in ((closed, closed.path(Suffix.TXN_INDEX)) for closed in log._segments.closed):
         path.unlink(missing_ok=True)
         segment.has_txn_index = False  # As after a startup without the list of transaction indexes.
         log._context.indexes.forget(segment)
-    bench.drive(lambda: cleaned(partition))
-    assert bench.counters.cleanings_failed == 0
-    assert len(bench.worker.jobs) > 1
+    harness.drive(lambda: cleaned(partition))
+    assert harness.counters.cleanings_failed == 0
+    assert len(harness.worker.jobs) > 1
     left = {record.key: record.value for record in records(log.directory)}
-    assert {key: value for key, value in left.items() if value is not None} == bench.histories[0].known()
+    assert {key: value for key, value in left.items() if value is not None} == harness.histories[0].latest_values()
 
 
 def test_only_compacted_partitions_are_cleaned(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, COMPACTED, replace(COMPACTED, cleanup_policy=frozenset({"delete"})), COMPACTED)
-    first, plain, last = bench.partitions
-    bench.drive(lambda: cleaned(first) and cleaned(last))
+    harness = Harness(tmp_path, COMPACTED, replace(COMPACTED, cleanup_policy=frozenset({"delete"})), COMPACTED)
+    first, plain, last = harness.partitions
+    harness.drive(lambda: cleaned(first) and cleaned(last))
     assert plain.log.compaction.cleaned_to is None
-    assert bench.counters.cleanings == 2
-    assert bench.counters.kept_bytes < bench.counters.cleaned_bytes
-    assert sorted(map(str, bench.changed)) == ["t-0", "t-2"]
+    assert harness.counters.cleanings == 2
+    assert harness.counters.kept_bytes < harness.counters.cleaned_bytes
+    assert sorted(map(str, harness.changed)) == ["t-0", "t-2"]
 
 
 def test_failing_partition_backs_off_and_does_not_block_others(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, COMPACTED, COMPACTED)
-    bad, good = bench.partitions
+    harness = Harness(tmp_path, COMPACTED, COMPACTED)
+    bad, good = harness.partitions
 
     def before(job: CleanJob) -> None:
         if job.directory == bad.log.directory:
             raise CorruptFile("a segment", 7, "the CRC does not match")
 
-    bench.worker.before = before
-    bench.drive(lambda: cleaned(good) and bench.counters.cleanings_failed > 0)
-    assert bench.counters.cleanings_failed == 1
+    harness.worker.before = before
+    harness.drive(lambda: cleaned(good) and harness.counters.cleanings_failed > 0)
+    assert harness.counters.cleanings_failed == 1
     assert bad.log.compaction.cleaned_to is None
 
 
 def test_partition_deleted_during_cleaning_is_not_swapped(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, COMPACTED)
-    [partition] = bench.partitions
+    harness = Harness(tmp_path, COMPACTED)
+    [partition] = harness.partitions
 
     def before(job: CleanJob) -> None:
         partition.deleted = True
 
-    bench.worker.before = before
-    bench.drive(lambda: bool(bench.worker.jobs) and not partition.log.compaction.running)
+    harness.worker.before = before
+    harness.drive(lambda: bool(harness.worker.jobs) and not partition.log.compaction.running)
     assert partition.log.compaction.cleaned_to is None
-    assert bench.counters.cleanings == 0
+    assert harness.counters.cleanings == 0
 
 
 TIERED = replace(COMPACTED, remote_storage_enable=True)
@@ -191,69 +191,69 @@ def remote(start: int | None, copied_to: int | None) -> RemotePartition:
     )
 
 
-def with_tier(root: Path, known: RemotePartition | None) -> Bench:
-    bench = Bench(root, TIERED, tier=Tier())
-    assert bench.tier is not None
-    bench.partitions[0].remote = bench.tier.remote = known
-    return bench
+def with_tier(root: Path, known: RemotePartition | None) -> Harness:
+    harness = Harness(root, TIERED, tier=Tier())
+    assert harness.tier is not None
+    harness.partitions[0].remote = harness.tier.remote = known
+    return harness
 
 
 def test_tierer_is_notified_before_and_after_cleaning(tmp_path: Path) -> None:
-    bench = with_tier(tmp_path, remote(None, None))
-    bench.drive(lambda: cleaned(bench.partitions[0]))
-    assert bench.tier is not None
-    end = bench.partitions[0].log.compaction.cleaned_to
-    assert bench.tier.notifications == [(True, None), (False, end)]
-    assert not bench.worker.jobs[0].keep_deletes
+    harness = with_tier(tmp_path, remote(None, None))
+    harness.drive(lambda: cleaned(harness.partitions[0]))
+    assert harness.tier is not None
+    end = harness.partitions[0].log.compaction.cleaned_to
+    assert harness.tier.notifications == [(True, None), (False, end)]
+    assert not harness.worker.jobs[0].keep_deletes
 
 
 def test_partition_without_remote_state_is_cleaned(tmp_path: Path) -> None:
-    bench = with_tier(tmp_path, remote(None, None))
-    bench.partitions[0].remote = None
-    bench.drive(lambda: cleaned(bench.partitions[0]))
-    assert len(bench.worker.jobs) == 1
+    harness = with_tier(tmp_path, remote(None, None))
+    harness.partitions[0].remote = None
+    harness.drive(lambda: cleaned(harness.partitions[0]))
+    assert len(harness.worker.jobs) == 1
 
 
 def test_uploaded_range_is_not_cleaned_and_tombstones_are_kept(tmp_path: Path) -> None:
-    bench = with_tier(tmp_path, remote(0, 0))
-    copied_to = bench.partitions[0].log.closed()[1].base
-    assert bench.tier is not None
-    bench.tier.remote = remote(0, copied_to)  # An upload finished during the wait.
-    bench.drive(lambda: cleaned(bench.partitions[0]))
-    [job] = bench.worker.jobs
+    harness = with_tier(tmp_path, remote(0, 0))
+    copied_to = harness.partitions[0].log.closed()[1].base
+    assert harness.tier is not None
+    harness.tier.remote = remote(0, copied_to)  # An upload finished during the wait.
+    harness.drive(lambda: cleaned(harness.partitions[0]))
+    [job] = harness.worker.jobs
     assert job.sources[0].base == copied_to
     assert job.keep_deletes
 
 
 def test_nothing_is_cleaned_while_the_remote_state_is_unknown(tmp_path: Path) -> None:
     for number, prepare in enumerate((_pending, _unavailable)):
-        bench = with_tier(tmp_path / str(number), remote(0, 0))
-        prepare(bench)
+        harness = with_tier(tmp_path / str(number), remote(0, 0))
+        prepare(harness)
         scans = iter(range(20))
-        bench.drive(lambda scans=scans: next(scans, None) is None)  # type: ignore[misc]
-        assert not bench.worker.jobs
-        assert bench.counters.cleanings_failed == 0
+        harness.drive(lambda scans=scans: next(scans, None) is None)  # type: ignore[misc]
+        assert not harness.worker.jobs
+        assert harness.counters.cleanings_failed == 0
 
 
-def _pending(bench: Bench) -> None:
-    assert bench.tier is not None
-    bench.tier.claim = Claim(state=ClaimState.PENDING, epoch=1)
+def _pending(harness: Harness) -> None:
+    assert harness.tier is not None
+    harness.tier.claim = Claim(state=ClaimState.PENDING, epoch=1)
 
 
-def _unavailable(bench: Bench) -> None:
-    assert bench.tier is not None
-    bench.tier.unavailable = True
+def _unavailable(harness: Harness) -> None:
+    assert harness.tier is not None
+    harness.tier.unavailable = True
 
 
 def test_stop_aborts_the_cleaning_in_progress(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, COMPACTED)
+    harness = Harness(tmp_path, COMPACTED)
 
     async def forever(job: CleanJob, take: Callable[[CleanedGroup], bool]) -> CleanReport:
-        bench.cleaning.stop()
+        harness.cleaning.stop()
         waiting: Awaitable[Any] = asyncio.Event().wait()
         await waiting
         raise AssertionError
 
-    bench.worker.clean = forever  # type: ignore[method-assign]
-    bench.drive()
-    assert bench.partitions[0].log.compaction.cleaned_to is None
+    harness.worker.clean = forever  # type: ignore[method-assign]
+    harness.drive()
+    assert harness.partitions[0].log.compaction.cleaned_to is None

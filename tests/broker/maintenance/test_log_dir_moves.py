@@ -90,11 +90,11 @@ def test_invalid_moves_are_rejected(broker: Broker, client: Client, tmp_path: Pa
 
 def test_blocked_registry_delays_only_the_move(broker: Broker, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     client.create("t", 1)
-    note, begun, go, noted = broker.registry.save_move, threading.Event(), threading.Event(), []
+    note, begun, gate, noted = broker.registry.save_move, threading.Event(), threading.Event(), []
 
     def still(row: MoveRow) -> None:
         begun.set()
-        assert go.wait(60)
+        assert gate.wait(60)
         noted.append(row)
         note(row)
 
@@ -106,8 +106,8 @@ def test_blocked_registry_delays_only_the_move(broker: Broker, client: Client, m
         assert begun.wait(60)
         assert client.produce("t", batch(3)).error_code == ErrorCode.NONE
         assert noted == []
-        go.set()
-        assert moving.answer(ALTER_DIRS, 2).results[0].partitions[0].error_code == ErrorCode.NONE
+        gate.set()
+        assert moving.receive(ALTER_DIRS, 2).results[0].partitions[0].error_code == ErrorCode.NONE
         assert noted, "the move is durable before the response"
     wait_for_moves(broker)
     assert broker.places()["t-0"] == target.name
@@ -178,7 +178,7 @@ def test_full_target_aborts_only_the_move(broker: Broker, client: Client) -> Non
     assert broker.places()["t-0"] != target.name
     assert client.produce("t", batch(3)).base_offset == 3
     assert (broker.registry.moves(), dirs(client)[target.name].error_code) == ([], 0)
-    broker.call(broker.faults.heal)
+    broker.call(broker.faults.clear_faults)
     assert alter(client, target) == 0
     wait_for_moves(broker)
     assert broker.places()["t-0"] == target.name
@@ -194,7 +194,7 @@ def test_failing_target_leaves_the_source_in_service(broker: Broker, client: Cli
     wait_for_moves(broker)
     assert client.produce("t", batch(3)).base_offset == 3
     assert dirs(client)[target.name].error_code == ErrorCode.KAFKA_STORAGE_ERROR
-    broker.call(broker.faults.heal)
+    broker.call(broker.faults.clear_faults)
 
 
 def test_failing_source_aborts_the_move(broker: Broker, client: Client, held: threading.Event) -> None:
@@ -205,7 +205,7 @@ def test_failing_source_aborts_the_move(broker: Broker, client: Client, held: th
     held.set()
     wait_for_moves(broker)
     assert client.fetch("t", 0).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-    broker.call(broker.faults.heal)
+    broker.call(broker.faults.clear_faults)
 
 
 def test_move_restarts_after_a_broker_restart(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from broker.serving import READERS, answer_of, client, echo, framed, limited, run, serving
+from broker.serving import READERS, client, echo, framed, limited, read_response, run, serving
 from kit.fakes.clock import FakeClock
 from tierd.broker.network import server
 from tierd.broker.network.connection import Connection, HandlerResult
@@ -23,11 +23,11 @@ def test_responses_are_ordered_however_requests_are_fragmented() -> None:
         async with serving(echo) as (_, host, port), client(host, port) as (reader, writer):
             bodies = [b"%d" % n * (n % 50) for n in range(300)]
             writer.write(b"".join(framed(body) for body in bodies))
-            assert [await answer_of(reader) for _ in bodies] == bodies
+            assert [await read_response(reader) for _ in bodies] == bodies
             for byte in framed(b"slowly"):
                 writer.write(bytes([byte]))
                 await writer.drain()
-            assert await answer_of(reader) == b"slowly"
+            assert await read_response(reader) == b"slowly"
 
     run(scenario())
 
@@ -48,12 +48,12 @@ def test_pending_request_blocks_later_requests() -> None:
 
         async with serving(handler) as (_, host, port), client(host, port) as (reader, writer):
             writer.write(framed(b"a") + framed(b"wait") + framed(b"b"))
-            assert await answer_of(reader) == b"a"
+            assert await read_response(reader) == b"a"
             writer.write(framed(b"c"))
             await asyncio.sleep(0)
             assert seen == [b"a", b"wait"]
             proceed.set()
-            assert [await answer_of(reader) for _ in range(3)] == [b"wait", b"b", b"c"]
+            assert [await read_response(reader) for _ in range(3)] == [b"wait", b"b", b"c"]
 
     run(scenario())
 
@@ -102,7 +102,7 @@ def test_handler_may_send_no_response(tmp_path: Path) -> None:
 
         async with serving(handler) as (_, host, port), client(host, port) as (reader, writer):
             writer.write(framed(b"quiet") + framed(b"loud"))
-            assert await answer_of(reader) == b"loud"
+            assert await read_response(reader) == b"loud"
 
     run(scenario())
 
@@ -122,12 +122,12 @@ def test_connection_above_the_limit_is_closed_and_counted() -> None:
     async def scenario() -> None:
         async with serving(echo, max_connections=1) as (served, host, port), client(host, port) as (reader, writer):
             writer.write(framed(b"here"))
-            await answer_of(reader)
+            await read_response(reader)
             async with client(host, port) as (second, _):
                 assert await second.read() == b""
             assert served.refused == 1
             writer.write(framed(b"still here"))
-            assert await answer_of(reader) == b"still here"
+            assert await read_response(reader) == b"still here"
 
     run(scenario())
 
@@ -149,7 +149,7 @@ def test_large_requests_all_complete_within_the_memory_limit() -> None:
                 async with client(host, port) as (reader, writer):
                     for _ in range(3):
                         writer.write(framed(body))
-                        assert await answer_of(reader) == b"3000000"
+                        assert await read_response(reader) == b"3000000"
 
             await asyncio.gather(*(one() for _ in range(8)))
             while served.connections:
@@ -181,7 +181,7 @@ def test_idle_connections_are_closed_and_busy_ones_are_not() -> None:
             served._sweep()
             assert await idle.read() == b""
             proceed.set()
-            assert await answer_of(busy) == b"done"
+            assert await read_response(busy) == b"done"
             idle_writer.close()
         await served.stop(0)
 
@@ -205,7 +205,7 @@ def test_stalled_large_request_is_closed_when_others_need_memory() -> None:
                 clock.advance(server.STALLED_MS + 1)
                 await asyncio.sleep(0)
             assert await first.read() == b""
-            assert await answer_of(reader) == b"y" * 500_000
+            assert await read_response(reader) == b"y" * 500_000
         await served.stop(0)
 
     run(scenario())
@@ -229,7 +229,7 @@ def test_stop_sends_pending_responses_and_accepts_no_more_requests() -> None:
             assert await idle.read() == b""
             idle_writer.close()
             proceed.set()
-            assert await answer_of(reader) == b"last words"
+            assert await read_response(reader) == b"last words"
             assert await reader.read() == b""
             await stopping
             with pytest.raises(ConnectionRefusedError):

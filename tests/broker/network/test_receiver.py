@@ -4,7 +4,7 @@ import asyncio
 import socket
 from contextlib import ExitStack
 
-from broker.serving import READERS, answer_of, client, echo, framed, limited, run, until
+from broker.serving import READERS, client, echo, framed, limited, read_response, run, until
 from kit.fakes.clock import FakeClock
 from tierd.broker.network import server
 from tierd.broker.network.server import Server
@@ -60,7 +60,7 @@ def test_small_request_needs_no_pool_memory_once_it_has_arrived() -> None:
                 for size in (10_000, 60_000):
                     await write(writer, framed(bytes(size))[:5000], crowd.served)
                     writer.write(framed(bytes(size))[5000:])
-                    assert await answer_of(reader) == bytes(size)
+                    assert await read_response(reader) == bytes(size)
             assert crowd.served.buffered_bytes <= crowd.served.memory_pool.bound_bytes
             await crowd.served.stop(0)
 
@@ -75,7 +75,7 @@ def test_stalled_peers_are_closed_while_others_wait() -> None:
             async with client(*at) as (reader, writer):
                 writer.write(framed(bytes(MIB)))
                 await writer.drain()
-                answer = asyncio.ensure_future(answer_of(reader))
+                answer = asyncio.ensure_future(read_response(reader))
                 while not answer.done():
                     for _ in range(1000):  # Let the admitted data arrive before the clock advances.
                         await asyncio.sleep(0)

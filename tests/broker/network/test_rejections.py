@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from broker.serving import READERS, answer_of, client, echo, framed, limited, run, serving, until
+from broker.serving import READERS, client, echo, framed, limited, read_response, run, serving, until
 from kit.fakes.clock import FakeClock
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.rejections import ConnectionsPerIp, RejectionLog
@@ -32,19 +32,19 @@ def test_connection_above_the_per_ip_limit_is_closed_and_counted() -> None:
             client(host, port) as (first, writer),
         ):
             writer.write(framed(b"here"))
-            assert await answer_of(first) == b"here"
+            assert await read_response(first) == b"here"
             async with client(host, port) as (second, _):
                 assert await second.read() == b""
             assert served.refused == 1
             other_reader, other_writer = await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
             other_writer.write(framed(b"me too"))
-            assert await answer_of(other_reader) == b"me too"
+            assert await read_response(other_reader) == b"me too"
             other_writer.transport.abort()
             writer.transport.abort()
             await until(lambda: not served.connections)
             async with client(host, port) as (again, writer):
                 writer.write(framed(b"again"))
-                assert await answer_of(again) == b"again"
+                assert await read_response(again) == b"again"
 
     run(scenario())
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.serving import READERS, answer_of, client, framed, limited, run, serving, talking
+from broker.serving import READERS, client, framed, limited, read_response, run, served_connection, serving
 from kit.fakes.clock import FakeClock
 from tierd.broker.network import sender
 from tierd.broker.network.connection import Connection, HandlerResult
@@ -42,10 +42,10 @@ def test_spans_are_sent_between_header_and_tail(file: tuple[int, bytes], spans: 
     async def scenario() -> None:
         fd, content = file
         released: list[int] = []
-        async with talking(lambda frame, connection: spans_reply(fd, spans, released)) as (reader, writer):
+        async with served_connection(lambda frame, connection: spans_reply(fd, spans, released)) as (reader, writer):
             writer.write(framed(b"1") + framed(b"2"))
             for _ in range(2):
-                body = await answer_of(reader)
+                body = await read_response(reader)
                 assert body == b"abc" + b"".join(content[at : at + size] for at, size in spans) + b"def"
         assert len(released) == 2
 
@@ -83,9 +83,12 @@ def test_cold_spans_are_read_by_a_thread_first(file: tuple[int, bytes], monkeypa
         monkeypatch.setattr(ColdRead, "run", run_read)
         released: list[int] = []
         size = 3 * 1024 * 1024 + 17
-        async with talking(lambda frame, connection: spans_reply(fd, [(1, size)], released)) as (reader, writer):
+        async with served_connection(lambda frame, connection: spans_reply(fd, [(1, size)], released)) as (
+            reader,
+            writer,
+        ):
             writer.write(framed(b"1"))
-            assert await answer_of(reader) == b"abc" + content[1 : 1 + size] + b"def"
+            assert await read_response(reader) == b"abc" + content[1 : 1 + size] + b"def"
         assert [read.position for read in reads] == [1 + n * sender.COLD_BYTES for n in range(4)]
         assert released == [size]
 
@@ -124,10 +127,10 @@ def test_truncated_file_closes_the_connection(file: tuple[int, bytes], tmp_path:
         fd, content = file
         released: list[int] = []
         spans = [(len(content) - 100_000, 200_000)]
-        async with talking(lambda frame, connection: spans_reply(fd, spans, released)) as (reader, writer):
+        async with served_connection(lambda frame, connection: spans_reply(fd, spans, released)) as (reader, writer):
             writer.write(framed(b"1"))
             with pytest.raises(asyncio.IncompleteReadError):
-                await answer_of(reader)
+                await read_response(reader)
         assert released == [200_000]
 
     run(scenario())

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from kit.fakes.slow_disk import SlowDisk
 from tierd.broker.network.slow_requests import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
@@ -30,33 +30,33 @@ def disk() -> SlowDisk:
 
 
 @pytest.fixture
-def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
-    started = Running(settings(tmp_path), None, FakeClock())
+def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[RunningBroker]:
+    started = RunningBroker(settings(tmp_path), None, FakeClock())
     started.disk = disk
     started.start()
     yield started
-    disk.go.set()
+    disk.gate.set()
     started.stop()
 
 
-def sweep(broker: Running, *, after_s: float) -> None:
+def sweep(broker: RunningBroker, *, after_s: float) -> None:
     assert isinstance(broker.clock, FakeClock)
     broker.clock.advance(round(after_s * 1000))
     broker.call(broker.broker.server._sweep)
 
 
 def test_produce_blocked_on_the_disk_is_logged_at_doubling_intervals(
-    broker: Running, disk: SlowDisk, caplog: pytest.LogCaptureFixture
+    broker: RunningBroker, disk: SlowDisk, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as reader:
         first.create("t", tierd_acks_durability="disk")
         reader.send_fetch([("t", 0, 0, 1 << 20)], max_wait=3_600_000)
-        disk.stands.clear()
-        disk.go.clear()
+        disk.blocked.clear()
+        disk.gate.clear()
         for client in (first, second):
             rows = [{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}]
             client.send(0, 9, transactional_id=None, acks=-1, timeout=5000, topic_data=rows)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         sleeper = threading.Event()
         while sum(c.request_task is not None for c in broker.call(lambda: list(broker.broker.server._connections))) < 3:
             sleeper.wait(0.01)
@@ -69,9 +69,9 @@ def test_produce_blocked_on_the_disk_is_logged_at_doubling_intervals(
         assert "ProduceContext.respond_when_done" in vars(caplog.records[-1])["at"]
         sweep(broker, after_s=SLOW_REQUEST_S)
         assert logged_lines(caplog)[1:] == [("PRODUCE", 2, 21)]
-        disk.go.set()
-        assert first.answer(0, 9).responses[0].partition_responses[0].error_code == ErrorCode.NONE
-        assert second.answer(0, 9).responses[0].partition_responses[0].error_code == ErrorCode.NONE
+        disk.gate.set()
+        assert first.receive(0, 9).responses[0].partition_responses[0].error_code == ErrorCode.NONE
+        assert second.receive(0, 9).responses[0].partition_responses[0].error_code == ErrorCode.NONE
 
 
 def test_waits_at_different_places_are_logged_separately(caplog: pytest.LogCaptureFixture) -> None:

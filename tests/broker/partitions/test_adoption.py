@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client, batch
 from broker.file_tier import FileTier
-from broker.running import Running, running, settings
+from broker.running import RunningBroker, running, settings
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import StartRefused
 
@@ -21,7 +21,7 @@ def test_directory_copied_to_another_topic_name_prevents_startup(tmp_path: Path,
     if not registry:
         for path in (tmp_path / "state").glob("registry*"):
             path.unlink()
-    started = Running(started.config, None, FakeClock())
+    started = RunningBroker(started.config, None, FakeClock())
     with pytest.raises(StartRefused, match=r"-\d has the id of topic \S+ \(.*so it was copied"):
         started.start()
     started.call(lambda: started.directories[0].close(False))
@@ -35,7 +35,7 @@ def test_directory_copied_to_another_topic_name_prevents_startup(tmp_path: Path,
 def _assert_startup_fails(root: Path, match: str) -> None:
     """Start twice, to check that the checkpoints of the first attempt do not register the copy."""
     for _ in range(2):
-        started = Running(settings(root), None, FakeClock())
+        started = RunningBroker(settings(root), None, FakeClock())
         with pytest.raises(StartRefused, match=match):
             started.start()
         started.call(lambda: started.directories[0].close(clean=True))  # noqa: B023 (called at once)
@@ -114,7 +114,7 @@ def test_missing_adopted_partition_continues_from_the_bucket(tmp_path: Path) -> 
     _forget_registry(tmp_path)
     with running(tmp_path, tier) as started:
         end = started.log("t").closed()[-1].next_base
-        started.give_to_tier("t", end)
+        started.copy_and_evict("t", end)
     shutil.rmtree(tmp_path / "data" / "t-0")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         partition = started.partitions.get("t", 0)

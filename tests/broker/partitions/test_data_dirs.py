@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch, offsets_of
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
 from tierd.base.clock import SystemClock
@@ -26,7 +26,7 @@ from tierd.wire.errors import ErrorCode
 METADATA, DELETE, ALTER_DIRS, DESCRIBE_DIRS = 3, 20, 34, 35
 
 
-class Broker(Running):
+class Broker(RunningBroker):
     """A broker with the data directories a and b, on a disk that can be made to fail."""
 
     def __init__(self, root: Path, *, without: Path | None = None) -> None:

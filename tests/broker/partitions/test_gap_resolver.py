@@ -49,18 +49,18 @@ Work = Callable[[Partition, Gap], Awaitable[None]]
 
 def _torn(root: Path, tier: Tier, work: Work, *, read_again: bool, lost: tuple[Gap, ...] = ()) -> None:
     """Run *work* on a log whose second segment has lost its last batch. All closed segments were uploaded."""
-    place = DataDirectory(root, TIERED)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(root, TIERED)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 60)
     closed = log.closed()
     directory.close(clean=True)
-    second = place.data / f"{TP}" / segment_file(closed[1].base, Suffix.LOG)
+    second = data_dir.data / f"{TP}" / segment_file(closed[1].base, Suffix.LOG)
     os.truncate(second, second.stat().st_size - 100)
     if read_again:
-        (place.data / CLEAN_SHUTDOWN).unlink()
-        (place.data / RECOVERY_POINT_CHECKPOINT).unlink()
-    directory = place.open()
+        (data_dir.data / CLEAN_SHUTDOWN).unlink()
+        (data_dir.data / RECOVERY_POINT_CHECKPOINT).unlink()
+    directory = data_dir.open()
     local_log = directory.logs[TP]
     partition = Partition(local_log, PartitionId(local_log.topic_id, 0), internal=False)
     partition.remote = RemotePartition(
@@ -146,16 +146,16 @@ def test_segment_evicted_during_its_repair_leaves_no_gap(tmp_path: Path) -> None
 
 def _two_torn(root: Path, *, side_by_side: bool = False) -> tuple[Partition, tuple[Gap, Gap]]:
     """Truncate the second and fourth segments; with *side_by_side*, truncate the second and empty the third."""
-    place = DataDirectory(root, TIERED)
-    directory = place.open()
-    fill(place.new_log(directory), 90)
+    data_dir = DataDirectory(root, TIERED)
+    directory = data_dir.open()
+    fill(data_dir.new_log(directory), 90)
     closed = directory.logs[TP].closed()
     directory.close(clean=True)
     last = closed[2 if side_by_side else 3]
     for segment in (closed[1], last):
-        torn = place.data / f"{TP}" / segment_file(segment.base, Suffix.LOG)
+        torn = data_dir.data / f"{TP}" / segment_file(segment.base, Suffix.LOG)
         os.truncate(torn, 0 if side_by_side and segment is last else torn.stat().st_size - 100)
-    local_log = place.open().logs[TP]
+    local_log = data_dir.open().logs[TP]
     partition = Partition(local_log, PartitionId(local_log.topic_id, 0), internal=False)
     partition.remote = RemotePartition(
         id=partition.id, start=0, copied_to=closed[-1].next_base, log_start=0, size_bytes=5, leader_epoch=None

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from broker.client import T0, Client, batch, offsets_of
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from kit.fakes.failing_disk import FailingDisk
 from kit.harnesses.daemon_ops import until
@@ -52,10 +52,10 @@ def disk() -> SlowDisk:
 
 
 @pytest.fixture
-def broker(tmp_path: Path, disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> Iterator[Running]:
+def broker(tmp_path: Path, disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunningBroker]:
     """Housekeeping is disabled, so only group commits flush."""
     monkeypatch.setattr(housekeeping, "BUSY_TICK_S", 3600)
-    started = Running(settings(tmp_path), None, FakeClock())
+    started = RunningBroker(settings(tmp_path), None, FakeClock())
     started.disk = disk
     started.start()
     yield started
@@ -63,7 +63,7 @@ def broker(tmp_path: Path, disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> I
     started.stop()
 
 
-def create_and_block(broker: Running, client: Client, disk: SlowDisk, **config: str) -> None:
+def create_and_block(broker: RunningBroker, client: Client, disk: SlowDisk, **config: str) -> None:
     """Create topic `t` with three durable records, then block all fsyncs."""
     client.create("t", **config)
     assert client.produce("t", batch()).error_code == 0
@@ -73,7 +73,7 @@ def create_and_block(broker: Running, client: Client, disk: SlowDisk, **config: 
 
 
 def test_disk_durability_responds_and_exposes_records_only_after_fsync(
-    broker: Running, client: Client, disk: SlowDisk
+    broker: RunningBroker, client: Client, disk: SlowDisk
 ) -> None:
     create_and_block(broker, client, disk, **DISK)
     assert broker.log("t").recovery_point == 3
@@ -96,7 +96,7 @@ def test_disk_durability_responds_and_exposes_records_only_after_fsync(
     assert offsets_of(client.fetch("t", 3).records) == [3, 4, 5]
 
 
-def test_flush_is_retried_when_out_of_file_descriptors(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_flush_is_retried_when_out_of_file_descriptors(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
     client.create("t", **DISK)
     disk.without_descriptors = 2
     assert client.produce("t", batch()).error_code == 0
@@ -105,7 +105,7 @@ def test_flush_is_retried_when_out_of_file_descriptors(broker: Running, client: 
     assert broker.log("t").recovery_point == 3
 
 
-def test_cache_durability_responds_without_fsync(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_cache_durability_responds_without_fsync(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
     client.create("t")
     disk.unblocked.clear()
     assert client.produce("t", batch()).error_code == 0
@@ -113,7 +113,7 @@ def test_cache_durability_responds_without_fsync(broker: Running, client: Client
     assert disk.syncs == []
 
 
-def test_flush_wakes_a_waiting_fetch(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_flush_wakes_a_waiting_fetch(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
     create_and_block(broker, client, disk, **DISK)
     with Client(broker.address) as producer, Client(broker.address) as consumer, ThreadPoolExecutor(1) as threads:
         consumer.send_fetch([("t", 0, 3, 1000)], max_wait=20_000)
@@ -126,7 +126,7 @@ def test_flush_wakes_a_waiting_fetch(broker: Running, client: Client, disk: Slow
 
 @pytest.mark.parametrize("acks", [0, 1])
 def test_acks_0_and_1_do_not_wait_but_records_stay_hidden_until_fsync(
-    acks: int, broker: Running, client: Client, disk: SlowDisk
+    acks: int, broker: RunningBroker, client: Client, disk: SlowDisk
 ) -> None:
     create_and_block(broker, client, disk, **DISK)
     if acks:
@@ -140,7 +140,7 @@ def test_acks_0_and_1_do_not_wait_but_records_stay_hidden_until_fsync(
     assert offsets_of(client.fetched()[0].records) == [3, 4, 5]
 
 
-def test_waiting_requests_share_one_fsync(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_waiting_requests_share_one_fsync(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
     """Requests that arrive during the first fsync share the second."""
     create_and_block(broker, client, disk, **DISK)
     before = len(disk.syncs)
@@ -161,7 +161,7 @@ def test_waiting_requests_share_one_fsync(broker: Running, client: Client, disk:
     assert (counters.committed_requests, counters.commits) == (21, 3)
 
 
-def test_partitions_of_one_request_share_a_commit_round(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_partitions_of_one_request_share_a_commit_round(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
     client.create("t", partitions=3, **DISK)
     data = [{"name": "t", "partition_data": [{"index": index, "records": batch()} for index in range(3)]}]
     rows = client.call(0, 9, acks=-1, topic_data=data).responses[0].partition_responses
@@ -171,7 +171,7 @@ def test_partitions_of_one_request_share_a_commit_round(broker: Running, client:
 
 @pytest.mark.parametrize("version", [9, 12])
 def test_duplicate_waits_until_the_original_is_durable(
-    version: int, broker: Running, client: Client, disk: SlowDisk
+    version: int, broker: RunningBroker, client: Client, disk: SlowDisk
 ) -> None:
     create_and_block(broker, client, disk, **DISK)
     raw = batch(producer_id=7, producer_epoch=0, base_sequence=0)
@@ -188,7 +188,7 @@ def test_duplicate_waits_until_the_original_is_durable(
 
 @pytest.mark.parametrize(("messages", "waits"), [(1, [True, True, True]), (6, [False, True, False])])
 def test_flush_messages_is_honored_before_the_response(
-    messages: int, waits: list[bool], broker: Running, client: Client, disk: SlowDisk
+    messages: int, waits: list[bool], broker: RunningBroker, client: Client, disk: SlowDisk
 ) -> None:
     """As in Kafka, the append that reaches the count flushes before it is acknowledged."""
     client.create("t", flush_messages=str(messages))
@@ -199,7 +199,9 @@ def test_flush_messages_is_honored_before_the_response(
         assert (broker.log("t").recovery_point == broker.log("t").log_end) is waited
 
 
-def test_changing_durability_never_lowers_the_high_watermark(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_changing_durability_never_lowers_the_high_watermark(
+    broker: RunningBroker, client: Client, disk: SlowDisk
+) -> None:
     create_and_block(broker, client, disk)
     log = broker.log("t")
     assert client.produce("t", batch()).error_code == 0
@@ -216,7 +218,7 @@ def test_changing_durability_never_lowers_the_high_watermark(broker: Running, cl
 
 @pytest.mark.parametrize(("name", "value"), [("flush.ms", "5000"), ("tierd.acks.durability", "disk")])
 def test_new_flush_settings_apply_without_another_append(
-    broker: Running, client: Client, name: str, value: str
+    broker: RunningBroker, client: Client, name: str, value: str
 ) -> None:
     client.create("t")
     client.produce("t", batch(3))
@@ -237,7 +239,7 @@ def test_new_flush_settings_apply_without_another_append(
 
 
 def test_fsync_failure_rejects_the_unflushed_batch(tmp_path: Path) -> None:
-    broker = Running(settings(tmp_path), None, FakeClock())
+    broker = RunningBroker(settings(tmp_path), None, FakeClock())
     broker.disk = disk = FailingDisk()
     broker.start()
     with Client(broker.address) as client:
@@ -248,7 +250,7 @@ def test_fsync_failure_rejects_the_unflushed_batch(tmp_path: Path) -> None:
         assert client.produce("t", batch()).error_code == ErrorCode.KAFKA_STORAGE_ERROR
         assert (log.high_watermark, log.log_end) == (3, 6)
         assert client.produce("t", batch()).error_code == ErrorCode.KAFKA_STORAGE_ERROR
-    disk.heal()
+    disk.clear_faults()
     with pytest.raises(NoDirectoryLeft):
         broker.run(broker.broker.stop())
     broker.call(lambda: broker.directories[0].close(clean=False))
@@ -256,7 +258,7 @@ def test_fsync_failure_rejects_the_unflushed_batch(tmp_path: Path) -> None:
     broker.end()
 
 
-def test_disconnect_during_a_commit_loses_no_records(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_disconnect_during_a_commit_loses_no_records(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
     create_and_block(broker, client, disk, **DISK)
     leaver = Client(broker.address)
     leaver.send(0, 9, acks=-1, topic_data=[{"name": "t", "partition_data": [{"index": 0, "records": batch()}]}])
@@ -269,13 +271,13 @@ def test_disconnect_during_a_commit_loses_no_records(broker: Running, client: Cl
 
 
 def test_records_are_flushed_at_startup_after_an_unclean_shutdown(tmp_path: Path, disk: SlowDisk) -> None:
-    broker = Running(settings(tmp_path), None, FakeClock())
+    broker = RunningBroker(settings(tmp_path), None, FakeClock())
     broker.start()
     with Client(broker.address) as client:
         client.create("t", **DISK)
         client.produce("t", batch())
     broker.stop(clean=False)
-    again = Running(settings(tmp_path), None, FakeClock())
+    again = RunningBroker(settings(tmp_path), None, FakeClock())
     again.disk = disk
     again.start()
     assert [path.parent.name for path in disk.syncs] == ["t-0"]
@@ -283,7 +285,7 @@ def test_records_are_flushed_at_startup_after_an_unclean_shutdown(tmp_path: Path
     again.stop()
 
 
-def test_event_loop_stays_responsive_during_fsync(broker: Running, client: Client, disk: SlowDisk) -> None:
+def test_event_loop_stays_responsive_during_fsync(broker: RunningBroker, client: Client, disk: SlowDisk) -> None:
     create_and_block(broker, client, disk, **DISK)
     with Client(broker.address) as producer, ThreadPoolExecutor(1) as threads:
         answer = threads.submit(producer.produce, "t", batch())
@@ -296,7 +298,7 @@ def test_event_loop_stays_responsive_during_fsync(broker: Running, client: Clien
 
 def test_offset_commit_waits_for_fsync_if_its_topic_requires_it(tmp_path: Path, disk: SlowDisk) -> None:
     durable = {"__consumer_offsets": {"tierd.acks.durability": "disk"}}
-    broker = Running(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
+    broker = RunningBroker(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
     broker.disk = disk
     broker.start()
     with Client(broker.address) as client, ThreadPoolExecutor(1) as threads:
@@ -318,7 +320,7 @@ def test_offset_commit_waits_for_fsync_if_its_topic_requires_it(tmp_path: Path, 
 def test_disconnect_does_not_cancel_the_shared_flush_of_other_groups(tmp_path: Path, disk: SlowDisk) -> None:
     """All groups await the same futures, so cancelling one waiter must not cancel them."""
     durable = {"__consumer_offsets": {"tierd.acks.durability": "disk"}}
-    broker = Running(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
+    broker = RunningBroker(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
     broker.disk = disk
     broker.start()
     rows = [{"partition_index": 0, "committed_offset": 0, "committed_metadata": None}]
@@ -335,14 +337,14 @@ def test_disconnect_does_not_cancel_the_shared_flush_of_other_groups(tmp_path: P
             until("the second commit", lambda: len(waiting) == 2)
         until("the disconnect", lambda: broker.broker.server.connections == 1)
         disk.unblocked.set()
-        assert stays.answer(8, 8).topics[0].partitions[0].error_code == 0
+        assert stays.receive(8, 8).topics[0].partitions[0].error_code == 0
     broker.stop()
 
 
 def test_replay_waits_for_unflushed_records(tmp_path: Path, disk: SlowDisk) -> None:
     """Coordinators must load the whole log, including records above the high watermark."""
     durable = {"__consumer_offsets": {"tierd.acks.durability": "disk"}}
-    broker = Running(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
+    broker = RunningBroker(settings(tmp_path, topics=durable, offsets_topic_partitions=1), None, FakeClock())
     broker.disk = disk
     broker.start()
     topic = broker.broker.components.offsets

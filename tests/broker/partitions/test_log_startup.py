@@ -37,7 +37,7 @@ class Tier:
 
     def __init__(self) -> None:
         self.unavailable = True
-        self.fails = 0
+        self.error = 0
         """The number of `seed` calls that fail even though the tier is available."""
         self.seeds: list[int] = []
         """The partition number of each `seed` call."""
@@ -51,8 +51,8 @@ class Tier:
         self.seeds.append(part.partition)
         if self.gate is not None:
             await self.gate.wait()
-        self.fails -= 1
-        if self.unavailable or self.fails >= 0:
+        self.error -= 1
+        if self.unavailable or self.error >= 0:
             raise RemoteUnavailable("S3 503")
         return LogSeed(snapshot=encode_snapshot([]), leader_epochs=encode_epochs([]))
 
@@ -114,22 +114,22 @@ def test_offsets_deleted_before_upload_are_not_reused(tmp_path: Path, copied_to:
 
 
 def test_unknown_log_start_is_not_checkpointed_before_begin(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path, replace(SMALL, remote_storage_enable=True))
-    listing = place.data / LOG_START_CHECKPOINT
-    directory = place.open()
-    local_log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, replace(SMALL, remote_storage_enable=True))
+    listing = data_dir.data / LOG_START_CHECKPOINT
+    directory = data_dir.open()
+    local_log = data_dir.new_log(directory)
     fill(local_log, 60)
     start = local_log.closed()[1].next_base
     local_log.move_log_start(start)
     directory.close(clean=True)
     listing.unlink()
 
-    directory = place.open()
+    directory = data_dir.open()
     directory.write_checkpoints()
     directory.close(clean=True)
     assert parse_checkpoint(listing.read_bytes()) == {}, "the bucket has not answered"
 
-    directory = place.open()
+    directory = data_dir.open()
     local_log = directory.logs[TP]
     partition = Partition(local_log, PartitionId(local_log.topic_id, 0), internal=False)
     asyncio.run(begin_partition(partition, 3, None, diverged=False, start_known=False))
@@ -167,14 +167,14 @@ def test_failed_seed_blocks_neither_startup_nor_other_partitions(
     two_partitions: PartitionManager, fast_retries: None
 ) -> None:
     tier, local = Tier(), TiererCallbacks(two_partitions, FakeClock())
-    tier.unavailable, tier.fails = False, 2
+    tier.unavailable, tier.error = False, 2
     local.tier = tier  # type: ignore[assignment]
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two_partitions}
 
     async def run() -> None:
         await two_partitions.begin(3, remotes, tier)  # type: ignore[arg-type]
         assert two_partitions.waiting == {partition.id for partition in two_partitions}
-        tier.fails = 1
+        tier.error = 1
         local.begin_waiting()
         local.begin_waiting()
         begun: list[asyncio.Event] = []
@@ -195,7 +195,7 @@ def test_divergent_log_retries_the_seed_a_limited_number_of_times(
     two_partitions: PartitionManager, fast_retries: None, failures: int
 ) -> None:
     tier = Tier()
-    tier.unavailable, tier.fails = False, failures
+    tier.unavailable, tier.error = False, failures
     remotes = {partition.id: tier.remote_partition(partition.id) for partition in two_partitions}
 
     async def run() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.builders.logs import batch
 from tierd.broker.monitoring.problems import ProblemKind, list_problems
 from tierd.config.coordinators import TransactionSettings
@@ -155,5 +155,5 @@ def test_empty_directory_is_left_untouched(tmp_path: Path) -> None:
         assert client.create("backup").error_code == 0
 
 
-def unserved(broker: Running) -> list[str]:
+def unserved(broker: RunningBroker) -> list[str]:
     return [problem.detail.split(":")[0] for problem in broker.call(lambda: list_problems(broker.partitions))]

@@ -223,7 +223,7 @@ def test_disk_failure_during_the_swap_loses_no_later_appends(tmp_path: Path, fai
         local_log.append(log_batch(5), now_ms=T0)  # Reaches only the live copy.
         expected = log_bytes(local_log)
         assert local_log.directory.parent == (target if failing == "source" else source)
-        disk.heal()
+        disk.clear_faults()
         dirs.crash()
         restarted = TwoDirectories(root, PosixDisk())
         assert log_bytes(restarted.partition.log) == expected

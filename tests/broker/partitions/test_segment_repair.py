@@ -9,7 +9,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
-from broker.running import Running, running, settings
+from broker.running import RunningBroker, running, settings
 from kit.fakes.clock import FakeClock
 from kit.fakes.slow_disk import SlowDisk
 from kit.harnesses.daemon_ops import until
@@ -30,7 +30,7 @@ def disk() -> SlowDisk:
 
 
 @pytest.fixture
-def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
+def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[RunningBroker]:
     with_disk = start_broker(tmp_path, SlowDisk())
     with Client(with_disk.address) as client:
         client.create("t", segment_bytes=str(16 * _MIB + 1000))
@@ -44,12 +44,12 @@ def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
     try:
         yield damaged
     finally:
-        disk.go.set()
+        disk.gate.set()
         damaged.stop()
 
 
-def start_broker(root: Path, disk: SlowDisk) -> Running:
-    running = Running(settings(root, data_dirs=(root / "data", root / "data2")), None, SystemClock())
+def start_broker(root: Path, disk: SlowDisk) -> RunningBroker:
+    running = RunningBroker(settings(root, data_dirs=(root / "data", root / "data2")), None, SystemClock())
     running.disk = disk
     running.start()
     return running
@@ -62,9 +62,9 @@ def first_log(root: Path) -> Path:
 def start_repair(client: Client, disk: SlowDisk) -> None:
     """Fetch the damaged segment, and wait until its repair is blocked on the disk."""
     disk.threads.clear()
-    disk.go.clear()
+    disk.gate.clear()
     client.send_fetch([("t", 0, 0, _MIB)], max_wait=60_000)
-    assert disk.stands.wait(60)
+    assert disk.blocked.wait(60)
 
 
 def read(client: Client, offset: int, end: int) -> list[int]:
@@ -81,7 +81,7 @@ def kept(end: int) -> list[int]:
     return [offset for offset in range(end) if not 240 <= offset < 256]
 
 
-def test_other_requests_are_served_during_a_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+def test_other_requests_are_served_during_a_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         start_repair(first, disk)
         assert other.produce("other", batch(3)).error_code == ErrorCode.NONE
@@ -91,9 +91,9 @@ def test_other_requests_are_served_during_a_repair(broker: Running, disk: SlowDi
         waits = other.fetch("t", 0)
         assert (waits.error_code, waits.records or b"") == (ErrorCode.NONE, b"")
         other.call(int(ApiKey.METADATA), 9, topics=[{"name": "t"}], allow_auto_topic_creation=False)
-        assert not first.has_answer()
+        assert not first.has_response()
         assert broker._thread.ident not in disk.threads
-        disk.go.set()
+        disk.gate.set()
         [answer] = first.fetched()
         assert offsets_of(answer.records)[0] == 0
         assert read(other, 0, BATCHES * 16 + 3) == kept(BATCHES * 16 + 3)
@@ -101,26 +101,26 @@ def test_other_requests_are_served_during_a_repair(broker: Running, disk: SlowDi
     assert first_log(tmp_path).stat().st_size == broker.log("t").closed()[0].size_bytes
 
 
-def test_timestamp_lookup_waits_for_the_repair(broker: Running, disk: SlowDisk) -> None:
+def test_timestamp_lookup_waits_for_the_repair(broker: RunningBroker, disk: SlowDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         start_repair(first, disk)
         request = {"partition_index": 0, "timestamp": 1, "current_leader_epoch": -1}
         other.send(2, 8, replica_id=-1, topics=[{"name": "t", "partitions": [request]}])
         with Client(broker.address) as third:
             assert third.list_offsets("t", -1).offset == BATCHES * 16
-        disk.go.set()
-        [row] = other.answer(2, 8).topics[0].partitions
+        disk.gate.set()
+        [row] = other.receive(2, 8).topics[0].partitions
         assert (row.error_code, row.offset) == (ErrorCode.NONE, 0)
         first.fetched()
 
 
-def test_topic_can_be_deleted_during_a_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+def test_topic_can_be_deleted_during_a_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         start_repair(first, disk)
         other.send(int(ApiKey.DELETE_TOPICS), 5, topic_names=["t"], timeout=60_000)
         assert first.fetched()[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        disk.go.set()
-        assert other.answer(int(ApiKey.DELETE_TOPICS), 5).responses[0].error_code == ErrorCode.NONE
+        disk.gate.set()
+        assert other.receive(int(ApiKey.DELETE_TOPICS), 5).responses[0].error_code == ErrorCode.NONE
         other.create("t")
         assert other.produce("t", batch(3)).base_offset == 0
         broker.run(broker.broker.components.segment_repairer.close())
@@ -128,14 +128,14 @@ def test_topic_can_be_deleted_during_a_repair(broker: Running, disk: SlowDisk, t
     assert not list((tmp_path / "data" / "t-0").glob("*.tmp"))
 
 
-def test_partition_can_be_moved_during_a_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+def test_partition_can_be_moved_during_a_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
     target = tmp_path / "data2"
     request = [{"path": str(target), "topics": [{"name": "t", "partitions": (0,)}]}]
     with Client(broker.address) as first, Client(broker.address) as other:
         start_repair(first, disk)
         answer = other.call(int(ApiKey.ALTER_REPLICA_LOG_DIRS), 2, dirs=request).results[0].partitions[0]
         assert answer.error_code == ErrorCode.NONE
-        disk.go.set()
+        disk.gate.set()
         broker.run(broker.broker.moves.idle.wait())
         assert first.fetched()[0].error_code == ErrorCode.NONE
         assert broker.log("t").directory.parent == target
@@ -144,11 +144,11 @@ def test_partition_can_be_moved_during_a_repair(broker: Running, disk: SlowDisk,
     assert broker.log("t").gaps == ((240, 256),)
 
 
-def test_shutdown_waits_for_the_repair(broker: Running, disk: SlowDisk, tmp_path: Path) -> None:
+def test_shutdown_waits_for_the_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
     with Client(broker.address) as first:
         start_repair(first, disk)
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(quick=True), broker._loop)
-        disk.go.set()
+        disk.gate.set()
         stopping.result(60)
     assert not broker.log("t").repairing
     broker.call(broker.log("t").close)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from broker.client import T0, Client, batch, offsets_of
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.harnesses.daemon_ops import until
 from tierd.base.clock import SystemClock
 from tierd.base.errors import WorkerGone
@@ -44,12 +44,12 @@ class BlockingValidator:
         self.validations = 0
         self.error: Exception | None = None
 
-    async def validate(self, batch: memoryview, look: RecordChecks) -> ValidationResult:
+    async def validate(self, batch: memoryview, record_checks: RecordChecks) -> ValidationResult:
         self.validations += 1
         await self.released.wait()
         if self.error is not None:
             raise self.error
-        return validate_batch_bytes(batch, look)
+        return validate_batch_bytes(batch, record_checks)
 
     async def close(self) -> None:
         self.released.set()
@@ -70,7 +70,7 @@ def validator() -> BlockingValidator:
 
 
 @pytest.fixture
-def broker(tmp_path: Path, validator: BlockingValidator) -> Iterator[Running]:
+def broker(tmp_path: Path, validator: BlockingValidator) -> Iterator[RunningBroker]:
     with running(tmp_path, validator=validator) as started:
         yield started
         started.call(validator.released.set)
@@ -82,10 +82,10 @@ def send_produce(client: Client, topic: str, records: bytes, **fields: Any) -> N
 
 
 def produced(client: Client) -> Any:
-    return client.answer(0, 9).responses[0].partition_responses[0]
+    return client.receive(0, 9).responses[0].partition_responses[0]
 
 
-def wait_for_validation(broker: Running, validator: BlockingValidator, times: int = 1) -> None:
+def wait_for_validation(broker: RunningBroker, validator: BlockingValidator, times: int = 1) -> None:
     async def asked() -> None:
         while validator.validations < times:
             await asyncio.sleep(0)
@@ -100,7 +100,7 @@ def keyless(count: int) -> bytes:
 def assert_others_are_served(other: Client, first: Client) -> None:
     """While *first* waits for a slow response, no request of *other* may take more than half of that time."""
     started, slowest, requests = time.monotonic(), 0.0, 0
-    while not first.has_answer():
+    while not first.has_response():
         at = time.monotonic()
         other.call(int(ApiKey.API_VERSIONS), 3, client_software_name="t", client_software_version="1")
         slowest, requests = max(slowest, time.monotonic() - at), requests + 1
@@ -136,11 +136,11 @@ def test_other_clients_are_served_during_a_long_timestamp_lookup(
             row = {"partition_index": 0, "timestamp": timestamp, "current_leader_epoch": -1}
             first.send(int(ApiKey.LIST_OFFSETS), 8, replica_id=-1, topics=[{"name": "t", "partitions": [row]}])
             assert_others_are_served(other, first)
-            found = first.answer(int(ApiKey.LIST_OFFSETS), 8).topics[0].partitions[0]
+            found = first.receive(int(ApiKey.LIST_OFFSETS), 8).topics[0].partitions[0]
             assert (found.offset, found.timestamp) == (MANY - 1, T0 + 1)
 
 
-def test_batches_are_appended_in_arrival_order(broker: Running, validator: BlockingValidator) -> None:
+def test_batches_are_appended_in_arrival_order(broker: RunningBroker, validator: BlockingValidator) -> None:
     with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as third:
         first.create("t", 2, cleanup_policy="compact")
         send_produce(first, "t", batch(MAX_INLINE_RECORDS + 1))
@@ -155,7 +155,9 @@ def test_batches_are_appended_in_arrival_order(broker: Running, validator: Block
         assert validator.validations == 1
 
 
-def test_received_batch_is_appended_after_its_client_disconnects(broker: Running, validator: BlockingValidator) -> None:
+def test_received_batch_is_appended_after_its_client_disconnects(
+    broker: RunningBroker, validator: BlockingValidator
+) -> None:
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
         send_produce(client, "t", batch(MAX_INLINE_RECORDS + 1), acks=0)
@@ -177,7 +179,7 @@ def test_shutdown_waits_for_queued_batches(tmp_path: Path) -> None:
         assert broker.log("t").log_end == MAX_INLINE_RECORDS + 1
 
 
-def test_deferred_acks_0_failure_closes_the_connection(broker: Running, validator: BlockingValidator) -> None:
+def test_deferred_acks_0_failure_closes_the_connection(broker: RunningBroker, validator: BlockingValidator) -> None:
     with Client(broker.address) as client:
         client.create("t", cleanup_policy="compact")
         send_produce(client, "t", keyless(MAX_INLINE_RECORDS + 1), acks=0)
@@ -187,7 +189,7 @@ def test_deferred_acks_0_failure_closes_the_connection(broker: Running, validato
 
 @pytest.mark.parametrize("count", [3, MAX_INLINE_RECORDS + 1], ids=["short", "long"])
 def test_errors_are_the_same_for_inline_and_deferred_validation(
-    broker: Running, validator: BlockingValidator, count: int
+    broker: RunningBroker, validator: BlockingValidator, count: int
 ) -> None:
     broker.call(validator.released.set)
     with Client(broker.address) as client:
@@ -214,7 +216,7 @@ def with_crc(raw: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("count", [3, MAX_INLINE_RECORDS + 1], ids=["short", "long"])
-def test_wrong_max_timestamp_is_corrected(broker: Running, validator: BlockingValidator, count: int) -> None:
+def test_wrong_max_timestamp_is_corrected(broker: RunningBroker, validator: BlockingValidator, count: int) -> None:
     broker.call(validator.released.set)
     with Client(broker.address) as client:
         client.create("t", tierd_validate_records="full")
@@ -224,7 +226,7 @@ def test_wrong_max_timestamp_is_corrected(broker: Running, validator: BlockingVa
         assert client.list_offsets("t", -3).timestamp == T0 + count - 1
 
 
-def test_batch_resent_during_validation_is_a_duplicate(broker: Running, validator: BlockingValidator) -> None:
+def test_batch_resent_during_validation_is_a_duplicate(broker: RunningBroker, validator: BlockingValidator) -> None:
     raw = batch(MAX_INLINE_RECORDS + 1, producer_id=1, producer_epoch=0, base_sequence=0)
     with Client(broker.address) as first, Client(broker.address) as second:
         first.create("t", tierd_validate_records="full")
@@ -236,7 +238,7 @@ def test_batch_resent_during_validation_is_a_duplicate(broker: Running, validato
         assert broker.call(lambda: broker.log("t").log_end) == MAX_INLINE_RECORDS + 1
 
 
-def test_topic_deleted_during_validation_rejects_the_batch(broker: Running, validator: BlockingValidator) -> None:
+def test_topic_deleted_during_validation_rejects_the_batch(broker: RunningBroker, validator: BlockingValidator) -> None:
     with Client(broker.address) as first, Client(broker.address) as second:
         first.create("t", cleanup_policy="compact")
         send_produce(first, "t", batch(MAX_INLINE_RECORDS + 1))
@@ -247,7 +249,7 @@ def test_topic_deleted_during_validation_rejects_the_batch(broker: Running, vali
         assert produced(first).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def test_settings_changed_during_validation_are_applied(broker: Running, validator: BlockingValidator) -> None:
+def test_settings_changed_during_validation_are_applied(broker: RunningBroker, validator: BlockingValidator) -> None:
     with Client(broker.address) as first, Client(broker.address) as second:
         first.create("t", tierd_validate_records="full")
         send_produce(first, "t", keyless(MAX_INLINE_RECORDS + 1))
@@ -260,7 +262,7 @@ def test_settings_changed_during_validation_are_applied(broker: Running, validat
         assert validator.validations == 2
 
 
-def test_worker_failure_is_a_retriable_error(broker: Running, validator: BlockingValidator) -> None:
+def test_worker_failure_is_a_retriable_error(broker: RunningBroker, validator: BlockingValidator) -> None:
     validator.error = WorkerGone("killed")
     broker.call(validator.released.set)
     with Client(broker.address) as client:
@@ -301,7 +303,7 @@ def test_hung_worker_is_killed(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     assert "the worker is unresponsive; killing it" in caplog.messages
 
 
-def wait_for_queued_batch(broker: Running) -> None:
+def wait_for_queued_batch(broker: RunningBroker) -> None:
     until("a queued batch", lambda: broker.call(lambda: bool(broker.broker.components.deferred_appends.last)))
 
 
@@ -313,7 +315,7 @@ def test_validation_runs_in_a_thread_without_a_worker(tmp_path: Path) -> None:
 
 
 def test_queued_bytes_are_bounded(
-    broker: Running, validator: BlockingValidator, monkeypatch: pytest.MonkeyPatch
+    broker: RunningBroker, validator: BlockingValidator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raw = batch(MAX_INLINE_RECORDS + 1)
     monkeypatch.setattr(deferred_validation, "MAX_QUEUED_BYTES", len(raw) + 1)
@@ -345,7 +347,7 @@ class Coordinator:
 
 @pytest.mark.parametrize(("ongoing", "error"), [(1, ErrorCode.INVALID_TXN_STATE), (2, ErrorCode.NONE)])
 def test_transaction_that_ended_during_validation_rejects_the_batch(
-    broker: Running, validator: BlockingValidator, ongoing: int, error: ErrorCode
+    broker: RunningBroker, validator: BlockingValidator, ongoing: int, error: ErrorCode
 ) -> None:
     produce = broker.broker.components.produce
     produce._txn_check = TransactionCheck(broker.partitions, Coordinator(ongoing))

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running
+from broker.running import RunningBroker
 from tierd.base.ids import TopicPartition
 from tierd.broker.produce.transaction_check import TransactionCheck
 from tierd.broker.transactions.ports import VerificationQuery
@@ -17,7 +17,7 @@ T = TopicPartition("t", 0)
 
 
 @pytest.fixture
-def client(broker: Running) -> Iterator[Client]:
+def client(broker: RunningBroker) -> Iterator[Client]:
     with Client(broker.address) as connected:
         assert connected.create("t", 2).error_code == 0
         yield connected
@@ -73,7 +73,7 @@ def test_request_with_two_producers_is_rejected(client: Client) -> None:
     ]
 
 
-def test_missing_first_batch_is_an_out_of_order_sequence(client: Client, broker: Running) -> None:
+def test_missing_first_batch_is_an_out_of_order_sequence(client: Client, broker: RunningBroker) -> None:
     producer = init(client)
     assert produce(client, 12, txn_batch(producer, 1))[0][0] == ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER
     assert produce(client, 12, txn_batch(producer), txn_batch(producer, 1)) == [
@@ -113,7 +113,7 @@ def test_fast_path_rechecks_after_the_transaction_ends(client: Client) -> None:
     ],
 )
 def test_error_codes_are_mapped_to_the_request_version(
-    broker: Running, found: ErrorCode, version: int, expected: ErrorCode
+    broker: RunningBroker, found: ErrorCode, version: int, expected: ErrorCode
 ) -> None:
     class Coordinator:
         def covers(self, query: VerificationQuery) -> bool:

@@ -28,8 +28,8 @@ ORDER: list[tuple[Entity, tuple[str | None, str | None]]] = [
 
 def test_most_specific_quota_applies() -> None:
     limits = {entity: {QuotaType.PRODUCED.value: float(number)} for number, (entity, _) in enumerate(ORDER)}
-    for number, (entity, whose) in enumerate(ORDER):
-        assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") == ClientQuota(float(number), whose)
+    for number, (entity, owner) in enumerate(ORDER):
+        assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") == ClientQuota(float(number), owner)
         assert resolve_quota(limits, QuotaType.FETCHED, "alice", "app") is None
         del limits[entity]
     assert resolve_quota(limits, QuotaType.PRODUCED, "alice", "app") is None

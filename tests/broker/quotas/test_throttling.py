@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.config.authorization import AccessSettings
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -19,7 +19,7 @@ SHORT = AccessSettings(quota_windows=2)
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path, access=SHORT) as broker:
         yield broker
 
@@ -72,7 +72,7 @@ def test_altered_quotas_are_described_and_survive_restart(tmp_path: Path) -> Non
         ([USER], {"producer_byte_rate": 0.5}),
     ],
 )
-def test_invalid_entries_and_filters_are_rejected(broker: Running, entity: Any, values: dict[str, float]) -> None:
+def test_invalid_entries_and_filters_are_rejected(broker: RunningBroker, entity: Any, values: dict[str, float]) -> None:
     with Client(broker.address) as client:
         assert alter(client, *entity, **values).error_code == ErrorCode.INVALID_REQUEST
         assert entries_of(described(client)) == []
@@ -86,7 +86,7 @@ def ms(time_ms: Any) -> int:
 
 
 @pytest.mark.parametrize("version", [3, 8, 9])
-def test_producer_over_quota_is_throttled(broker: Running, version: int) -> None:
+def test_producer_over_quota_is_throttled(broker: RunningBroker, version: int) -> None:
     with Client(broker.address) as client:
         client.create("t")
         alter(client, ("user", None), producer_byte_rate=1000)
@@ -106,7 +106,7 @@ def test_producer_over_quota_is_throttled(broker: Running, version: int) -> None
 
 
 @pytest.mark.parametrize("acks", [0, -1])
-def test_producer_cannot_evade_throttling_by_reconnecting(broker: Running, acks: int) -> None:
+def test_producer_cannot_evade_throttling_by_reconnecting(broker: RunningBroker, acks: int) -> None:
     with Client(broker.address) as client, Client(broker.address) as other:
         client.create("t")
         alter(client, USER, producer_byte_rate=1000)
@@ -115,39 +115,39 @@ def test_producer_cannot_evade_throttling_by_reconnecting(broker: Running, acks:
         started = time.monotonic()
         client.send(ApiKey.PRODUCE, 9, **fields, topic_data=data)
         if acks:
-            assert ms(client.answer(ApiKey.PRODUCE, 9).throttle_time) > 500
+            assert ms(client.receive(ApiKey.PRODUCE, 9).throttle_time) > 500
         while other.list_offsets("t", -1).offset < 1:  # other APIs are not throttled
             pass
         with Client(broker.address) as reconnected:
             reconnected.send(ApiKey.PRODUCE, 9, **fields, topic_data=data)
             if acks:
-                reconnected.answer(ApiKey.PRODUCE, 9)
+                reconnected.receive(ApiKey.PRODUCE, 9)
             else:
                 reconnected.list_offsets("t", -1)
             assert time.monotonic() - started >= 0.5
         assert broker.log("t").log_end == 2
 
 
-def test_reconnecting_consumer_is_throttled_before_its_fetch_waits(broker: Running) -> None:
+def test_reconnecting_consumer_is_throttled_before_its_fetch_waits(broker: RunningBroker) -> None:
     with Client(broker.address) as client, Client(broker.address) as other:
         client.create("t")
         client.produce("t", batch(1, size=1500))
         alter(client, ("client-id", None), consumer_byte_rate=1000)
         started = time.monotonic()
         client.send_fetch([("t", 0, 0, 1 << 20)], 12)  # the first batch is returned whatever its size
-        assert ms(client.answer(ApiKey.FETCH, 12).throttle_time) > 400
+        assert ms(client.receive(ApiKey.FETCH, 12).throttle_time) > 400
         with Client(broker.address) as reconnected:
             reconnected.send_fetch([("t", 0, 1, 1 << 20)], 12, max_wait=30_000)
             while broker.call(lambda: broker.broker.counters.throttled) < 2:
                 pass
             other.produce("t", batch(1, size=1500))
-            answer = reconnected.answer(ApiKey.FETCH, 12)
+            answer = reconnected.receive(ApiKey.FETCH, 12)
             assert answer.responses[0].partitions[0].records
             assert time.monotonic() - started >= 0.4
             assert ms(answer.throttle_time) > 0, "the new records count too"
 
 
-def test_producer_with_acks_0_is_throttled(broker: Running) -> None:
+def test_producer_with_acks_0_is_throttled(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         client.create("t")
         alter(client, CLIENT, producer_byte_rate=1000)
@@ -159,26 +159,26 @@ def test_producer_with_acks_0_is_throttled(broker: Running) -> None:
 
 
 @pytest.mark.parametrize("version", [4, 11, 12])
-def test_consumer_over_quota_is_throttled_and_fetch_size_capped(broker: Running, version: int) -> None:
+def test_consumer_over_quota_is_throttled_and_fetch_size_capped(broker: RunningBroker, version: int) -> None:
     with Client(broker.address) as client:
         client.create("t")
         for _ in range(8):
             client.produce("t", batch(1, size=400))
         alter(client, ("client-id", None), consumer_byte_rate=1000)
         client.send_fetch([("t", 0, 0, 1 << 20)], version)
-        first = client.answer(1, version)
+        first = client.receive(1, version)
         records = first.responses[0].partitions[0].records
         assert 0 < len(records) <= 1000
         started = time.monotonic()
         client.send_fetch([("t", 0, 0, 1 << 20)], version)
-        second = client.answer(1, version)
+        second = client.receive(1, version)
         throttle_ms = ms(second.throttle_time)
         assert throttle_ms > 0
         client.list_offsets("t", -1)
         assert (time.monotonic() - started) * 1000 >= throttle_ms
 
 
-def test_request_percentage_quota_throttles(broker: Running) -> None:
+def test_request_percentage_quota_throttles(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         alter(client, ("user", None), request_percentage=1e-6)
         assert ms(client.call(ApiKey.METADATA, 9, topics=()).throttle_time) > 0
@@ -186,7 +186,7 @@ def test_request_percentage_quota_throttles(broker: Running) -> None:
         assert ms(client.call(ApiKey.METADATA, 9, topics=()).throttle_time) == 0
 
 
-def test_mutation_quota_limits_topic_creation_and_deletion(broker: Running) -> None:
+def test_mutation_quota_limits_topic_creation_and_deletion(broker: RunningBroker) -> None:
     def call(key: ApiKey, version: int, **fields: Any) -> Any:
         with Client(broker.address) as another:  # a new connection is not muted by the previous throttle
             return another.call(key, version, **fields)
@@ -209,7 +209,7 @@ def test_mutation_quota_limits_topic_creation_and_deletion(broker: Running) -> N
     assert ms(answer.throttle_time) > 0
 
 
-def test_throttled_connection_is_released_on_disconnect(broker: Running) -> None:
+def test_throttled_connection_is_released_on_disconnect(broker: RunningBroker) -> None:
     with Client(broker.address) as client:
         client.create("t")
         alter(client, USER, producer_byte_rate=1)

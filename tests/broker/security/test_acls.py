@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.base.session import Principal
 from tierd.broker.common.acl_operations import CLUSTER_OPERATIONS, TOPIC_OPERATIONS, Operation
 from tierd.broker.security.acl_binding import AclBinding, PatternType, PermissionType, ResourceType
@@ -43,20 +43,20 @@ ADMIN_ACLS = [
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     """Clients that connect from ADMIN_HOST may do everything, and others nothing."""
     with running(tmp_path, access=ENFORCED) as broker:
         add_acls(broker, *ADMIN_ACLS)
         yield broker
 
 
-def authorizer(broker: Running) -> Authorizer:
+def authorizer(broker: RunningBroker) -> Authorizer:
     found = broker.broker.components.authorizer
     assert found is not None
     return found
 
 
-def add_acls(broker: Running, *acls: AclBinding) -> None:
+def add_acls(broker: RunningBroker, *acls: AclBinding) -> None:
     broker.run(authorizer(broker).add(acls))
 
 
@@ -134,7 +134,7 @@ FOUR = (A, AB, STAR, GROUP)
     ],
 )
 def test_describe_and_delete_filter_on_every_field(
-    broker: Running, fields: dict[str, Any], wanted: set[AclBinding]
+    broker: RunningBroker, fields: dict[str, Any], wanted: set[AclBinding]
 ) -> None:
     with Client(broker.address, ADMIN_HOST) as client:
         assert created(client, *FOUR, A) == [ErrorCode.NONE] * 5
@@ -167,7 +167,7 @@ def test_acl_changes_survive_restart(tmp_path: Path) -> None:
         rule(ResourceType.TOPIC, "x", principal="bob"),
     ],
 )
-def test_invalid_acl_is_rejected_and_valid_ones_are_created(broker: Running, wrong: AclBinding) -> None:
+def test_invalid_acl_is_rejected_and_valid_ones_are_created(broker: RunningBroker, wrong: AclBinding) -> None:
     with Client(broker.address, ADMIN_HOST) as client:
         assert created(client, A, wrong) == [ErrorCode.NONE, ErrorCode.INVALID_REQUEST]
         assert found(client) == {*ADMIN_ACLS, A}
@@ -186,7 +186,7 @@ def test_acl_apis_are_disabled_without_an_authorizer(tmp_path: Path) -> None:
         assert answer.topics[0].topic_authorized_operations == answer.cluster_authorized_operations == -(1 << 31)
 
 
-def test_acl_change_applies_to_the_next_request(broker: Running) -> None:
+def test_acl_change_applies_to_the_next_request(broker: RunningBroker) -> None:
     with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
         admin.create("t")
         add_acls(
@@ -206,7 +206,7 @@ def test_acl_change_applies_to_the_next_request(broker: Running) -> None:
         assert client.fetch("t", 0).error_code == ErrorCode.NONE
 
 
-def test_denied_topic_does_not_affect_other_topics(broker: Running) -> None:
+def test_denied_topic_does_not_affect_other_topics(broker: RunningBroker) -> None:
     with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
         admin.create("mine")
         admin.create("theirs")
@@ -223,7 +223,7 @@ def test_denied_topic_does_not_affect_other_topics(broker: Running) -> None:
         assert broker.log("theirs").log_end == 0
 
 
-def test_produce_requires_permission_on_the_transactional_id(broker: Running) -> None:
+def test_produce_requires_permission_on_the_transactional_id(broker: RunningBroker) -> None:
     with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
         admin.create("t")
         add_acls(broker, rule(ResourceType.TOPIC, "t"))
@@ -234,7 +234,7 @@ def test_produce_requires_permission_on_the_transactional_id(broker: Running) ->
         assert broker.log("t").log_end == 0
 
 
-def test_unauthorized_write_txn_markers_fails_each_partition(broker: Running) -> None:
+def test_unauthorized_write_txn_markers_fails_each_partition(broker: RunningBroker) -> None:
     marker = {
         "producer_id": 1,
         "producer_epoch": 0,
@@ -251,19 +251,19 @@ def test_unauthorized_write_txn_markers_fails_each_partition(broker: Running) ->
         assert outcomes[1] == [ErrorCode.UNKNOWN_TOPIC_OR_PARTITION] * 2
 
 
-def test_authorizing_many_topics_does_not_block_other_clients(broker: Running) -> None:
+def test_authorizing_many_topics_does_not_block_other_clients(broker: RunningBroker) -> None:
     names = [{"name": f"t{number}", "topic_id": None} for number in range(20_000)]
     with Client(broker.address) as client, Client(broker.address) as other:
         client.send(ApiKey.METADATA, 12, topics=names, allow_auto_topic_creation=True)
         for _ in range(3):
             other.call(ApiKey.API_VERSIONS, 3, client_software_name="x", client_software_version="1")
-        answer = client.answer(ApiKey.METADATA, 12)
+        answer = client.receive(ApiKey.METADATA, 12)
         assert {topic.error_code for topic in answer.topics} == {ErrorCode.TOPIC_AUTHORIZATION_FAILED}
         assert len(answer.topics) == 20_000
 
 
 @pytest.mark.parametrize("version", [12, 18])
-def test_fetch_session_is_reauthorized_on_every_request(broker: Running, version: int) -> None:
+def test_fetch_session_is_reauthorized_on_every_request(broker: RunningBroker, version: int) -> None:
     """Partitions cached in the session are authorized again on each request."""
     with Client(broker.address, ADMIN_HOST) as admin, Client(broker.address) as client:
         for name in ("t", "u"):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.checkers import acl_responses
 from tierd.broker.handler_table import build_authorization_checks
 from tierd.config.authorization import AccessSettings
@@ -20,14 +20,14 @@ UNTRIED = OPEN | {"WRITE_TXN_MARKERS"}
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     held = AccessSettings(authorizer=True, allow_without_acl=True)
     with running(tmp_path_factory.mktemp("access"), access=held, offsets_topic_partitions=1) as broker:
         yield broker
 
 
 @pytest.fixture(scope="module")
-def responses(broker: Running) -> dict[str, dict[str, Any]]:
+def responses(broker: RunningBroker) -> dict[str, dict[str, Any]]:
     return acl_responses.collect_responses(broker.address)
 
 
@@ -43,7 +43,7 @@ def test_all_cases_are_recorded() -> None:
     assert RECORDED.keys() == {case.name for case in acl_responses.cases()}
 
 
-def test_every_api_has_a_check_and_a_test_case(broker: Running) -> None:
+def test_every_api_has_a_check_and_a_test_case(broker: RunningBroker) -> None:
     kept = broker.call(lambda: build_authorization_checks(broker.broker.components).keys())
     assert {key.name for key in map(ApiKey, API.keys() - kept - CHECKED_IN_HANDLER)} <= OPEN
     assert {key.name for key in map(ApiKey, API.keys() - {case.key for case in acl_responses.cases()})} <= UNTRIED

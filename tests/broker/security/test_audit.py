@@ -11,8 +11,8 @@ import pytest
 
 from broker.client import Client, batch
 from broker.network.tls.harness import serving, tls_client, tls_config
-from broker.running import Running, running, settings
-from broker.serving import answer_of, echo, framed, run, until
+from broker.running import RunningBroker, running, settings
+from broker.serving import echo, framed, read_response, run, until
 from kit.builders.certificates import CertificateAuthority
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import StartRefused
@@ -136,7 +136,7 @@ def test_write_failure_is_logged_and_not_raised(tmp_path: Path, caplog: pytest.L
     sink.close()
 
 
-def test_startup_fails_if_the_audit_file_cannot_be_opened(broker: Running, tmp_path: Path) -> None:
+def test_startup_fails_if_the_audit_file_cannot_be_opened(broker: RunningBroker, tmp_path: Path) -> None:
     wanted = settings(tmp_path, access=AccessSettings(audit_file=tmp_path / "nowhere" / "audit.log"))
     with pytest.raises(StartRefused, match=r"tierd\.audit\.file"):
         broker.call(
@@ -175,7 +175,7 @@ def test_failed_requests_are_rate_limited_and_truncated(tmp_path: Path) -> None:
     assert max(len(line["group"]) for line in events[:-1]) < 1100
 
 
-def test_request_is_recorded_after_the_client_disconnects(broker: Running, tmp_path: Path) -> None:
+def test_request_is_recorded_after_the_client_disconnects(broker: RunningBroker, tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     header = RequestHeader(int(ApiKey.DELETE_TOPICS), 6, 1, "x", Session(host="127.0.0.1"))
 
@@ -224,7 +224,7 @@ def test_rejected_certificate_is_recorded_but_port_scan_is_not(tmp_path: Path) -
             with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):  # noqa: PT012
                 async with tls_client(port, authority.client(None)) as (reader, writer):
                     writer.write(framed(b"x"))
-                    await answer_of(reader)
+                    await read_response(reader)
             _, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET / HTTP/1.0\r\n\r\n")
             await until(lambda: served.counters.handshakes_failed == 2)

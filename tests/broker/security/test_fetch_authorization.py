@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.broker.common.acl_operations import Operation
 from tierd.broker.security.acl_binding import (
     CLUSTER_NAME,
@@ -99,7 +99,7 @@ def test_fetch_fast_path_rechecks_permissions_and_topic(tmp_path: Path) -> None:
         assert other.fetch("t", 0).error_code == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
-def recreated(broker: Running) -> None:
+def recreated(broker: RunningBroker) -> None:
     with Client(broker.address) as admin:
         admin.call(20, 6, topics=[{"name": "t", "topic_id": None}], timeout=5000)
         assert admin.create("t").error_code == 0

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client, batch, offsets_of
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.fakes.slow_disk import SlowDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull
@@ -24,14 +24,14 @@ def disk() -> SlowDisk:
 
 
 @pytest.fixture
-def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[Running]:
-    with_disk = Running(settings(tmp_path), None, SystemClock())
+def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[RunningBroker]:
+    with_disk = RunningBroker(settings(tmp_path), None, SystemClock())
     with_disk.disk = disk
     with_disk.start()
     try:
         yield with_disk
     finally:
-        disk.go.set()
+        disk.gate.set()
         with_disk.stop()
 
 
@@ -45,20 +45,20 @@ def send_create(client: Client, topic: str, partitions: int) -> None:
 
 
 def created(client: Client) -> Any:
-    return client.answer(int(ApiKey.CREATE_TOPICS), 7).topics[0]
+    return client.receive(int(ApiKey.CREATE_TOPICS), 7).topics[0]
 
 
 def send_delete(client: Client, topic: str) -> None:
     client.send(int(ApiKey.DELETE_TOPICS), 5, topic_names=[topic], timeout=5000)
 
 
-def block_disk(disk: SlowDisk, whose: str = "topics") -> None:
-    disk.whose = whose
-    disk.stands.clear()
-    disk.go.clear()
+def block_disk(disk: SlowDisk, thread_prefix: str = "topics") -> None:
+    disk.thread_prefix = thread_prefix
+    disk.blocked.clear()
+    disk.gate.clear()
 
 
-def test_others_are_served_while_1000_partitions_are_created_and_deleted(broker: Running, disk: SlowDisk) -> None:
+def test_others_are_served_while_1000_partitions_are_created_and_deleted(broker: RunningBroker, disk: SlowDisk) -> None:
     disk.delay_s = 0.004
     with Client(broker.address) as admin, Client(broker.address) as other:
         other.create("t")
@@ -83,10 +83,10 @@ def test_others_are_served_while_1000_partitions_are_created_and_deleted(broker:
 
 
 def deleted_topic(client: Client) -> Any:
-    return client.answer(int(ApiKey.DELETE_TOPICS), 5).responses[0]
+    return client.receive(int(ApiKey.DELETE_TOPICS), 5).responses[0]
 
 
-def test_others_are_served_during_delete_records(broker: Running, disk: SlowDisk) -> None:
+def test_others_are_served_during_delete_records(broker: RunningBroker, disk: SlowDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         first.create("t", partitions=50)
         for number in range(50):
@@ -94,11 +94,11 @@ def test_others_are_served_during_delete_records(broker: Running, disk: SlowDisk
         disk.threads.clear()
         block_disk(disk, "asyncio")
         send_delete_records(first, range(50), 2)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         ping(other)
         assert other.produce("t", batch(1)).base_offset == 3
         assert other.list_offsets("t", -2).offset == 0, "not durable yet"
-        disk.go.set()
+        disk.gate.set()
         assert deleted_records(first) == [(ErrorCode.NONE, 2)] * 50
         assert other.list_offsets("t", -2).offset == 2
         assert broker._thread.ident not in disk.threads
@@ -110,7 +110,7 @@ RETENTION_KINDS = ("total retention", "total retention of a tiered partition", "
 
 
 @pytest.mark.parametrize("way", RETENTION_KINDS)
-def test_others_are_served_during_retention(broker: Running, disk: SlowDisk, way: str) -> None:
+def test_others_are_served_during_retention(broker: RunningBroker, disk: SlowDisk, way: str) -> None:
     with Client(broker.address) as client:
         client.create("t", internal_segment_bytes="1000", retention_bytes="0")
         for _ in range(20):
@@ -127,29 +127,29 @@ def test_others_are_served_during_retention(broker: Running, disk: SlowDisk, way
         disk.threads.clear()
         block_disk(disk, "asyncio")
         working = asyncio.run_coroutine_threadsafe(works[way](), broker._loop)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         ping(client)
         assert offsets_of(client.fetch("t", 0).records)[0] == 0
         assert client.produce("t", batch(1)).base_offset == 60
-        disk.go.set()
+        disk.gate.set()
         working.result(60)
         assert partition.log.local_start == target
         assert client.list_offsets("t", -2).offset == (0 if way == RETENTION_KINDS[2] else target)
         assert broker._thread.ident not in disk.threads
 
 
-def test_topic_deleted_during_delete_records(broker: Running, disk: SlowDisk) -> None:
+def test_topic_deleted_during_delete_records(broker: RunningBroker, disk: SlowDisk) -> None:
     """A new topic with the same name keeps all its records."""
     with Client(broker.address) as first, Client(broker.address) as other:
         first.create("t")
         first.produce("t", batch(3))
         block_disk(disk, "asyncio")
         send_delete_records(first, [0], 2)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         send_delete(other, "t")
         while broker.partitions.get("t", 0) is not None:
             pass
-        disk.go.set()
+        disk.gate.set()
         assert deleted_records(first) == [(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, -1)]
         assert deleted_topic(other).error_code == ErrorCode.NONE
         first.create("t")
@@ -158,37 +158,37 @@ def test_topic_deleted_during_delete_records(broker: Running, disk: SlowDisk) ->
     assert "t 0" not in (broker.directories[0].path / "log-start-offset-checkpoint").read_text()
 
 
-def test_concurrent_checkpoint_does_not_revert_the_log_start(broker: Running, disk: SlowDisk) -> None:
+def test_concurrent_checkpoint_does_not_revert_the_log_start(broker: RunningBroker, disk: SlowDisk) -> None:
     with Client(broker.address) as first:
         first.create("t")
         first.produce("t", batch(3))
         block_disk(disk, "asyncio")
         send_delete_records(first, [0], 2)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         write = broker.call(broker.directories[0].checkpoint_job)
-        disk.go.set()
+        disk.gate.set()
         assert deleted_records(first) == [(ErrorCode.NONE, 2)]
         write()
     assert "t 0 2" in (broker.directories[0].path / "log-start-offset-checkpoint").read_text()
 
 
-def block_registry(broker: Running, monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threading.Event]:
+def block_registry(broker: RunningBroker, monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threading.Event]:
     """Block `set_config`. Return an event that is set when it is called, and one that releases it."""
-    set_config, begun, go = broker.registry.set_config, threading.Event(), threading.Event()
+    set_config, begun, gate = broker.registry.set_config, threading.Event(), threading.Event()
 
     def still(topic_id: Any, config: Any) -> None:
         begun.set()
-        assert go.wait(60)
+        assert gate.wait(60)
         set_config(topic_id, config)
 
     monkeypatch.setattr(broker.registry, "set_config", still)
-    return begun, go
+    return begun, gate
 
 
 def test_config_change_waits_for_the_registry_without_blocking_others(
-    broker: Running, monkeypatch: pytest.MonkeyPatch
+    broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go = block_registry(broker, monkeypatch)
+    begun, gate = block_registry(broker, monkeypatch)
     with Client(broker.address) as first, Client(broker.address) as other:
         first.create("t")
         change = {"name": "retention.ms", "config_operation": 0, "value": "86400000"}
@@ -197,16 +197,16 @@ def test_config_change_waits_for_the_registry_without_blocking_others(
         assert begun.wait(60)
         assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
         assert broker.log("t").settings.retention_ms != 86_400_000, "the registry does not have it yet"
-        go.set()
-        answer = first.answer(int(ApiKey.INCREMENTAL_ALTER_CONFIGS), 1)
+        gate.set()
+        answer = first.receive(int(ApiKey.INCREMENTAL_ALTER_CONFIGS), 1)
         assert answer.responses[0].error_code == ErrorCode.NONE
     assert broker.log("t").settings.retention_ms == 86_400_000
 
 
 def test_topic_updates_from_the_bucket_apply_in_order_with_a_blocked_registry(
-    broker: Running, monkeypatch: pytest.MonkeyPatch
+    broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go = block_registry(broker, monkeypatch)
+    begun, gate = block_registry(broker, monkeypatch)
     with Client(broker.address) as first, Client(broker.address) as other:
         first.create("t")
         topic = broker.partitions.topic("t")
@@ -218,7 +218,7 @@ def test_topic_updates_from_the_bucket_apply_in_order_with_a_blocked_registry(
         assert topic.settings.retention_ms == 1000, "applied immediately, because stale limits could delete data"
         assert broker.local.unsaved_configs == {topic.id}
         assert broker.partitions.topic("t") is topic, "the deletion waits for the earlier change"
-        go.set()
+        gate.set()
         broker.run(broker.partitions.changes.drain())
         assert not broker.local.unsaved_configs
         assert broker.partitions.topic("t") is None
@@ -226,7 +226,7 @@ def test_topic_updates_from_the_bucket_apply_in_order_with_a_blocked_registry(
 
 
 def test_newer_settings_stay_in_effect_if_the_registry_is_full(
-    broker: Running, monkeypatch: pytest.MonkeyPatch
+    broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(topic_id: Any, config: Any) -> None:
         raise DiskFull("no space")
@@ -243,13 +243,13 @@ def test_newer_settings_stay_in_effect_if_the_registry_is_full(
 
 
 def test_producer_id_allocation_waits_for_the_registry_without_blocking_others(
-    broker: Running, monkeypatch: pytest.MonkeyPatch
+    broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put, begun, go = broker.registry.put, threading.Event(), threading.Event()
+    put, begun, gate = broker.registry.put, threading.Event(), threading.Event()
 
     def still(key: str, value: str) -> None:
         begun.set()
-        assert go.wait(60)
+        assert gate.wait(60)
         put(key, value)
 
     monkeypatch.setattr(broker.registry, "put", still)
@@ -260,8 +260,8 @@ def test_producer_id_allocation_waits_for_the_registry_without_blocking_others(
             client.send(init, 4, transactional_id=None, transaction_timeout=1000, producer_id=-1, producer_epoch=-1)
         assert begun.wait(60)
         assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
-        go.set()
-        given = [client.answer(init, 4) for client in (first, second)]
+        gate.set()
+        given = [client.receive(init, 4) for client in (first, second)]
         assert [answer.error_code for answer in given] == [ErrorCode.NONE] * 2
         assert abs(given[0].producer_id - given[1].producer_id) == 1, "of one block"
 
@@ -272,22 +272,22 @@ def send_delete_records(client: Client, numbers: Iterable[int], offset: int) -> 
 
 
 def deleted_records(client: Client) -> list[tuple[int, int]]:
-    rows = client.answer(int(ApiKey.DELETE_RECORDS), 2).topics[0].partitions
+    rows = client.receive(int(ApiKey.DELETE_RECORDS), 2).topics[0].partitions
     return [(row.error_code, row.low_watermark) for row in rows]
 
 
-def test_blocked_topic_creation_and_deletion_do_not_block_others(broker: Running, disk: SlowDisk) -> None:
+def test_blocked_topic_creation_and_deletion_do_not_block_others(broker: RunningBroker, disk: SlowDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as other:
         other.create("t")
         block_disk(disk)
         send_create(first, "new", 3)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         ping(other)
         assert other.produce("t", batch(1)).base_offset == 0
         assert other.fetch("t", 0).error_code == ErrorCode.NONE
         metadata = other.call(int(ApiKey.METADATA), 9, topics=[{"name": "new"}], allow_auto_topic_creation=False)
         assert [row.error_code for row in metadata.topics[0].partitions] == [ErrorCode.LEADER_NOT_AVAILABLE] * 3
-        disk.go.set()
+        disk.gate.set()
         assert created(first).error_code == ErrorCode.NONE
         block_disk(disk)
         send_delete(second, "new")
@@ -295,59 +295,59 @@ def test_blocked_topic_creation_and_deletion_do_not_block_others(broker: Running
             pass
         ping(other)
         assert other.produce("new", batch(1)).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-        disk.go.set()
+        disk.gate.set()
         assert deleted_topic(second).error_code == ErrorCode.NONE
         assert other.create("new").error_code == ErrorCode.NONE
 
 
-def test_auto_creation_is_limited_per_request_and_does_not_block_others(broker: Running, disk: SlowDisk) -> None:
+def test_auto_creation_is_limited_per_request_and_does_not_block_others(broker: RunningBroker, disk: SlowDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         block_disk(disk)
         names = [{"name": f"t{n}"} for n in range(150)]
         first.send(int(ApiKey.METADATA), 9, topics=names, allow_auto_topic_creation=True)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         ping(other)
-        disk.go.set()
-        errors = [row.error_code for row in first.answer(int(ApiKey.METADATA), 9).topics]
+        disk.gate.set()
+        errors = [row.error_code for row in first.receive(int(ApiKey.METADATA), 9).topics]
         assert errors == [ErrorCode.NONE] * 100 + [ErrorCode.UNKNOWN_TOPIC_OR_PARTITION] * 50
         again = first.call(int(ApiKey.METADATA), 9, topics=names, allow_auto_topic_creation=True)
         assert {row.error_code for row in again.topics} == {ErrorCode.NONE}
 
 
-def test_disconnect_does_not_leave_a_half_created_topic(broker: Running, disk: SlowDisk) -> None:
+def test_disconnect_does_not_leave_a_half_created_topic(broker: RunningBroker, disk: SlowDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         block_disk(disk)
         send_create(first, "new", 200)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
     with Client(broker.address) as other:
-        disk.go.set()
+        disk.gate.set()
         assert other.create("new").error_code == ErrorCode.TOPIC_ALREADY_EXISTS
         assert other.produce("new", batch(1), partition=199).base_offset == 0
 
 
-def test_existing_topic_is_found_while_another_is_being_created(broker: Running, disk: SlowDisk) -> None:
+def test_existing_topic_is_found_while_another_is_being_created(broker: RunningBroker, disk: SlowDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         other.create("t")
         block_disk(disk)
         send_create(first, "new", 1)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         response = other.call(int(ApiKey.METADATA), 9, topics=[{"name": "t"}], allow_auto_topic_creation=True)
         assert response.topics[0].error_code == ErrorCode.NONE
         assert broker.run(broker.broker.topics.ensure("t", 1)).name == "t"
-        disk.go.set()
+        disk.gate.set()
         assert created(first).error_code == ErrorCode.NONE
 
 
 def test_shutdown_waits_for_topic_creation(tmp_path: Path, disk: SlowDisk) -> None:
-    broker = Running(settings(tmp_path), None, SystemClock())
+    broker = RunningBroker(settings(tmp_path), None, SystemClock())
     broker.disk = disk
     broker.start()
     with Client(broker.address) as first:
         block_disk(disk)
         send_create(first, "new", 100)
-        assert disk.stands.wait(60)
+        assert disk.blocked.wait(60)
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(quick=True), broker._loop)
-        disk.go.set()
+        disk.gate.set()
         stopping.result(60)
     topic = broker.partitions.topic("new")
     assert topic is not None

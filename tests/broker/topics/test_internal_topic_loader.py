@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from broker.client import Client
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.record_codec import CommitKey, encode_commit_key
 from tierd.broker.monitoring.problems import ProblemKind, list_problems
@@ -54,7 +54,7 @@ def put(root: Path, topic: str, key: bytes, value: bytes) -> int:
         return broker.call(lambda: broker.log(topic).append(batch, now_ms=1, internal=True)).first_offset
 
 
-def reported_problems(broker: Running) -> list[str]:
+def reported_problems(broker: RunningBroker) -> list[str]:
     found = broker.call(lambda: list_problems(broker.partitions))
     assert {problem.kind for problem in found} <= {ProblemKind.UNREADABLE}
     return [str(problem) for problem in found]

@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
-from broker.running import Running, running, settings
+from broker.running import RunningBroker, running, settings
 from kit.fakes.clock import FakeClock
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull, StartRefused
@@ -25,7 +25,7 @@ def metadata(client: Client, *names: str, version: int = 12, create: bool = Fals
     return client.call(METADATA, version, topics=topics, allow_auto_topic_creation=create)
 
 
-def apply_tombstone(started: Running, topic_id: Uuid) -> None:
+def apply_tombstone(started: RunningBroker, topic_id: Uuid) -> None:
     started.call(lambda: started.local.tombstone_written(topic_id))
     started.run(started.partitions.changes.drain())
 
@@ -47,7 +47,7 @@ def created(client: Client, *topics: dict[str, Any], version: int = 7, validate_
 
 
 @pytest.mark.parametrize("version", range(2, 8))
-def test_create_in_every_version(broker: Running, client: Client, version: int) -> None:
+def test_create_in_every_version(broker: RunningBroker, client: Client, version: int) -> None:
     assert created(client, new_topic("a", num_partitions=3), version=version) == {"a": 0}
     (topic,) = metadata(client).topics
     assert [p.partition_index for p in topic.partitions] == [0, 1, 2]
@@ -84,7 +84,7 @@ def test_create_in_every_version(broker: Running, client: Client, version: int) 
     ],
 )
 def test_invalid_topic_is_rejected_and_leaves_nothing(
-    broker: Running, client: Client, topic: dict[str, Any], code: ErrorCode
+    broker: RunningBroker, client: Client, topic: dict[str, Any], code: ErrorCode
 ) -> None:
     assert created(client, new_topic("there"), new_topic("dotted.name")) == {"there": 0, "dotted.name": 0}
     for validate_only in (True, False):
@@ -92,7 +92,7 @@ def test_invalid_topic_is_rejected_and_leaves_nothing(
     assert [row.name for row in broker.call(broker.registry.topics)] == ["dotted.name", "there"]
 
 
-def test_defaults_duplicates_and_validation_only(broker: Running, client: Client) -> None:
+def test_defaults_duplicates_and_validation_only(broker: RunningBroker, client: Client) -> None:
     manual = [{"partition_index": n, "broker_ids": [1]} for n in range(2)]
     assert created(client, new_topic("manual", num_partitions=-1, replication_factor=-1, assignments=manual)) == {
         "manual": 0
@@ -112,7 +112,7 @@ def test_create_response_includes_the_effective_settings(client: Client) -> None
 
 
 @pytest.mark.parametrize("version", range(14))
-def test_metadata_in_every_version(broker: Running, client: Client, version: int) -> None:
+def test_metadata_in_every_version(broker: RunningBroker, client: Client, version: int) -> None:
     client.create("t", partitions=2)
     for answer in (metadata(client, version=version), metadata(client, "t", version=version)):
         (node,) = answer.brokers
@@ -123,7 +123,7 @@ def test_metadata_in_every_version(broker: Running, client: Client, version: int
         assert answer.cluster_id == broker.directories[0].cluster_id
 
 
-def test_metadata_auto_creates_only_when_allowed(broker: Running, client: Client) -> None:
+def test_metadata_auto_creates_only_when_allowed(broker: RunningBroker, client: Client) -> None:
     assert metadata(client, "new").topics[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert metadata(client, "bad name", create=True).topics[0].error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
     assert metadata(client, "__consumer_offsets", create=True).topics[0].error_code == 3
@@ -142,7 +142,7 @@ def test_auto_create_can_be_disabled(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", range(1, 7))
-def test_delete_in_every_version(broker: Running, client: Client, version: int) -> None:
+def test_delete_in_every_version(broker: RunningBroker, client: Client, version: int) -> None:
     client.create("t")
     client.produce("t", batch())
     names = {"topics": [{"name": "t"}, {"name": "nope"}]} if version == 6 else {"topic_names": ["t", "nope"]}
@@ -155,7 +155,7 @@ def test_delete_in_every_version(broker: Running, client: Client, version: int) 
     assert client.produce("t", batch()).base_offset == 0
 
 
-def test_delete_by_id_and_internal_topics(broker: Running, client: Client) -> None:
+def test_delete_by_id_and_internal_topics(broker: RunningBroker, client: Client) -> None:
     topic_id = client.create("t").topic_id
     answer = client.call(DELETE, 6, topics=[{"name": None, "topic_id": topic_id}], timeout=1000)
     assert [(row.name, row.error_code) for row in answer.responses] == [("t", 0)]
@@ -249,7 +249,7 @@ def test_topic_with_two_ids_prevents_startup(tmp_path: Path) -> None:
     with running(tmp_path) as started, Client(started.address) as client:
         client.create("t")
     (tmp_path / "data" / "t-0" / "partition.metadata").write_text("version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAAAQ")
-    started = Running(started.config, None, FakeClock())
+    started = RunningBroker(started.config, None, FakeClock())
     with pytest.raises(StartRefused, match="several ids"):
         started.start()
     started.call(lambda: started.directories[0].close(False))
@@ -319,7 +319,7 @@ def test_api_versions_and_unknown_versions(client: Client) -> None:
     assert int.from_bytes(answer[4:6], "big") == ErrorCode.UNSUPPORTED_VERSION
 
 
-def test_unsupported_version_or_api_closes_the_connection(broker: Running, client: Client) -> None:
+def test_unsupported_version_or_api_closes_the_connection(broker: RunningBroker, client: Client) -> None:
     client.send_raw(bytes.fromhex("0000000a 0003 0063 00000007 ffff".replace(" ", "")))
     assert client.closed()
     with Client(broker.address) as other:
@@ -339,7 +339,7 @@ def test_partition_beyond_the_registered_count_is_adopted(tmp_path: Path) -> Non
 
 
 def test_disk_full_during_creation_leaves_nothing(
-    broker: Running, client: Client, monkeypatch: pytest.MonkeyPatch
+    broker: RunningBroker, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = broker.directories[0]
     make = directory.make
@@ -358,7 +358,7 @@ def test_disk_full_during_creation_leaves_nothing(
 
 
 def test_registry_failure_during_creation_leaves_nothing(
-    broker: Running, client: Client, monkeypatch: pytest.MonkeyPatch
+    broker: RunningBroker, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(rows: object) -> None:
         raise DiskFull("no space")
@@ -373,7 +373,7 @@ def test_registry_failure_during_creation_leaves_nothing(
 
 
 def test_log_start_of_a_deleted_topic_does_not_apply_to_its_successor(tmp_path: Path) -> None:
-    started = Running(settings(tmp_path), None, SystemClock())
+    started = RunningBroker(settings(tmp_path), None, SystemClock())
     started.start()
     with Client(started.address) as client:
         client.create("t", partitions=3)

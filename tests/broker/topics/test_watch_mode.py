@@ -55,9 +55,9 @@ class Served:
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[Served]:
-    place = DataDirectory(tmp_path / "writer")
-    directory = place.open()
-    served = Served(OpenLog(place, directory, place.new_log(directory)), tmp_path)
+    data_dir = DataDirectory(tmp_path / "writer")
+    directory = data_dir.open()
+    served = Served(OpenLog(data_dir, directory, data_dir.new_log(directory)), tmp_path)
     yield served
     served.registry.close()
     served.directory.close(clean=False)

@@ -56,12 +56,12 @@ class MemoryLog:
     def __init__(self) -> None:
         self.raw: dict[int, bytearray] = {}
         self.steps = Steps()
-        self.fails: TierdError | None = None
+        self.error: TierdError | None = None
         self.unreadable = False
         self.slow: list[asyncio.Future[None]] | None = None
         """If set, each append adds a future here and waits for it, as for an fsync."""
         self.made = False
-        self.wrong: dict[int, tuple[str, ...]] = {}
+        self.load_errors: dict[int, tuple[str, ...]] = {}
         self.durable: list[bool] = []
         """The *durable* argument of each append."""
 
@@ -76,8 +76,8 @@ class MemoryLog:
 
     def append(self, partition: int, batch: bytes, *, durable: bool) -> Awaitable[None] | None:
         self.durable.append(durable)
-        if self.fails is not None:
-            raise self.fails
+        if self.error is not None:
+            raise self.error
         self.steps.before()
         held = self.raw.setdefault(partition, bytearray())
         end = 0
@@ -92,8 +92,8 @@ class MemoryLog:
         self.slow.append(asyncio.get_running_loop().create_future())
         return self.slow[-1]
 
-    def report_load_errors(self, partition: int, wrong: Iterable[str]) -> None:
-        self.wrong[partition] = tuple(wrong)
+    def report_load_errors(self, partition: int, errors: Iterable[str]) -> None:
+        self.load_errors[partition] = tuple(errors)
 
     async def replay(self, partition: int) -> AsyncIterator[bytes]:
         if self.unreadable:
@@ -126,11 +126,11 @@ class MemoryMarkers:
         self.written: dict[TopicPartition, list[tuple[int, int, bool]]] = {}
         """(producer id, epoch, is commit) for each partition."""
         self.errors: dict[TopicPartition, ErrorCode] = {}
-        self.asked = 0
+        self.calls = 0
         self.epochs: list[int] = []
 
     async def write(self, marker: Marker, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, ErrorCode]:
-        self.asked += 1
+        self.calls += 1
         self.epochs.append(marker.coordinator_epoch)
         row = marker.producer_id, marker.producer_epoch, marker.commit
         answers = {}
@@ -144,7 +144,7 @@ class MemoryMarkers:
         return answers
 
 
-class Rig:
+class CoordinatorHarness:
     """`restart` returns a new coordinator on the same log and partitions."""
 
     def __init__(
@@ -174,10 +174,10 @@ class Rig:
         )
         self.running = asyncio.create_task(self.transactions.run())
 
-    async def restart(self) -> "Rig":
+    async def restart(self) -> "CoordinatorHarness":
         await self.stop()
         self.log.steps, self.markers.steps = Steps(), Steps()
-        return Rig(self.log, self.markers, start=self.start + 1)
+        return CoordinatorHarness(self.log, self.markers, start=self.start + 1)
 
     async def stop(self) -> None:
         await self.transactions.close()
@@ -194,23 +194,23 @@ class Rig:
             await asyncio.sleep(0)
 
 
-def run(work: Callable[[Rig], Coroutine[Any, Any, None]], **limits: int) -> None:
+def run(work: Callable[[CoordinatorHarness], Coroutine[Any, Any, None]], **limits: int) -> None:
     """Run *work* with a coordinator, and stop it afterwards."""
 
     async def whole() -> None:
-        rig = Rig(**limits)
+        harness = CoordinatorHarness(**limits)
         try:
-            await work(rig)
+            await work(harness)
         finally:
-            await rig.stop()
-        assert rig.broken == []
+            await harness.stop()
+        assert harness.broken == []
 
     asyncio.run(asyncio.wait_for(whole(), 60))
 
 
-async def begin(rig: Rig, name: str = "x", *, version: int = TV2) -> Producer:
-    producer = Producer(*await rig.transactions.init(name, TIMEOUT_MS, None))
-    await rig.transactions.add(name, producer, [A, B], version=version)
+async def begin(harness: CoordinatorHarness, name: str = "x", *, version: int = TV2) -> Producer:
+    producer = Producer(*await harness.transactions.init(name, TIMEOUT_MS, None))
+    await harness.transactions.add(name, producer, [A, B], version=version)
     return producer
 
 

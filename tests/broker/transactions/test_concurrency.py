@@ -10,28 +10,28 @@ from tierd.broker.transactions.ports import VerificationQuery
 from tierd.broker.transactions.state_machine import TV2, Producer, TransactionError
 from tierd.wire.errors import ErrorCode
 
-from .harness import TIMEOUT_MS, A, B, Rig, S, run
+from .harness import TIMEOUT_MS, A, B, CoordinatorHarness, S, run
 
 NAMES = ("x", "y")
 CLIENTS, REQUESTS = 4, 60
 
 
 class Simulation:
-    def __init__(self, rig: Rig, dice: Random) -> None:
-        self._rig = rig
-        self._dice = dice
+    def __init__(self, harness: CoordinatorHarness, rng: Random) -> None:
+        self._harness = harness
+        self._rng = rng
         self._owners: dict[tuple[str, int, int], int] = {}
         """Which client was given which id and epoch."""
         self._disk: list[asyncio.Future[None]] = []
 
     async def live(self) -> None:
-        self._rig.log.slow = self._disk
+        self._harness.log.slow = self._disk
         clients = [asyncio.create_task(self._client(number)) for number in range(CLIENTS)]
         while not all(client.done() for client in clients):
             await asyncio.sleep(0)
             self._inject_faults()
-            if self._dice.random() < 0.002:
-                self._dice.choice(clients[1:]).cancel()  # a disconnect; the first client always stays
+            if self._rng.random() < 0.002:
+                self._rng.choice(clients[1:]).cancel()  # a disconnect; the first client always stays
         for client in clients:
             assert client.cancelled() or client.exception() is None, client
         await self._clear_faults()
@@ -39,25 +39,25 @@ class Simulation:
     def _inject_faults(self) -> None:
         """Complete some pending fsyncs, and sometimes fail or restore a partition."""
         for future in self._disk:
-            if not future.done() and self._dice.random() < 0.3:
+            if not future.done() and self._rng.random() < 0.3:
                 future.set_result(None)
-        errors = self._rig.markers.errors
-        if self._dice.random() < (0.05 if errors else 0.001):
-            self._rig.markers.errors = {} if errors else {self._dice.choice((A, B)): ErrorCode.KAFKA_STORAGE_ERROR}
+        errors = self._harness.markers.errors
+        if self._rng.random() < (0.05 if errors else 0.001):
+            self._harness.markers.errors = {} if errors else {self._rng.choice((A, B)): ErrorCode.KAFKA_STORAGE_ERROR}
 
     async def _clear_faults(self) -> None:
-        self._rig.log.slow, self._rig.markers.errors = None, {}
+        self._harness.log.slow, self._harness.markers.errors = None, {}
         for future in self._disk:
             if not future.done():
                 future.set_result(None)
         for name in NAMES:
-            await self._rig.until(name, S.EMPTY, S.ONGOING, S.COMPLETE_ABORT, S.COMPLETE_COMMIT)
+            await self._harness.until(name, S.EMPTY, S.ONGOING, S.COMPLETE_ABORT, S.COMPLETE_COMMIT)
 
     async def _client(self, number: int) -> None:
         owned: dict[str, Producer] = {}
         requests = 0
         while requests < REQUESTS:
-            name = self._dice.choice(NAMES)
+            name = self._rng.choice(NAMES)
             try:
                 owned[name] = await self._request(name, owned.get(name))
             except TransactionError as error:
@@ -70,7 +70,7 @@ class Simulation:
             assert self._owners.setdefault(key, number) == number, f"{key} has two owners"
 
     async def _request(self, name: str, owned: Producer | None) -> Producer:
-        asked, transactions = self._dice.random(), self._rig.transactions
+        asked, transactions = self._rng.random(), self._harness.transactions
         if owned is None or asked < 0.1:
             given = owned if asked < 0.05 else None
             return Producer(*await transactions.init(name, TIMEOUT_MS, given))
@@ -83,13 +83,13 @@ class Simulation:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_log_and_memory_agree(seed: int) -> None:
-    async def work(rig: Rig) -> None:
-        await Simulation(rig, Random(seed)).live()
-        listed = await rig.transactions.list_all()
-        assert dict(rig.log.records()) == {
+    async def work(harness: CoordinatorHarness) -> None:
+        await Simulation(harness, Random(seed)).live()
+        listed = await harness.transactions.list_all()
+        assert dict(harness.log.records()) == {
             name: dataclasses.replace(value, last_epoch=None) for name, value in listed.items()
         }
-        markers = [(tp, *marker[:2]) for tp, written in rig.markers.written.items() for marker in written]
+        markers = [(tp, *marker[:2]) for tp, written in harness.markers.written.items() for marker in written]
         assert len(markers) > 10
         assert len(markers) == len(set(markers)), "an epoch has both a commit and an abort marker"
 

@@ -13,7 +13,7 @@ from kio.index import load_response_schema
 from kio.serial import entity_reader
 
 from broker.client import Client, batch
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from kit.fakes.clock import FakeClock
 from kit.golden import golden
 from tierd.broker.transactions.metadata import State, TransactionMetadata
@@ -31,7 +31,7 @@ NONE = ErrorCode.NONE
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Running]:
+def broker(tmp_path: Path) -> Iterator[RunningBroker]:
     with running(tmp_path, **one_partition()) as started:
         yield started
 
@@ -41,13 +41,13 @@ def one_partition() -> dict[str, Any]:
 
 
 @pytest.fixture
-def client(broker: Running) -> Iterator[Client]:
+def client(broker: RunningBroker) -> Iterator[Client]:
     with Client(broker.address) as opened:
         opened.create("t", 2)
         yield opened
 
 
-def stored(broker: Running) -> list[tuple[str, TransactionMetadata | None]]:
+def stored(broker: RunningBroker) -> list[tuple[str, TransactionMetadata | None]]:
     """Every record of the topic."""
     log = broker.log(STATE_TOPIC)
     found = []
@@ -157,7 +157,7 @@ def test_add_partitions_in_inter_broker_versions(client: Client, version: int) -
 
 
 @pytest.mark.parametrize("version", range(API[ApiKey.ADD_OFFSETS_TO_TXN].last + 1))
-def test_add_offsets_in_every_version(broker: Running, client: Client, version: int) -> None:
+def test_add_offsets_in_every_version(broker: RunningBroker, client: Client, version: int) -> None:
     producer = init(client)
 
     def ask(group: str, **who: Any) -> int:
@@ -181,7 +181,7 @@ def test_add_offsets_in_every_version(broker: Running, client: Client, version: 
 
 
 @pytest.mark.parametrize("version", range(API[ApiKey.END_TXN].last + 1))
-def test_end_txn_in_every_version(broker: Running, client: Client, version: int) -> None:
+def test_end_txn_in_every_version(broker: RunningBroker, client: Client, version: int) -> None:
     producer = init(client)
     assert end(client, producer, version=version).error_code == ErrorCode.INVALID_TXN_STATE
     assert add(client, producer, 0) == [NONE]
@@ -204,7 +204,7 @@ def test_end_txn_in_every_version(broker: Running, client: Client, version: int)
     assert end(client, producer, version=version, name="").error_code == ErrorCode.INVALID_REQUEST
 
 
-def test_produce_adds_partitions_in_transaction_version_2(broker: Running, client: Client) -> None:
+def test_produce_adds_partitions_in_transaction_version_2(broker: RunningBroker, client: Client) -> None:
     producer = init(client)
     assert produce(client, producer, version=12, partition=1) == NONE
     answer = end(client, producer, version=5, commit=False)
@@ -297,7 +297,7 @@ def test_transaction_state_written_by_kafka_is_adopted(tmp_path: Path) -> None:
         assert again.producer_epoch > 24
 
 
-def test_confluent_commits_and_aborts(broker: Running, client: Client) -> None:
+def test_confluent_commits_and_aborts(broker: RunningBroker, client: Client) -> None:
     address = "{}:{}".format(*broker.address)
     producer = confluent_kafka.Producer({"bootstrap.servers": address, "transactional.id": "x", "log_level": 0})
     producer.init_transactions(30)
@@ -314,7 +314,7 @@ def test_confluent_commits_and_aborts(broker: Running, client: Client) -> None:
     assert fetched.last_stable_offset == fetched.high_watermark == 8
 
 
-def test_confluent_producer_is_fenced_by_a_newer_one(broker: Running, client: Client) -> None:
+def test_confluent_producer_is_fenced_by_a_newer_one(broker: RunningBroker, client: Client) -> None:
     conf = {"bootstrap.servers": "{}:{}".format(*broker.address), "transactional.id": "x", "log_level": 0}
     first, second = confluent_kafka.Producer(conf), confluent_kafka.Producer(conf)
     first.init_transactions(30)
@@ -333,7 +333,7 @@ def test_confluent_producer_is_fenced_by_a_newer_one(broker: Running, client: Cl
     assert fetched.last_stable_offset == 4
 
 
-def test_kafka_python_commits(broker: Running, client: Client) -> None:
+def test_kafka_python_commits(broker: RunningBroker, client: Client) -> None:
     producer = KafkaProducer(bootstrap_servers="{}:{}".format(*broker.address), transactional_id="x")
     producer.init_transactions()
     producer.begin_transaction()

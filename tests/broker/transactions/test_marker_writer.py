@@ -9,7 +9,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
-from broker.running import Running, running
+from broker.running import RunningBroker, running
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.broker.transactions.metadata import State
@@ -49,7 +49,7 @@ def marker(
     return int(response.markers[0].topics[0].partitions[0].error_code)
 
 
-def test_marker_wakes_a_read_committed_consumer(broker: Running, client: Client) -> None:
+def test_marker_wakes_a_read_committed_consumer(broker: RunningBroker, client: Client) -> None:
     producer = begin(client)
     with Client(broker.address) as reader:
         reader.send_fetch([("t", 0, 0, 1 << 20)], max_wait=15_000, isolation_level=1)
@@ -58,14 +58,14 @@ def test_marker_wakes_a_read_committed_consumer(broker: Running, client: Client)
     assert (offsets_of(row.records), row.last_stable_offset, row.high_watermark) == ([0, 1, 2], 3, 3)
 
 
-def test_duplicate_marker_is_not_written(broker: Running, client: Client) -> None:
+def test_duplicate_marker_is_not_written(broker: RunningBroker, client: Client) -> None:
     producer = begin(client)
     for _ in range(2):
         assert marker(client, producer, commit=False) == 0
         assert broker.log("t").log_end == 3
 
 
-def test_marker_waits_for_fsync_if_the_topic_requires_it(broker: Running, client: Client) -> None:
+def test_marker_waits_for_fsync_if_the_topic_requires_it(broker: RunningBroker, client: Client) -> None:
     producer = begin(client, tierd_acks_durability="disk")
     log = broker.log("t")
     assert (log.last_stable, log.recovery_point) == (0, 2)
@@ -77,14 +77,14 @@ def test_marker_waits_for_fsync_if_the_topic_requires_it(broker: Running, client
     assert _status(broker)["open_transaction"] is None
 
 
-def _status(broker: Running) -> dict[str, Any]:
+def _status(broker: RunningBroker) -> dict[str, Any]:
     document: dict[str, Any] = broker.run(broker.broker.status())
     return next(row for row in document["partitions"] if row["topic"] == "t")
 
 
 @pytest.mark.parametrize("writes_on", [True, False])
 def test_admin_marker_with_a_higher_epoch_does_not_fence_the_coordinator(
-    broker: Running, client: Client, writes_on: bool
+    broker: RunningBroker, client: Client, writes_on: bool
 ) -> None:
     producer_id, epoch = begin(client)
     assert marker(client, (producer_id, epoch), commit=False, coordinator_epoch=1_000_000) == 0
@@ -105,7 +105,7 @@ def test_admin_marker_with_a_higher_epoch_does_not_fence_the_coordinator(
     broker.run(asyncio.wait_for(ended(), 60))
 
 
-def test_marker_error_codes(broker: Running, client: Client) -> None:
+def test_marker_error_codes(broker: RunningBroker, client: Client) -> None:
     producer_id, epoch = begin(client)
     assert marker(client, (producer_id, epoch), topic="nope") == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert marker(client, (producer_id, epoch - 1)) == ErrorCode.INVALID_PRODUCER_EPOCH
@@ -187,7 +187,7 @@ class UnreadableOffsets:
         raise AssertionError("nothing was written")
 
 
-def test_unloadable_offsets_partition_does_not_block_other_markers(broker: Running, client: Client) -> None:
+def test_unloadable_offsets_partition_does_not_block_other_markers(broker: RunningBroker, client: Client) -> None:
     producer_id, epoch = begin(client)
     markers = MarkerWriter(
         broker.partitions,

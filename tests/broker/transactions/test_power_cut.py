@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from broker.client import Client, batch
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses.power_cut_machine import hang_up
 from tierd.base.clock import SystemClock
@@ -39,11 +39,11 @@ class Acknowledged:
 
 
 @contextmanager
-def booted(root: Path, disk: PowerCutDisk, dies_after: int | None = None) -> Iterator[tuple[Running, Client]]:
+def booted(root: Path, disk: PowerCutDisk, dies_after: int | None = None) -> Iterator[tuple[RunningBroker, Client]]:
     """Run a broker and a client. Raise PowerCut after *dies_after* disk operations."""
     durable = {"tierd.acks.durability": "disk"}
     config = settings(root, set_overrides=durable, transactions=TransactionSettings(topic_partitions=1))
-    broker = Running(config, None, SystemClock())
+    broker = RunningBroker(config, None, SystemClock())
     broker.disk = disk
     disk.power_on()
     broker.start()
@@ -102,7 +102,7 @@ def work(client: Client, acked: Acknowledged) -> None:
         acked.producers.append((producer_id, epoch))
 
 
-def visible(broker: Running, partition: int) -> set[int]:
+def visible(broker: RunningBroker, partition: int) -> set[int]:
     """Return the numbers of the transactions that a read_committed consumer sees. None may be open."""
     log = broker.log("t", partition)
     open_: dict[int, list[int]] = {}
@@ -120,7 +120,7 @@ def visible(broker: Running, partition: int) -> set[int]:
     return seen
 
 
-def check(broker: Running, client: Client, acked: Acknowledged) -> None:
+def check(broker: RunningBroker, client: Client, acked: Acknowledged) -> None:
     producer = init(client)
     assert all(known[0] != producer[0] or known[1] < producer[1] for known in acked.producers)
     seen = [visible(broker, partition) for partition in range(PARTITIONS)]

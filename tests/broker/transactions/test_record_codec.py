@@ -63,12 +63,12 @@ def test_any_transaction_round_trips(txn: TransactionMetadata) -> None:
 
 
 def test_mutations_raise_only_corrupt_file() -> None:
-    dice = random.Random(7)
+    rng = random.Random(7)
     samples = list(recorded())
     for _ in range(10_000):
-        value = bytearray(dice.choice(samples)[1])
-        for _ in range(dice.randint(1, 3)):
-            value[dice.randrange(len(value))] = dice.randrange(256)
+        value = bytearray(rng.choice(samples)[1])
+        for _ in range(rng.randint(1, 3)):
+            value[rng.randrange(len(value))] = rng.randrange(256)
         with contextlib.suppress(CorruptFile):
             assert decode_transaction(bytes(value), "somewhere").state in State
 

@@ -30,9 +30,9 @@ class ExportCommand:
         self.capsys, self.bucket, self.to = capsys, aiven_bucket(root / "bucket", "plain", "txn"), root / "data"
 
     def __call__(self, *arguments: str | Path) -> CliResult:
-        target = ("--remote", self.remote.url, *self.remote.sets, "--to", str(self.to), "--partitions", "3")
+        target = ("--remote", self.remote.url, *self.remote.set_args, "--to", str(self.to), "--partitions", "3")
         self.remote.mirror(self.bucket)
-        with self.remote.only_read():
+        with self.remote.assert_unchanged():
             return tierd(self.capsys, "export-metadata", *target, *arguments)
 
     def delete_records_and_topics(self) -> None:
@@ -66,8 +66,8 @@ class ExportCommand:
 
 
 @pytest.fixture
-def export(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: BucketFixture) -> ExportCommand:
-    return ExportCommand(capsys, tmp_path, remotely)
+def export(capsys: pytest.CaptureFixture[str], tmp_path: Path, remote_bucket: BucketFixture) -> ExportCommand:
+    return ExportCommand(capsys, tmp_path, remote_bucket)
 
 
 def payloads(text: str) -> list[str]:

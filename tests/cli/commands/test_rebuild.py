@@ -30,30 +30,32 @@ LOCKED = (
 )
 
 
-def bench_at(root: Path, remotely: BucketFixture) -> TiererHarness:
+def harness_at(root: Path, remote_bucket: BucketFixture) -> TiererHarness:
     clock = FakeClock(SystemClock().now_ms())
-    return TiererHarness(root, instrument_store(remotely.bucket.store, clock), clock, keys=remotely.bucket.keys)
+    return TiererHarness(
+        root, instrument_store(remote_bucket.bucket.store, clock), clock, keys=remote_bucket.bucket.keys
+    )
 
 
 @pytest.fixture
-def state_dir(tmp_path: Path, remotely: BucketFixture) -> Path:
+def state_dir(tmp_path: Path, remote_bucket: BucketFixture) -> Path:
     """The state directory of a stopped daemon that has uploaded one partition."""
 
     async def run() -> None:
-        bench = bench_at(tmp_path, remotely)
-        bench.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
-        await bench.open(run_identity())
-        await bench.copy_only()
-        await bench.tierer.publisher.tick()
-        archive = read_archive(bench.store, bench.keys)
-        await bench.close()
+        harness = harness_at(tmp_path, remote_bucket)
+        harness.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
+        await harness.open(run_identity())
+        await harness.copy_only()
+        await harness.tierer.publisher.tick()
+        archive = read_archive(harness.store, harness.keys)
+        await harness.close()
         registry = Registry.open(tmp_path / "state" / "registry.sqlite")
-        registry_state.record_url(registry, remotely.url)
+        registry_state.record_url(registry, remote_bucket.url)
         registry_state.record_archive_id(registry, archive.archive_id if archive else None)
         registry.close()
 
     asyncio.run(run())
-    remotely.config(tmp_path / "tierd.toml")
+    remote_bucket.config(tmp_path / "tierd.toml")
     return tmp_path / "state"
 
 
@@ -142,7 +144,7 @@ def test_state_that_only_the_old_catalog_has_is_preserved(capsys: pytest.Capture
 
 @pytest.mark.parametrize("there", ["damaged", "missing"])
 def test_missing_or_corrupt_catalog_is_rebuilt_from_the_bucket(
-    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: BucketFixture, there: str
+    capsys: pytest.CaptureFixture[str], state_dir: Path, remote_bucket: BucketFixture, there: str
 ) -> None:
     partition_id, before = part(state_dir), rows(state_dir)
     for path in state_dir.glob("catalog.sqlite*"):
@@ -153,20 +155,24 @@ def test_missing_or_corrupt_catalog_is_rebuilt_from_the_bucket(
     assert (found["old"], found["different"], found["segments"]) == (there, 0, len(before))
 
     async def run() -> None:
-        bench = bench_at(state_dir.parent, remotely)
-        report = await bench.open(run_identity())
+        harness = harness_at(state_dir.parent, remote_bucket)
+        report = await harness.open(run_identity())
         stored = read_head(
-            bench.store, bench.keys, bench.catalog.partitions()[0].topic, partition_id.topic_id, partition_id.partition
+            harness.store,
+            harness.keys,
+            harness.catalog.partitions()[0].topic,
+            partition_id.topic_id,
+            partition_id.partition,
         )
         assert stored is not None
         assert report.remotes[partition_id].copied_to == stored.head.copied_to
-        await bench.close()
+        await harness.close()
 
     asyncio.run(run())
 
 
 def test_rebuild_is_refused_while_locked_or_without_an_archive(
-    capsys: pytest.CaptureFixture[str], state_dir: Path, remotely: BucketFixture
+    capsys: pytest.CaptureFixture[str], state_dir: Path, remote_bucket: BucketFixture
 ) -> None:
     lock = state_dir / "tierer.lock"
     with subprocess.Popen(
@@ -178,7 +184,7 @@ def test_rebuild_is_refused_while_locked_or_without_an_archive(
         daemon.kill()
     assert (result.code, "stop it first" in result.err) == (4, True)
     assert tierd(capsys, "rebuild", "--state", state_dir / "nothing").code == 2
-    remotely.bucket.store.delete([remotely.bucket.keys.archive])
+    remote_bucket.bucket.store.delete([remote_bucket.bucket.keys.archive])
     result = rebuild(capsys, state_dir)
     assert (result.code, "holds no archive" in result.err) == (4, True)
     assert not list(old_catalogs(state_dir))

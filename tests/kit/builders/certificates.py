@@ -53,11 +53,11 @@ class CertificateAuthority:
         signed.certificate.write_bytes(certificate.public_bytes(pem))
         return signed
 
-    def client(self, shown: IssuedCertificate | None = None) -> ssl.SSLContext:
-        """Return a client context that trusts this authority and presents the certificate *shown*, if given."""
+    def client(self, client_certificate: IssuedCertificate | None = None) -> ssl.SSLContext:
+        """Return a client context that trusts this authority and presents *client_certificate*, if given."""
         context = ssl.create_default_context(cafile=str(self.file))
-        if shown is not None:
-            context.load_cert_chain(str(shown.certificate), str(shown.key))
+        if client_certificate is not None:
+            context.load_cert_chain(str(client_certificate.certificate), str(client_certificate.key))
         return context
 
     def _builder(

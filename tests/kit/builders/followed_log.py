@@ -50,7 +50,7 @@ class FollowedLogPair:
     def catch_up(self, *, end: int | None = None, stable: int | None = None) -> None:
         self.log.follow(self.partition(end=end, stable=stable))
 
-    def bucket_has(self, end: int, start: int = 0) -> None:
+    def set_remote_range(self, end: int, start: int = 0) -> None:
         self.log.archived(RemoteLogState(start, end, end))
 
 
@@ -60,19 +60,19 @@ class Replica:
 
     data: Path
     topic: str
-    asker: KafkaConnection
+    connection: KafkaConnection
     pins: Path
     """Closed segments are hard-linked here, so that Kafka's retention does not remove them."""
     pinned_from: int = 0
     """Segments below this offset are not pinned, as if they were already uploaded."""
 
-    def look(self) -> FollowedPartition:
+    def describe(self) -> FollowedPartition:
         directory = self.data / f"{self.topic}-0"
         names = sorted(path.name for path in directory.glob("*.log"))
         for name in (candidate for candidate in names[:-1] if int(candidate[:20]) >= self.pinned_from):
             for suffix in (".log", ".index", ".timeindex", ".txnindex"):
                 self._pin(directory / name.replace(".log", suffix))
-        ends = [self.asker.list_offsets(self.topic, LATEST, isolation) for isolation in (0, 1)]
+        ends = [self.connection.list_offsets(self.topic, LATEST, isolation) for isolation in (0, 1)]
         available = sorted({*names, *(path.name for path in self.pins.glob("*.log"))})
         metadata = parse_partition_metadata((directory / PARTITION_METADATA).read_bytes())
         return FollowedPartition(

@@ -125,14 +125,14 @@ class DataDirectory:
 class OpenLog:
     """An open data directory with one log."""
 
-    place: DataDirectory
+    data_dir: DataDirectory
     directory: LogDirectory
     log: Log
 
-    def again(self, *, clean: bool = True) -> Log:
+    def reopen(self, *, clean: bool = True) -> Log:
         """Close the directory and reopen it."""
         self.directory.close(clean=clean)
-        self.directory = self.place.open()
+        self.directory = self.data_dir.open()
         self.log = self.directory.logs[TP]
         return self.log
 

@@ -77,7 +77,7 @@ class PartitionBuilder:
         )
         return base
 
-    def copied(self, store: MemoryStore, *ranges: tuple[int, int]) -> None:
+    def upload(self, store: MemoryStore, *ranges: tuple[int, int]) -> None:
         """Upload these offset ranges as segments. They may overlap."""
         for base, stop in ranges:
             self._put(store, base, stop)
@@ -133,5 +133,5 @@ class PartitionBuilder:
 def bucket_of(parts: Iterable[tuple[PartitionBuilder, list[tuple[int, int]]]]) -> Bucket:
     store = MemoryStore(FakeClock())
     for part, ranges in parts:
-        part.copied(store, *ranges)
+        part.upload(store, *ranges)
     return Bucket(store, KEYS, "memory:")

@@ -40,18 +40,18 @@ def bare_segment(base: int, next_base: int, segment_id: Uuid, *epochs: tuple[int
 
 
 class Rows:
-    """A SegmentSource over a list; counts its look-ups."""
+    """A SegmentSource over a list. It counts its lookups."""
 
     def __init__(self) -> None:
         self.segments: list[RemoteSegment] = []
-        self.asked = 0
+        self.lookups = 0
 
     def covering(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        self.asked += 1
+        self.lookups += 1
         return next((s for s in self.segments if s.part == part and s.base <= offset < s.next_base), None)
 
     def next_after(self, part: PartitionId, offset: int) -> RemoteSegment | None:
-        self.asked += 1
+        self.lookups += 1
         return next((s for s in self.segments if s.part == part and s.base >= offset), None)
 
     def in_range(self, part: PartitionId, start: int, stop: int) -> Sequence[RemoteSegment]:
@@ -120,7 +120,7 @@ class RemoteLog:
 
 
 def indexed(log: bytes, base: int, interval: int = 512) -> IndexFiles:
-    """The index files of a segment by the rule of FORMAT.md ("Offset index"), near enough for tests."""
+    """Build a segment's index files, approximately as Kafka does, with an entry every *interval* bytes."""
     since, largest, offsets, times = 0, (-1, 0), [], [(-1, 0)]
     for position, header in iter_batches(log):
         if header.max_timestamp_ms > largest[0]:
@@ -187,7 +187,7 @@ async def reader_of(log: RemoteLog, directory: Path, options: ReaderOptions = SM
 
 
 def content(slice: LogSlice) -> bytes:
-    """The bytes, read the way the broker would, then released."""
+    """Read the bytes of *slice* as the broker would, and release it."""
     data = b"".join(os.pread(span.fd, span.length, span.position) for span in slice.spans)
     assert len(data) == slice.length
     slice.release()

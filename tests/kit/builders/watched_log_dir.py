@@ -19,7 +19,7 @@ FAR_MS = 2**45
 
 @dataclass
 class WatchedLogDir:
-    """Use `write` to append, `look` to scan, and `pins` to pin segments."""
+    """Use `write` to append, `scan` to find the replica, and `pins` to pin segments."""
 
     root: Path
     settings: TopicSettings = SMALL
@@ -39,14 +39,14 @@ class WatchedLogDir:
 
     def write(self, batches: int, *, size: int = 100) -> None:
         """Append to the log, creating it if necessary."""
-        place = DataDirectory(self.root, self.settings)
-        directory = place.open()
+        data_dir = DataDirectory(self.root, self.settings)
+        directory = data_dir.open()
         log = directory.logs.get(TP) or directory.create(TP, TOPIC_ID, self.settings)
         log.begin(log.leader_epoch + 1, 0)
         fill(log, batches, size=size)
         directory.close(clean=True)
 
-    def look(self) -> Replica:
+    def scan(self) -> Replica:
         self.last = scan_log_dirs(self.last, [self.log_dir], wanted=lambda _: True, now_ms=FAR_MS)
         (replica,) = self.last.replicas.by_id.values()
         return replica
@@ -78,10 +78,10 @@ PART = PartitionId(TOPIC_ID, 0)
 
 
 def pinned_segments(pins: PinStore) -> PinnedSegments:
-    stock = pins.segments(PART)
-    assert stock is not None
-    return stock
+    segments = pins.segments(PART)
+    assert segments is not None
+    return segments
 
 
 def bases_of(pins: PinStore) -> list[int]:
-    return [one.base for one in pinned_segments(pins).closed]
+    return [segment.base for segment in pinned_segments(pins).closed]

@@ -1,7 +1,7 @@
 """Sends every API request under various ACLs and summarizes the responses, to compare tierd with Kafka.
 
-All clients are User:ANONYMOUS and are distinguished by source address. MASTER has all permissions. To record a real
-Kafka's responses, run this module with `python -m` and the output file, with tests/ on the path.
+All clients are User:ANONYMOUS and are distinguished by source address. SUPERUSER has all permissions. To record a
+real Kafka's responses, run this module with `python -m` and the output file, with tests/ on the path.
 """
 
 import json
@@ -24,8 +24,8 @@ from tierd.broker.security.acl_binding import CLUSTER_NAME, PatternType, Permiss
 from tierd.wire.api_versions import API, ApiKey, has_flexible_header
 from tierd.wire.schema_decoder import DecodeCursor, field_specs, get_reader
 
-MASTER, USER = "127.0.0.2", "127.0.0.1"
-EVERYBODY_ELSE = "User:ANONYMOUS"
+SUPERUSER, USER = "127.0.0.2", "127.0.0.1"
+ANONYMOUS = "User:ANONYMOUS"
 RECORDING = TESTS / "broker" / "security" / "kafka-access.json"
 
 _SHOWN = {"name", "topic", "topic_name", "group_id", "transactional_id", "resource_name"}
@@ -59,17 +59,17 @@ class AclProbe:
     """Two connections to a broker: a superuser, and a user who has only the permissions granted for each case."""
 
     def __init__(self, address: tuple[str, int], stack: ExitStack) -> None:
-        self.master = stack.enter_context(Client(address, MASTER))
+        self.superuser = stack.enter_context(Client(address, SUPERUSER))
         self.user = stack.enter_context(Client(address, USER))
 
     def prepare(self) -> None:
         """Create topics, a group with offsets and a transactional id, then deny the user everything."""
         for name in (T1, T2):
-            self.master.create(name)
+            self.superuser.create(name)
         for name in (T1, T2):
             # a real Kafka needs a moment to lead a new partition
-            until(name, lambda name=name: self.master.produce(name, batch(2)).error_code == 0)  # type: ignore[misc]
-        shown = self.master.call(ApiKey.METADATA, 12, topics=[{"name": name} for name in (T1, T2)]).topics
+            until(name, lambda name=name: self.superuser.produce(name, batch(2)).error_code == 0)  # type: ignore[misc]
+        shown = self.superuser.call(ApiKey.METADATA, 12, topics=[{"name": name} for name in (T1, T2)]).topics
         self._ids = {row.name: row.topic_id for row in shown}
         first = (ApiKey.FIND_COORDINATOR, ApiKey.OFFSET_COMMIT, ApiKey.INIT_PRODUCER_ID)
         for case in (case for key in first for case in cases() if case.key is key):
@@ -78,15 +78,15 @@ class AclProbe:
             (Op.ALL, kind, CLUSTER_NAME if kind is ResourceType.CLUSTER else "*") for kind in list(ResourceType)[2:6]
         ]
         # Kafka connects to its own controller from the user's address, also to distribute these ACLs.
-        self._change_acls([*(_row(grant, MASTER) for grant in every), _row(cluster(Op.CLUSTER_ACTION), USER)])
+        self._change_acls([*(_row(grant, SUPERUSER) for grant in every), _row(cluster(Op.CLUSTER_ACTION), USER)])
 
-    def ask(self, case: Case) -> Iterator[tuple[str, Any]]:
+    def run_case(self, case: Case) -> Iterator[tuple[str, Any]]:
         """Yield a description of each set of grants, with the summary of the response under it."""
         for grants in [[], *case.grants]:
             rows = [_row(grant, USER) for grant in grants]
             self._change_acls(rows)
             response = self._call(self.user, case)
-            self._change_acls(rows, gone=True)
+            self._change_acls(rows, delete=True)
             description = ", ".join(f"{op.name} {kind.name} {name}" for op, kind, name in grants)
             yield description or "nothing", summarize_response(response)
 
@@ -108,21 +108,21 @@ class AclProbe:
         return [self._with_ids(row) for row in value] if isinstance(value, list) else value
 
     def _codes(self, case: Case) -> set[int]:
-        return set(_codes(summarize_response(self._call(self.master, case))))
+        return set(_codes(summarize_response(self._call(self.superuser, case))))
 
-    def _change_acls(self, rows: list[dict[str, Any]], *, gone: bool = False) -> None:
+    def _change_acls(self, rows: list[dict[str, Any]], *, delete: bool = False) -> None:
         """Create or delete ACLs, and wait until the broker enforces the change."""
         if not rows:
             return
-        if gone:
-            self.master.call(ApiKey.DELETE_ACLS, 3, filters=[_filter(row) for row in rows])
+        if delete:
+            self.superuser.call(ApiKey.DELETE_ACLS, 3, filters=[_filter(row) for row in rows])
         else:
-            self.master.call(ApiKey.CREATE_ACLS, 3, creations=rows)
+            self.superuser.call(ApiKey.CREATE_ACLS, 3, creations=rows)
         for row in rows:
-            until("the rule", lambda row=row: bool(self._described(row)) is not gone, timeout_s=30)  # type: ignore[misc]
+            until("the rule", lambda row=row: bool(self._described(row)) is not delete, timeout_s=30)  # type: ignore[misc]
 
     def _described(self, row: dict[str, Any]) -> Any:
-        return self.master.call(ApiKey.DESCRIBE_ACLS, 3, **_filter(row)).resources
+        return self.superuser.call(ApiKey.DESCRIBE_ACLS, 3, **_filter(row)).resources
 
 
 def _codes(kept: Any) -> Iterator[int]:
@@ -140,7 +140,7 @@ def _row(grant: Grant, host: str) -> dict[str, Any]:
         "resource_type": kind,
         "resource_name": name,
         "resource_pattern_type": PatternType.LITERAL,
-        "principal": EVERYBODY_ELSE,
+        "principal": ANONYMOUS,
         "host": host,
         "operation": operation,
         "permission_type": PermissionType.ALLOW,
@@ -162,9 +162,9 @@ def _filter(row: dict[str, Any]) -> dict[str, Any]:
 def collect_responses(address: tuple[str, int], wanted: Sequence[Case] | None = None) -> dict[str, dict[str, Any]]:
     """Return the summaries of all responses, by case and grants."""
     with ExitStack() as stack:
-        asker = AclProbe(address, stack)
-        asker.prepare()
-        return {case.name: dict(asker.ask(case)) for case in wanted or cases()}
+        probe = AclProbe(address, stack)
+        probe.prepare()
+        return {case.name: dict(probe.run_case(case)) for case in wanted or cases()}
 
 
 SETTINGS = {

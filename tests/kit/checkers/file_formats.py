@@ -28,9 +28,9 @@ from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
 @dataclass(frozen=True, slots=True)
 class Format:
     name: str
-    ending: str
+    suffix: str
     """The suffix of its file names."""
-    again: Callable[[bytes, int], bytes]
+    round_trip: Callable[[bytes, int], bytes]
     """Parses a file's bytes, given the segment's base offset, and encodes the result. Raises CorruptFile."""
 
     def __str__(self) -> str:

@@ -23,29 +23,29 @@ BACKLOG_S = 1_800
 @dataclass(frozen=True, slots=True)
 class InvariantChecker:
     daemon: Daemon
-    remotely: BucketFixture
+    remote_bucket: BucketFixture
 
     @property
     def state(self) -> Path:
         return self.daemon.data.with_name(self.daemon.data.name + ".tierd")
 
-    def all_is_there(self, ledgers: Iterable[Ledger], *, kept_bytes: Mapping[str, int]) -> None:
+    def check_no_data_loss(self, ledgers: Iterable[Ledger], *, kept_bytes: Mapping[str, int]) -> None:
         """Read every acknowledged record back from the bucket. Topics in *kept_bytes* may have lost their oldest
         records."""
         self._upload_and_evict_all()
         for ledger in ledgers:
-            self.log(ledger, kept_bytes.get(ledger.topic))
+            self.check_topic(ledger, kept_bytes.get(ledger.topic))
 
     def _upload_and_evict_all(self) -> None:
         for _ in range(int(QUIET_S)):  # the tierer may still be restarting after the last kill
-            copied = self.daemon.verb("copy", "--wait", "--roll", expect=None, timeout_s=BACKLOG_S)
+            copied = self.daemon.run_command("copy", "--wait", "--roll", expect=None, timeout_s=BACKLOG_S)
             if copied.returncode != Exit.BUCKET_SILENT:
                 break
             threading.Event().wait(1)
-        self.daemon.verb("copy", "--wait", timeout_s=BACKLOG_S)
-        self.daemon.verb("evict", timeout_s=BACKLOG_S)
+        self.daemon.run_command("copy", "--wait", timeout_s=BACKLOG_S)
+        self.daemon.run_command("evict", timeout_s=BACKLOG_S)
 
-    def log(self, ledger: Ledger, kept_bytes: int | None = None) -> None:
+    def check_topic(self, ledger: Ledger, kept_bytes: int | None = None) -> None:
         """Check that each record exists once, in order, at its acknowledged offset, with no gap or overlap in the
         bucket."""
         topic, row = ledger.topic, self.daemon.partition(ledger.topic)
@@ -53,7 +53,7 @@ class InvariantChecker:
         got = traffic.consume_confluent(self.daemon.address, topic, start, end)
         numbers = [int(m.key.rsplit(b"-", 1)[1]) for m in got]
         assert [m.offset for m in got] == list(range(start, end)), f"{topic}: offsets are not contiguous"
-        assert len(set(numbers)) == len(numbers), f"{topic}: a record is there twice"
+        assert len(set(numbers)) == len(numbers), f"{topic}: a record is duplicated"
         assert numbers == sorted(numbers), f"{topic}: records changed their order"
         if kept_bytes is None:
             assert (start, numbers[0]) == (0, 0), f"{topic} begins at {start} with record {numbers[0]}"
@@ -66,7 +66,9 @@ class InvariantChecker:
                 continue
             assert number in by_number, f"{topic}: record {number}, acknowledged at {offset}, is lost"
             assert by_number[number].offset == offset, f"{topic}: record {number} was acknowledged at {offset}"
-            assert by_number[number].value == ledger.message(number).value, f"{topic}: record {number} is another"
+            assert by_number[number].value == ledger.message(number).value, (
+                f"{topic}: record {number} has a wrong value"
+            )
         self._ranges(topic, start)
 
     def _ranges(self, topic: str, start: int) -> None:
@@ -74,20 +76,21 @@ class InvariantChecker:
         for base, next_base in bucket.ranges(self.state, topic):
             if next_base <= start:
                 continue  # expired and about to be deleted
-            assert base <= covered, f"{topic}: the bucket has nothing of [{covered}, {base})"
-            assert base == covered or base < start, f"{topic}: [{base}, {next_base}) is there twice"
+            assert base <= covered, f"{topic}: the bucket lacks [{covered}, {base})"
+            assert base == covered or base < start, f"{topic}: [{base}, {next_base}) overlaps another segment"
             covered = next_base
 
-    def nothing_else_is_there(self, deleted: str) -> None:
+    def check_no_leftovers(self, deleted: str) -> None:
         """Check that nothing remains of topics whose names start with *deleted*, and that no object is orphaned."""
         data = self.daemon.data
         self._await(
-            "left of deleted topics", lambda: bucket.find_topic_leftovers(deleted, self.remotely, data, self.state)
+            "leftovers of deleted topics",
+            lambda: bucket.find_topic_leftovers(deleted, self.remote_bucket, data, self.state),
         )
-        self.all_is_owned()
+        self.check_no_orphans()
 
-    def all_is_owned(self) -> None:
-        self._await("orphaned", lambda: bucket.find_orphans(self.remotely, self.state))
+    def check_no_orphans(self) -> None:
+        self._await("orphaned", lambda: bucket.find_orphans(self.remote_bucket, self.state))
 
     def _await(self, what: str, check: Callable[[], list[str]]) -> None:
         found: list[str] = []

@@ -1,7 +1,7 @@
 """Compares a broker's ListOffsets and Fetch responses with those of a real Kafka (tests/golden/PROVENANCE.md).
 
     report = check("127.0.0.1:9092", golden("kafka") / "final.answers.jsonl")
-    assert report.agreed == report.asked, report
+    assert report.matched == report.total, report
 
 It also runs from tests/ with `python -m` and the arguments `HOST:PORT [--evicted]`. These differences are allowed:
 
@@ -161,12 +161,12 @@ class KafkaConnection:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    question: Mapping[str, Any]
+    request: Mapping[str, Any]
     why: str
 
     def __str__(self) -> str:
         asked = ("api", "topic", "timestamp", "fetch_offset", "partition_max_bytes", "max_bytes", "isolation")
-        return f"{ {key: self.question[key] for key in asked if key in self.question} }: {self.why}"
+        return f"{ {key: self.request[key] for key in asked if key in self.request} }: {self.why}"
 
 
 @dataclass(slots=True)
@@ -174,21 +174,21 @@ class Report:
     by_topic: dict[str, tuple[int, int]] = field(default_factory=dict)
     """For each topic, the number of matching responses and the number of requests."""
     differences: list[Difference] = field(default_factory=list)
-    repeats: int = 0
+    retries: int = 0
     """With *evicted*: the fetches that were repeated because the remote read was not ready yet."""
 
     @property
-    def asked(self) -> int:
-        return sum(asked for _, asked in self.by_topic.values())
+    def total(self) -> int:
+        return sum(total for _, total in self.by_topic.values())
 
     @property
-    def agreed(self) -> int:
-        return sum(agreed for agreed, _ in self.by_topic.values())
+    def matched(self) -> int:
+        return sum(matched for matched, _ in self.by_topic.values())
 
     def __str__(self) -> str:
-        topics = [f"{topic:20} {agreed} of {asked}" for topic, (agreed, asked) in sorted(self.by_topic.items())]
+        topics = [f"{topic:20} {matched} of {total}" for topic, (matched, total) in sorted(self.by_topic.items())]
         shown = [str(difference) for difference in self.differences[:20]]
-        return "\n".join([*topics, *shown, f"agree {self.agreed} of {self.asked}, {self.repeats} repeated"])
+        return "\n".join([*topics, *shown, f"matched {self.matched} of {self.total}, {self.retries} repeated"])
 
 
 def check(address: str, recording: Path, *, evicted: bool = False, topics: Collection[str] | None = None) -> Report:
@@ -202,15 +202,15 @@ def check(address: str, recording: Path, *, evicted: bool = False, topics: Colle
     for row in rows:
         ever_aborted[row["topic"]].update(map(tuple, row.get("aborted") or []))
     report, tally = Report(), Counter[tuple[str, bool]]()
-    with KafkaConnection(address) as asker:
+    with KafkaConnection(address) as connection:
         for row in rows:
             if row["api"] == "AbortedTransactions" or (topics is not None and row["topic"] not in topics):
                 continue
             if row["api"] == "ListOffsets":
-                why = _compare_offsets(asker, row, evicted)
+                why = _compare_offsets(connection, row, evicted)
             else:
-                got, repeats = _fetch(asker, row, patient=evicted)
-                report.repeats += repeats
+                got, retries = _fetch(connection, row, retry=evicted)
+                report.retries += retries
                 why = _compare_fetch(row, got) or _compare_aborted(row, got, ever_aborted[row["topic"]])
             if why is not None:
                 report.differences.append(Difference(row, why))
@@ -220,13 +220,13 @@ def check(address: str, recording: Path, *, evicted: bool = False, topics: Colle
     return report
 
 
-def _compare_offsets(asker: KafkaConnection, row: Mapping[str, Any], evicted: bool) -> str | None:
+def _compare_offsets(connection: KafkaConnection, row: Mapping[str, Any], evicted: bool) -> str | None:
     timestamp, isolation = row["timestamp"], row["isolation"]
     if timestamp == LATEST_TIERED or (timestamp == EARLIEST_LOCAL and evicted):
         return None
-    got = asker.list_offsets(row["topic"], timestamp, isolation)
+    got = connection.list_offsets(row["topic"], timestamp, isolation)
     found_more = timestamp >= 0 and row["offset"] == -1 and got.error == 0 and got.timestamp_ms >= timestamp
-    if found_more and got.offset < asker.list_offsets(row["topic"], LATEST, isolation).offset:
+    if found_more and got.offset < connection.list_offsets(row["topic"], LATEST, isolation).offset:
         return None
     pairs = [("error", got.error), ("offset", got.offset), ("ts", got.timestamp_ms)]
     if timestamp != LATEST:
@@ -234,16 +234,16 @@ def _compare_offsets(asker: KafkaConnection, row: Mapping[str, Any], evicted: bo
     return _unequal(row, pairs)
 
 
-def _fetch(asker: KafkaConnection, row: Mapping[str, Any], patient: bool) -> tuple[Fetched, int]:
-    deadline, repeats = time.monotonic() + _RETRY_TIMEOUT_S, 0
+def _fetch(connection: KafkaConnection, row: Mapping[str, Any], retry: bool) -> tuple[Fetched, int]:
+    deadline, retries = time.monotonic() + _RETRY_TIMEOUT_S, 0
     while True:
-        got = asker.fetch(
+        got = connection.fetch(
             row["topic"], row["fetch_offset"], row["partition_max_bytes"], row["isolation"], row["max_bytes"]
         )
         waiting = row["bytes"] and not got.records and not got.error
-        if not (patient and waiting) or time.monotonic() > deadline:
-            return got, repeats
-        repeats += 1
+        if not (retry and waiting) or time.monotonic() > deadline:
+            return got, retries
+        retries += 1
 
 
 def _compare_fetch(row: Mapping[str, Any], got: Fetched) -> str | None:
@@ -259,14 +259,14 @@ def _compare_fetch(row: Mapping[str, Any], got: Fetched) -> str | None:
     if wrong or row["bytes"] == 0:
         return wrong or _unequal(row, [("bytes", len(got.records))])
     first_batch_bytes = row["batches"][0][1] if row["batches"] else row["bytes"]
-    most = max(min(row["partition_max_bytes"], row["max_bytes"]), first_batch_bytes)
-    whole = row["whole_bytes"]
-    if len(got.records) > most:
-        return f"{len(got.records)} bytes, the limits allow {most}"
-    if len(got.records) < whole:
-        return f"{len(got.records)} bytes, Kafka gives {whole} in whole batches"
-    if hashlib.sha256(got.records[:whole]).hexdigest() != row["whole_sha256"]:
-        return f"other bytes than the {whole} of Kafka's whole batches"
+    max_bytes = max(min(row["partition_max_bytes"], row["max_bytes"]), first_batch_bytes)
+    complete_bytes = row["whole_bytes"]
+    if len(got.records) > max_bytes:
+        return f"{len(got.records)} bytes, the limits allow {max_bytes}"
+    if len(got.records) < complete_bytes:
+        return f"{len(got.records)} bytes, Kafka gives {complete_bytes} in whole batches"
+    if hashlib.sha256(got.records[:complete_bytes]).hexdigest() != row["whole_sha256"]:
+        return f"other bytes than the {complete_bytes} of Kafka's whole batches"
     return None
 
 
@@ -276,8 +276,8 @@ def _compare_aborted(row: Mapping[str, Any], got: Fetched, ever_aborted: set[tup
         return None if want is got.aborted else f"aborted: {want} wanted, got {got.aborted}"
     have = set(got.aborted)
     missing = [txn for txn in want if txn[1] <= got.last_base and tuple(txn) not in have]
-    strange = sorted(have - ever_aborted)
-    return f"aborted: {missing} missing, {strange} never aborted" if missing or strange else None
+    unexpected = sorted(have - ever_aborted)
+    return f"aborted: {missing} missing, {unexpected} never aborted" if missing or unexpected else None
 
 
 def _unequal(row: Mapping[str, Any], pairs: list[tuple[str, int]]) -> str | None:
@@ -286,13 +286,13 @@ def _unequal(row: Mapping[str, Any], pairs: list[tuple[str, int]]) -> str | None
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Compare a broker's answers with the recorded ones of Kafka.")
+    parser = argparse.ArgumentParser(description="Compare a broker's responses with the recorded responses of Kafka.")
     parser.add_argument("address", metavar="HOST:PORT")
     parser.add_argument("--evicted", action="store_true", help="closed segments are only in the bucket")
     options = parser.parse_args()
     report = check(options.address, golden("kafka") / "final.answers.jsonl", evicted=options.evicted)
     print(report)
-    return int(report.agreed != report.asked)
+    return int(report.matched != report.total)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ class Sent:
     """For a transaction marker: True for commit, False for abort."""
     transactional: bool = False
 
-    def again(self) -> memoryview:
+    def buffer(self) -> memoryview:
         return memoryview(bytearray(self.raw))
 
     def records(self) -> list[Record]:
@@ -71,7 +71,7 @@ class Transactions:
     data: dict[int, list[range]] = field(default_factory=dict)
     """Marker -> offsets of its transaction; those of open ones under the negated producer."""
 
-    def take(self, sent: Sent) -> None:
+    def apply(self, sent: Sent) -> None:
         producer = sent.producer
         assert producer is not None
         if sent.commit is None:
@@ -96,26 +96,26 @@ class Model:
     """Records are removed only by compaction and crashes. Those below the log start or local start offset remain."""
 
     records: dict[int, Record] = field(default_factory=dict)
-    ever: dict[int, Record] = field(default_factory=dict)
+    all_written: dict[int, Record] = field(default_factory=dict)
     """Also the superseded records, which may reappear until a compaction is durable."""
     sent: list[Sent] = field(default_factory=list)
     end: int = 0
     log_start: int = 0
     durable_to: int = 0
     """Offsets below this must survive any power cut."""
-    under_way: Sent | None = None
-    strangers: set[int] = field(default_factory=set)
+    in_flight: Sent | None = None
+    uncertain_producers: set[int] = field(default_factory=set)
     """Producers whose state is undefined after a power cut: the log may or may not know them."""
-    moving_to: int | None = None
+    pending_log_start: int | None = None
     """The target of a log start offset change that is in progress."""
-    doubtful: frozenset[int] = frozenset()
+    maybe_compacted: frozenset[int] = frozenset()
     """Records that a compaction in progress may have removed."""
     _known: tuple[object, Transactions] | None = None
     """Caches the result of `transactions`, with the inputs that it was computed from."""
 
     # -- operations: each is recorded before it starts and after it completes --
 
-    def sending(
+    def begin_append(
         self,
         raw: bytes,
         producer: int | None,
@@ -125,16 +125,16 @@ class Model:
         transactional: bool = False,
     ) -> Sent:
         stop = self.end + parse_header(raw).count
-        self.under_way = Sent(raw, producer, sequence, self.end, stop, commit, transactional)
-        return self.under_way
+        self.in_flight = Sent(raw, producer, sequence, self.end, stop, commit, transactional)
+        return self.in_flight
 
     def appended(self) -> None:
-        assert self.under_way is not None
-        sent, self.under_way = self.under_way, None
+        assert self.in_flight is not None
+        sent, self.in_flight = self.in_flight, None
         self.sent.append(sent)
         found = {record.offset: record for record in sent.records()}
         self.records |= found
-        self.ever |= found
+        self.all_written |= found
         self.end = sent.next_offset
 
     def cleaning(self, start: int, first_dirty: int, stop: int) -> None:
@@ -143,18 +143,18 @@ class Model:
         data = {offset: record for offset, record in self.records.items() if offset not in markers}
         kept = {offset: record for offset, record in data.items() if offset not in aborted}
         latest = {record.key: offset for offset, record in kept.items() if first_dirty <= offset < stop}
-        self.doubtful = frozenset(
+        self.maybe_compacted = frozenset(
             offset
             for offset, record in data.items()
             if start <= offset < (stop if offset in aborted else latest.get(record.key, -1))
         )
 
     def cleaned(self) -> None:
-        self.records = {offset: record for offset, record in self.records.items() if offset not in self.doubtful}
-        self.doubtful = frozenset()
+        self.records = {offset: record for offset, record in self.records.items() if offset not in self.maybe_compacted}
+        self.maybe_compacted = frozenset()
 
     def moved(self, log_start: int) -> None:
-        self.log_start, self.moving_to = log_start, None
+        self.log_start, self.pending_log_start = log_start, None
 
     def skip_to(self, log_start: int) -> None:
         """A log that has lost records below its log start offset continues after them."""
@@ -163,12 +163,12 @@ class Model:
     # -- transactions --
 
     def transactions(self) -> Transactions:
-        seen = len(self.sent), self.sent[-1] if self.sent else None, frozenset(self.strangers)
+        seen = len(self.sent), self.sent[-1] if self.sent else None, frozenset(self.uncertain_producers)
         if self._known is None or self._known[0] != seen:
             found = Transactions()
             for sent in self.sent:
-                if (sent.transactional or sent.commit is not None) and sent.producer not in self.strangers:
-                    found.take(sent)
+                if (sent.transactional or sent.commit is not None) and sent.producer not in self.uncertain_producers:
+                    found.apply(sent)
             self._known = seen, found
         return self._known[1]
 
@@ -179,10 +179,10 @@ class Model:
     def stable(self) -> int:
         return min(max(min(self.transactions().open.values(), default=self.end), self.log_start), self.end)
 
-    # -- what a producer may expect --
+    # -- producer state --
 
     def last_of(self, producer: int) -> Sent | None:
-        assert producer not in self.strangers
+        assert producer not in self.uncertain_producers
         return next((sent for sent in reversed(self.sent) if sent.producer == producer), None)
 
     def next_sequence(self, producer: int) -> int:
@@ -198,43 +198,46 @@ class Model:
         """(offset, timestamp) of every record from *start* on."""
         return [(record.offset, record.timestamp_ms) for record in self.within(start, self.end)]
 
-    def learn(self, log: Log, *, lost: bool) -> None:
+    def check_recovered(self, log: Log, *, lost: bool) -> None:
         """Check the log after a crash, then adopt its content as the new state.
 
         Nothing durable may be missing, and nothing may appear that was never written. *lost* means that unsynced data
         may have been lost.
         """
         promised = self.durable_to if lost else self.end
-        if self.under_way is not None and log.log_end == self.under_way.next_offset:
+        if self.in_flight is not None and log.log_end == self.in_flight.next_offset:
             self.appended()
-        self.under_way = None
+        self.in_flight = None
         assert promised <= log.log_end <= self.end
-        assert log.log_start in (self.log_start, self.moving_to)
+        assert log.log_start in (self.log_start, self.pending_log_start)
         found = {record.offset: record for record in stored(log)}
         for record in self.within(log.local_start, promised):
-            assert found.get(record.offset) == record or record.offset in self.doubtful, record
+            assert found.get(record.offset) == record or record.offset in self.maybe_compacted, record
         for offset, record in found.items():
-            assert self.ever[offset] == record
+            assert self.all_written[offset] == record
         if not log.settings.compacted:
             assert set(holes(log)) <= set(log.gaps)
-        self._take(log, found, promised, lost=lost)
+        self._adopt(log, found, promised, lost=lost)
 
-    def _take(self, log: Log, found: dict[int, Record], promised: int, *, lost: bool) -> None:
+    def _adopt(self, log: Log, found: dict[int, Record], promised: int, *, lost: bool) -> None:
         gone = {record.offset: record for record in self.within(0, log.local_start)}
         self.records = gone | found
         bases = {header.base_offset for header, _ in log.batches()}
         lasting = [sent for sent in self.sent if sent.first < promised or sent.first in bases]
         unseen = {sent.producer for sent in self.sent if promised <= sent.first < log.local_start}
-        self.strangers |= unseen - {None, *(sent.producer for sent in lasting if sent.first >= log.local_start)}
+        self.uncertain_producers |= unseen - {
+            None,
+            *(sent.producer for sent in lasting if sent.first >= log.local_start),
+        }
         lasting_offsets = {
             sent.first for sent in lasting
         }  # a later snapshot may still know the producer of a lost batch
         inside = {sent.producer for sent in self.sent if sent.first < log.log_end and sent.first not in lasting_offsets}
-        self.strangers |= inside - {None}
+        self.uncertain_producers |= inside - {None}
         self.sent = lasting
-        self.end, self.doubtful = log.log_end, frozenset()
+        self.end, self.maybe_compacted = log.log_end, frozenset()
         if lost:
-            self.ever, self.durable_to = dict(self.records), self.end
+            self.all_written, self.durable_to = dict(self.records), self.end
         self.moved(log.log_start)
 
 

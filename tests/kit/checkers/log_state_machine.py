@@ -30,7 +30,7 @@ TIERED = replace(SMALL, internal_segment_bytes=900, remote_storage_enable=True, 
 COMPACTED = replace(
     TIERED, cleanup_policy=frozenset({"compact", "delete"}), min_cleanable_dirty_ratio=0.0, delete_retention_ms=10**12
 )
-KILLED, NOTHING, SOME = "killed", "nothing not fsynced is left", "some of it is left"
+KILLED, NOTHING, SOME = "killed", "all unsynced data is lost", "some unsynced data is lost"
 PRODUCERS = st.sampled_from([None, 3, 4, 5])
 PART = st.floats(0, 1)
 BOUNDED = settings(max_examples=25, stateful_step_count=40, deadline=None)
@@ -57,14 +57,14 @@ class LogStateMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.root = Path(tempfile.mkdtemp(prefix="tierd-model-"))
-        self.place = DataDirectory(self.root, self.settings_of_topic, disk=PowerCutDisk(self.root))
-        self.directory = self.place.open()
-        self.log: Log = self.place.new_log(self.directory)
+        self.data_dir = DataDirectory(self.root, self.settings_of_topic, disk=PowerCutDisk(self.root))
+        self.directory = self.data_dir.open()
+        self.log: Log = self.data_dir.new_log(self.directory)
         self.model = Model()
         self.epoch = 0
         self.local_limit = 0
         """An upper bound of the local start offset, even after an interrupted operation."""
-        self.how, self.chance = KILLED, Random(0)
+        self.loss, self.rng = KILLED, Random(0)
 
     def teardown(self) -> None:
         self.directory.close(clean=False)
@@ -72,38 +72,38 @@ class LogStateMachine(RuleBasedStateMachine):
 
     @property
     def disk(self) -> PowerCutDisk:
-        assert isinstance(self.place.disk, PowerCutDisk)
-        return self.place.disk
+        assert isinstance(self.data_dir.disk, PowerCutDisk)
+        return self.data_dir.disk
 
-    # -- the power --
+    # -- power cuts --
 
     @rule(steps=st.integers(1, 40), how=st.sampled_from([KILLED, NOTHING, SOME]), seed=st.integers(0, 99))
     def schedule_power_cut(self, steps: int, how: str, seed: int) -> None:
-        self.disk.dies_at, self.how, self.chance = self.disk.steps + steps, how, Random(seed)
+        self.disk.dies_at, self.loss, self.rng = self.disk.steps + steps, how, Random(seed)
 
     def boot(self) -> None:
         self.model.durable_to = max(self.model.durable_to, self.log.recovery_point)
         self.directory.close(clean=False)
-        lost = self.how != KILLED
+        lost = self.loss != KILLED
         if lost:
-            self.disk.lose_unsynced(self.chance if self.how == SOME else None)
-            self.place.disk = PowerCutDisk(self.root)
+            self.disk.lose_unsynced(self.rng if self.loss == SOME else None)
+            self.data_dir.disk = PowerCutDisk(self.root)
         else:
             self.disk.power_on()
-        self.directory = self.place.open()
+        self.directory = self.data_dir.open()
         if TP in self.directory.unidentified:  # the broker's registry would know the topic id
             write_topic_id(self.directory.unidentified[TP], self.disk, TOPIC_ID)
             self.directory.close(clean=False)
-            self.directory = self.place.open()
+            self.directory = self.data_dir.open()
         if TP in self.directory.logs:
             self.log = self.directory.logs[TP]
             assert self.log.local_start <= max(self.local_limit, self.log.log_start)
-            self.model.learn(self.log, lost=lost)
+            self.model.check_recovered(self.log, lost=lost)
             self.begin()
         else:
             assert lost
             assert not self.model.durable_to
-            self.log, self.model = self.place.new_log(self.directory, self.epoch), Model()
+            self.log, self.model = self.data_dir.new_log(self.directory, self.epoch), Model()
 
     def begin(self) -> None:
         self.epoch += 1
@@ -122,24 +122,24 @@ class LogStateMachine(RuleBasedStateMachine):
     )
     @reboot_on_power_cut
     def append(self, keys: list[int], size: int, late_ms: int, codec: int, producer: int | None) -> None:
-        producer = None if producer in self.model.strangers else producer
+        producer = None if producer in self.model.uncertain_producers else producer
         sequence = 0 if producer is None else self.model.next_sequence(producer)
         raw = client_batch(keys, size=size, at_ms=T0 + late_ms, codec=codec, producer=producer, sequence=sequence)
-        sent = self.model.sending(raw, producer, sequence)
-        done = self.log.append(sent.again(), now_ms=T0)
+        sent = self.model.begin_append(raw, producer, sequence)
+        done = self.log.append(sent.buffer(), now_ms=T0)
         assert (done.first_offset, done.next_offset, done.duplicate) == (sent.first, sent.next_offset, False)
         self.model.appended()
 
     @rule(producer=st.integers(3, 5))
     def resend_last_batch(self, producer: int) -> None:
-        last = None if producer in self.model.strangers else self.model.last_of(producer)
+        last = None if producer in self.model.uncertain_producers else self.model.last_of(producer)
         if last is not None:
-            done = self.log.append(last.again(), now_ms=T0)
+            done = self.log.append(last.buffer(), now_ms=T0)
             assert (done.first_offset, done.next_offset, done.duplicate) == (last.first, last.next_offset, True)
 
     @rule(producer=st.integers(3, 5), skipped=st.integers(1, 9))
     def skip_sequences(self, producer: int, skipped: int) -> None:
-        if producer not in self.model.strangers and self.model.last_of(producer) is not None:
+        if producer not in self.model.uncertain_producers and self.model.last_of(producer) is not None:
             sequence = self.model.next_sequence(producer) + skipped
             raw = client_batch([0], size=1, at_ms=T0, codec=0, producer=producer, sequence=sequence)
             with pytest.raises(OutOfOrderSequence):
@@ -179,7 +179,7 @@ class LogStateMachine(RuleBasedStateMachine):
         self.move_log_start(max(self.model.log_start, int(self.model.end * part)))
 
     def move_log_start(self, target: int) -> None:
-        self.model.moving_to = target
+        self.model.pending_log_start = target
         self.local_limit = max(self.local_limit, target)
         assert self.log.move_log_start(target) == target
         self.model.moved(target)
@@ -217,7 +217,7 @@ class LogStateMachine(RuleBasedStateMachine):
         local_start, views, points = self.log.local_start, self.log.closed(), self.log.recovery_point
         self.directory.close(clean=clean)
         self.model.durable_to = max(self.model.durable_to, self.model.end if clean else points)
-        self.directory = self.place.open()
+        self.directory = self.data_dir.open()
         self.log = self.directory.logs[TP]
         assert self.log.local_start == local_start
         assert self.log.closed() == views
@@ -268,14 +268,14 @@ class LogStateMachine(RuleBasedStateMachine):
     def offsets_are_in_order(self) -> None:
         log, model = self.log, self.model
         assert log.log_end == model.end == log.high_watermark
-        self.all_is_stable()
+        self.check_last_stable()
         assert log.log_start == model.log_start <= log.local_start <= log.log_end
         view = log.view()
         assert [one.next_base for one in view.closed] == [two.base for two in view.closed[1:]] + (
             [view.active_base] if view.closed else []
         )
 
-    def all_is_stable(self) -> None:
+    def check_last_stable(self) -> None:
         assert self.log.last_stable == self.model.end
 
 
@@ -302,8 +302,8 @@ class CompactedLogStateMachine(LogStateMachine):
             uncertain = {
                 offset
                 for sent in self.model.sent
-                if sent.transactional and sent.producer in self.model.strangers
+                if sent.transactional and sent.producer in self.model.uncertain_producers
                 for offset in range(max(sent.first, plan.start), sent.next_offset)
             }
-            self.model.doubtful |= uncertain - {record.offset for record in stored(self.log)}
+            self.model.maybe_compacted |= uncertain - {record.offset for record in stored(self.log)}
             self.model.cleaned()

@@ -25,7 +25,7 @@ class Sent:
 
     @property
     def raw(self) -> bytes:
-        """As the producer sends it."""
+        """The batch as the producer sends it."""
         return struct.pack(">qiib", 0, CRC_AT - LENGTH_END + len(self.body), -1, MAGIC) + self.body
 
 
@@ -47,7 +47,7 @@ class PartitionHistory:
 
     @property
     def sequence(self) -> int:
-        """Of the next record."""
+        """The sequence number of the next record."""
         return self.sent[-1].sequence + self.sent[-1].next - self.sent[-1].first if self.sent else 0
 
     def make(self, count: int, size_bytes: int, now_ms: int, epoch: int) -> bytes:
@@ -62,7 +62,7 @@ class PartitionHistory:
 
     def acknowledged(self, first: int) -> None:
         assert self.pending is not None
-        assert first == self.end, f"offset {first} was given out, the log ended at {self.end}"
+        assert first == self.end, f"offset {first} was assigned, but the log ended at {self.end}"
         self.sent.append(self.pending)
         self.end, self.pending = self.pending.next, None
 

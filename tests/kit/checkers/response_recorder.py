@@ -24,19 +24,19 @@ def record(address: str, topics: Iterable[str], data: Path, into: Path) -> Path:
 
     The aborted transactions are also recorded, from the broker's data directory *data*.
     """
-    with KafkaConnection(address) as asker, into.open("w") as out:
+    with KafkaConnection(address) as connection, into.open("w") as out:
         for topic in topics:
-            headers = _headers(asker, topic)
+            headers = _headers(connection, topic)
             ever = {"api": "AbortedTransactions", "aborted": _aborted(data, topic)}
-            for row in (ever, *_times(asker, topic, headers), *_fetches(asker, topic, headers)):
+            for row in (ever, *_times(connection, topic, headers), *_fetches(connection, topic, headers)):
                 out.write(json.dumps({"topic": topic, **row}) + "\n")
     return into
 
 
-def _headers(asker: KafkaConnection, topic: str) -> list[BatchHeader]:
+def _headers(connection: KafkaConnection, topic: str) -> list[BatchHeader]:
     """Return the headers of all batches that the broker serves."""
-    offset, found = asker.list_offsets(topic, -2).offset, []
-    while batches := _batches(asker.fetch(topic, offset, ALL).records):
+    offset, found = connection.list_offsets(topic, -2).offset, []
+    while batches := _batches(connection.fetch(topic, offset, ALL).records):
         found += batches
         offset = batches[-1].next_offset
     return found
@@ -66,11 +66,11 @@ def _some(headers: list[BatchHeader]) -> list[BatchHeader]:
     return [*headers[::step], *headers[-2:]]
 
 
-def _times(asker: KafkaConnection, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
+def _times(connection: KafkaConnection, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
     times = {time for header in _some(headers) for time in (header.max_timestamp_ms, header.max_timestamp_ms + 1)}
     for timestamp in (*SPECIAL_TIMES, *sorted(times)):
         for isolation in (0, 1):
-            got = asker.list_offsets(topic, timestamp, isolation)
+            got = connection.list_offsets(topic, timestamp, isolation)
             yield {
                 "api": "ListOffsets",
                 "timestamp": timestamp,
@@ -82,20 +82,20 @@ def _times(asker: KafkaConnection, topic: str, headers: list[BatchHeader]) -> It
             }
 
 
-def _fetches(asker: KafkaConnection, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
-    end = asker.list_offsets(topic, -1).offset
+def _fetches(connection: KafkaConnection, topic: str, headers: list[BatchHeader]) -> Iterator[dict[str, Any]]:
+    end = connection.list_offsets(topic, -1).offset
     edges = {offset for header in _some(headers) for offset in (header.base_offset, header.last_offset)}
     for offset in sorted({-1, 0, *edges, end, end + 1}):
-        for limit, most in ((1, ALL), (2500, ALL), (ALL, 6000), (ALL, ALL)):
+        for limit, max_bytes in ((1, ALL), (2500, ALL), (ALL, 6000), (ALL, ALL)):
             for isolation in (0, 1):
-                asked = {"fetch_offset": offset, "partition_max_bytes": limit, "max_bytes": most}
-                got = asker.fetch(topic, offset, limit, isolation, most)
-                yield {"api": "Fetch", **asked, "isolation": isolation, **_facts(got)}
+                asked = {"fetch_offset": offset, "partition_max_bytes": limit, "max_bytes": max_bytes}
+                got = connection.fetch(topic, offset, limit, isolation, max_bytes)
+                yield {"api": "Fetch", **asked, "isolation": isolation, **_fetch_fields(got)}
 
 
-def _facts(got: Fetched) -> dict[str, Any]:
+def _fetch_fields(got: Fetched) -> dict[str, Any]:
     batches = _batches(got.records)
-    whole = sum(header.size_bytes for header in batches)
+    complete_bytes = sum(header.size_bytes for header in batches)
     return {
         "error": got.error,
         "high_watermark": got.high_watermark,
@@ -103,7 +103,7 @@ def _facts(got: Fetched) -> dict[str, Any]:
         "log_start_offset": got.log_start,
         "aborted": got.aborted,
         "bytes": len(got.records),
-        "whole_bytes": whole,
-        "whole_sha256": hashlib.sha256(got.records[:whole]).hexdigest(),
+        "whole_bytes": complete_bytes,
+        "whole_sha256": hashlib.sha256(got.records[:complete_bytes]).hexdigest(),
         "batches": [(header.base_offset, header.size_bytes) for header in batches],
     }

@@ -38,11 +38,11 @@ def go(*words: str, cwd: Path = MODULE) -> str:
 def program() -> Path:
     """Build the client and return its path in the test cache. Safe against concurrent test runs."""
     require_go()
-    place = Path.home() / ".cache" / "tierd-tests"
-    place.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=place) as fresh:
+    cache_dir = Path.home() / ".cache" / "tierd-tests"
+    cache_dir.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=cache_dir) as fresh:
         go("build", "-o", f"{fresh}/franz", ".")
-        return Path(fresh, "franz").rename(place / "franz")
+        return Path(fresh, "franz").rename(cache_dir / "franz")
 
 
 def run(address: str, action: str, *words: object, stdin: str | None = None) -> str:

@@ -31,14 +31,16 @@ class ToolCommand:
     """Separated by spaces. `{at}` is the broker's address, and `{folder}` the directory of input files."""
     expect: str = ""
     """A regular expression to search for in the output, with MULTILINE and DOTALL."""
-    refuses: bool = False
+    expect_failure: bool = False
     """The tool is expected to exit with a non-zero status."""
 
-    def shortfall(self, result: ToolResult) -> str | None:
+    def mismatch(self, result: ToolResult) -> str | None:
         """Return a description of how the result differs from the expectation, or None."""
-        if (result.status == 0) is not self.refuses and re.search(self.expect, result.text, re.MULTILINE | re.DOTALL):
+        if (result.status == 0) is not self.expect_failure and re.search(
+            self.expect, result.text, re.MULTILINE | re.DOTALL
+        ):
             return None
-        return f"{self.tool} {self.words}: status {result.status}, said {result.text[-1500:]!r}"
+        return f"{self.tool} {self.words}: status {result.status}, output {result.text[-1500:]!r}"
 
 
 class ToolRunner:
@@ -47,7 +49,7 @@ class ToolRunner:
     def __init__(self, jvm: "subprocess.Popen[bytes]", address: str, folder: Path) -> None:
         self._jvm = jvm
         self.address = address
-        self._places = {"{at}": address, "{folder}": str(folder)}
+        self._placeholders = {"{at}": address, "{folder}": str(folder)}
 
     def run(self, tool: str, *words: str) -> ToolResult:
         """*tool* is a class below org.apache.kafka.tools, or a full name."""
@@ -62,12 +64,12 @@ class ToolRunner:
         assert len(head) == 2, f"the JVM ended while it ran {name}"
         return ToolResult(int(head[0]), self._jvm.stdout.read(int(head[1])).decode(errors="replace"))
 
-    def use(self, use: ToolCommand) -> str | None:
+    def check(self, command: ToolCommand) -> str | None:
         """Run a command, and return a description of an unexpected result, or None."""
-        words = use.words
-        for name, place in self._places.items():
-            words = words.replace(name, place)
-        return use.shortfall(self.run(use.tool, *words.split()))
+        words = command.words
+        for name, value in self._placeholders.items():
+            words = words.replace(name, value)
+        return command.mismatch(self.run(command.tool, *words.split()))
 
 
 @contextmanager

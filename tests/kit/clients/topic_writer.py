@@ -87,13 +87,13 @@ def without_active(records):
 
 
 @contextmanager
-def running_watcher(kafka, home, remotely, *sets):
+def running_watcher(kafka, home, remote_bucket, *sets):
     """Run watch mode next to *kafka*. It can be stopped and started within the block."""
     home.mkdir(parents=True, exist_ok=True)
     intervals = ("remote.refresh.interval.ms=1s", "remote.head.interval.ms=1s", "watch.rescan.interval.ms=500")
-    extra = [*remotely.sets, *(f"--set={one}" for one in (*intervals, "http.address=127.0.0.1:0", *sets))]
+    extra = [*remote_bucket.set_args, *(f"--set={one}" for one in (*intervals, "http.address=127.0.0.1:0", *sets))]
     watcher = WatchDaemon(
-        home / "tierd", remotely.url, home / "state", extra, remotely.env, kafka_config=kafka.configuration
+        home / "tierd", remote_bucket.url, home / "state", extra, remote_bucket.env, kafka_config=kafka.configuration
     )
     try:
         yield watcher.start()

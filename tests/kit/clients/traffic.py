@@ -66,7 +66,7 @@ def produce_confluent(address: str, topic: str, messages: Iterable[Message], **c
     assert not failed, failed[:3]
 
 
-def error_of_one(address: str, topic: str) -> int | None:
+def produce_one(address: str, topic: str) -> int | None:
     """Produce one record without retries, and return its error code, or None on success."""
     errors: list[confluent_kafka.KafkaError | None] = []
     producer = confluent_kafka.Producer({"bootstrap.servers": address, "retries": 0, "log_level": 0})

@@ -21,7 +21,7 @@ RETRIABLE_ERRORS = (
 
 
 def producer(address: str, transactional_id: str, **config: object) -> confluent_kafka.Producer:
-    """Ready for its first transaction."""
+    """Return a producer that is ready for its first transaction."""
     created = confluent_kafka.Producer(
         {"bootstrap.servers": address, "transactional.id": transactional_id, "linger.ms": 1, **config}
     )
@@ -32,7 +32,7 @@ def producer(address: str, transactional_id: str, **config: object) -> confluent
 def write(
     client: confluent_kafka.Producer, topic: str, values: Iterable[bytes], *, commit: bool, partitions: int = 1
 ) -> None:
-    """One transaction."""
+    """Write *values* in one transaction, and commit or abort it."""
     client.begin_transaction()
     for number, value in enumerate(values):
         client.produce(topic, value, partition=number % partitions)
@@ -82,12 +82,12 @@ class TransactionalCopier:
     target: str
     group: str
     transactional_id: str
-    a_transaction: int = 25
+    records_per_transaction: int = 25
     aborts: Callable[[int], bool] = lambda number: False
     """Whether the transaction of that number is aborted (and what it read is read again)."""
 
     def copy(self, count: int) -> None:
-        """Until *count* records are committed."""
+        """Copy records until *count* are committed."""
         consumer = confluent_kafka.Consumer(
             {
                 "bootstrap.servers": self.address,
@@ -102,7 +102,7 @@ class TransactionalCopier:
         number = done = 0
         try:
             while done < count:
-                batch = consumer.consume(min(self.a_transaction, count - done), timeout=WAIT_S)
+                batch = consumer.consume(min(self.records_per_transaction, count - done), timeout=WAIT_S)
                 assert batch, f"nothing for {WAIT_S} s after {done} records"
                 client.begin_transaction()
                 for message in batch:
@@ -125,9 +125,9 @@ class TransactionalCopier:
 
 def _rewind(consumer: confluent_kafka.Consumer) -> None:
     """Seek back to the committed offsets."""
-    for place in consumer.committed(consumer.assignment(), WAIT_S):
-        start = confluent_kafka.OFFSET_BEGINNING if place.offset < 0 else place.offset
-        consumer.seek(confluent_kafka.TopicPartition(place.topic, place.partition, start))
+    for partition in consumer.committed(consumer.assignment(), WAIT_S):
+        start = confluent_kafka.OFFSET_BEGINNING if partition.offset < 0 else partition.offset
+        consumer.seek(confluent_kafka.TopicPartition(partition.topic, partition.partition, start))
 
 
 def committed_offset(address: str, topic: str, group: str, partition: int = 0) -> int:

@@ -18,14 +18,14 @@ _KEY = re.compile(r"Credential=([^/]+)/")
 
 
 class FakeCredentialServer:
-    """A test sets the lifetime of credentials (`ttl_s`) and whether the sources are unavailable (`away`)."""
+    """A test sets the lifetime of credentials (`ttl_s`) and whether the sources are `unavailable`."""
 
     def __init__(self) -> None:
         self.ttl_s = 300
-        self.away = False
+        self.unavailable = False
         self.token = "first"
         """The token that a web identity or a container must present."""
-        self.given: list[str] = []
+        self.issued: list[str] = []
         """The access keys that were issued, in order."""
         self.used: list[str] = []
         """The access keys of the requests that the bucket accepted."""
@@ -47,12 +47,12 @@ class FakeCredentialServer:
     def revoke(self) -> None:
         """Invalidate all credentials issued so far."""
         with self._lock:
-            self.given.append("revoked")
+            self.issued.append("revoked")
 
-    def give(self) -> dict[str, str]:
+    def issue(self) -> dict[str, str]:
         with self._lock:
-            name = f"KEY{len(self.given)}"
-            self.given.append(name)
+            name = f"KEY{len(self.issued)}"
+            self.issued.append(name)
         until = datetime.now(UTC) + timedelta(seconds=self.ttl_s)
         return {
             "AccessKeyId": name,
@@ -61,11 +61,11 @@ class FakeCredentialServer:
             "Expiration": until.strftime("%Y-%m-%dT%H:%M:%SZ"),
         }
 
-    def takes(self, authorization: str, session: str | None) -> bool:
+    def accepts(self, authorization: str, session: str | None) -> bool:
         """Whether a request is signed with the most recently issued credentials."""
         found = _KEY.search(authorization)
         with self._lock:
-            good = bool(found and self.given and found[1] == self.given[-1] and session == f"session-{found[1]}")
+            good = bool(found and self.issued and found[1] == self.issued[-1] and session == f"session-{found[1]}")
             if good and found:
                 self.used.append(found[1])
             else:
@@ -95,36 +95,36 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         good = self.path == "/latest/api/token" and self.headers["x-aws-ec2-metadata-token-ttl-seconds"]
-        self._answer(200 if good and not self.server.cloud.away else 503, _SESSION.encode())
+        self._answer(200 if good and not self.server.cloud.unavailable else 503, _SESSION.encode())
 
     def do_POST(self) -> None:
         asked = parse_qs(self.rfile.read(int(self.headers["Content-Length"])).decode())
         good = asked["Action"] == ["AssumeRoleWithWebIdentity"] and asked["WebIdentityToken"] == [
             self.server.cloud.token
         ]
-        if self.server.cloud.away or not good:
+        if self.server.cloud.unavailable or not good:
             self._answer(400, _error("InvalidIdentityToken", sts=True))
             return
-        self._answer(200, _assumed(self.server.cloud.give()))
+        self._answer(200, _assumed(self.server.cloud.issue()))
 
     def do_GET(self) -> None:
         if self.path.startswith("/latest/"):
             self._metadata()
         elif self.path == "/container":
-            good = self.headers["Authorization"] == self.server.cloud.token and not self.server.cloud.away
-            self._answer(200 if good else 401, json.dumps(self.server.cloud.give()).encode() if good else b"")
-        elif self.server.cloud.takes(self.headers.get("Authorization", ""), self.headers.get("X-Amz-Security-Token")):
+            good = self.headers["Authorization"] == self.server.cloud.token and not self.server.cloud.unavailable
+            self._answer(200 if good else 401, json.dumps(self.server.cloud.issue()).encode() if good else b"")
+        elif self.server.cloud.accepts(self.headers.get("Authorization", ""), self.headers.get("X-Amz-Security-Token")):
             self._answer(200, BODY)
         else:
             self._answer(400, _error("ExpiredToken"))
 
     def _metadata(self) -> None:
-        if self.server.cloud.away or self.headers["x-aws-ec2-metadata-token"] != _SESSION:
+        if self.server.cloud.unavailable or self.headers["x-aws-ec2-metadata-token"] != _SESSION:
             self._answer(401, b"")
         elif self.path.endswith("/security-credentials/"):
             self._answer(200, b"the-role")
         else:
-            self._answer(200, json.dumps({"Code": "Success", "Type": "AWS-HMAC", **self.server.cloud.give()}).encode())
+            self._answer(200, json.dumps({"Code": "Success", "Type": "AWS-HMAC", **self.server.cloud.issue()}).encode())
 
     def _answer(self, status: int, body: bytes) -> None:
         self.send_response(status)

@@ -35,7 +35,7 @@ class FailingDisk(PosixDisk):
         """Make *steps* (by default all) fail with errno *code* under the path *below*, or *exactly* at that path."""
         self._faults.append(DiskFault(code, frozenset(steps), below, exactly))
 
-    def heal(self) -> None:
+    def clear_faults(self) -> None:
         self._faults.clear()
 
     def check(self, step: str, *paths: Path) -> None:

@@ -99,8 +99,8 @@ class FakeLocalTier:
             )
         )
 
-    def set(self, part: PartitionId, **facts: object) -> PartitionView:
-        return self._update_view(replace(self.views[part], **facts))  # type: ignore[arg-type]
+    def set(self, part: PartitionId, **changes: object) -> PartitionView:
+        return self._update_view(replace(self.views[part], **changes))  # type: ignore[arg-type]
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for *condition*, rechecking after each call from the tierer. Only the test's timeout limits the wait."""

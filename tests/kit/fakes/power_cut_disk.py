@@ -93,19 +93,19 @@ def _up_to_zeros(fd: int, position: int, stop: int) -> bytes:
 class _Change:
     """An atomic change of directory entries: the names removed and the names added."""
 
-    gone: tuple[Path, ...]
-    made: tuple[tuple[Path, Inode], ...]
+    removed: tuple[Path, ...]
+    added: tuple[tuple[Path, Inode], ...]
 
     def touches(self, folder: Path) -> bool:
         return folder in self.folders
 
     @property
     def folders(self) -> set[Path]:
-        return {path.parent for path in (*self.gone, *(path for path, _ in self.made))}
+        return {path.parent for path in (*self.removed, *(path for path, _ in self.added))}
 
 
 class PowerCutFile:
-    """A DiskFile of a ModelDisk."""
+    """A DiskFile of a PowerCutDisk."""
 
     def __init__(self, disk: "PowerCutDisk", file: PosixFile, node: Inode) -> None:
         self._disk = disk
@@ -124,7 +124,7 @@ class PowerCutFile:
             if self._disk.dying:
                 self._write(raw[: len(raw) // 2], position)
             raise
-        self._disk.use(len(raw), lambda room: self._write(raw[:room], position))
+        self._disk.consume_space(len(raw), lambda free_bytes: self._write(raw[:free_bytes], position))
         self._write(raw, position)
 
     def _write(self, raw: memoryview, position: int) -> None:
@@ -149,11 +149,11 @@ class PowerCutFile:
 
 @dataclass(eq=False)
 class PowerCutDisk:
-    """*room_bytes* is how much may still be written before DiskFull, or None for no limit."""
+    """*capacity_bytes* is how much may still be written before DiskFull, or None for no limit."""
 
     root: Path
     dies_at: int | None = None
-    room_bytes: int | None = None
+    capacity_bytes: int | None = None
     steps: int = 0
     dying: bool = False
     trace: list[str] = field(default_factory=list)
@@ -198,35 +198,35 @@ class PowerCutDisk:
             self._notify_cut()
 
     def _notify_cut(self) -> None:
-        tell, self.on_cut = self.on_cut, None
-        if tell is not None:
-            tell()
+        callback, self.on_cut = self.on_cut, None
+        if callback is not None:
+            callback()
 
-    def use(self, size_bytes: int, partly: "object" = None) -> None:
-        """Consume free space. If there is too little, call *partly* with what is left and raise DiskFull."""
-        if self.room_bytes is None:
+    def consume_space(self, size_bytes: int, write_partial: "object" = None) -> None:
+        """Consume free space. If there is too little, call *write_partial* with what is left and raise DiskFull."""
+        if self.capacity_bytes is None:
             return
-        if size_bytes > self.room_bytes:
-            if callable(partly):
-                partly(self.room_bytes)
+        if size_bytes > self.capacity_bytes:
+            if callable(write_partial):
+                write_partial(self.capacity_bytes)
             raise DiskFull("the model disk is full")
-        self.room_bytes -= size_bytes
+        self.capacity_bytes -= size_bytes
 
     def open(self, path: Path, *, create: bool = False) -> PowerCutFile:
         with self.lock:
             if create and path not in self._names:
                 self.step(f"create {path.name}")
-                self.use(0)
-                self._change(made=((path, Inode()),))
+                self.consume_space(0)
+                self._change(added=((path, Inode()),))
             return PowerCutFile(self, self._real.open(path, create=create), self._names[path])
 
     def write_new(self, path: Path, data: Buffer) -> None:
         with self.lock:
             raw = bytes(memoryview(data))
             self.step(f"write_new {path.name}")
-            self.use(len(raw))
+            self.consume_space(len(raw))
             if path not in self._names:
-                self._change(made=((path, Inode()),))
+                self._change(added=((path, Inode()),))
             else:
                 self._keep_all(path)
             self._real.write_new(path, raw)
@@ -244,15 +244,15 @@ class PowerCutDisk:
             self._journal = [change for change in self._journal if not change.touches(path)]
             for change in done:
                 _apply(change, self._durable)
-            if any(gone not in self._names for change in done for gone in change.gone):
+            if any(removed not in self._names for change in done for removed in change.removed):
                 self._forget_folders()
 
     def _forget_folders(self) -> None:
         """Drop the state of directories whose removal is durable, since nothing in them can reappear."""
-        gone = {path.parent for path in self._durable if path != self.root} - self._durable.keys()
-        gone -= self._names.keys()
-        self._durable = {path: node for path, node in self._durable.items() if path.parent not in gone}
-        self._journal = [change for change in self._journal if not change.folders <= gone]
+        removed = {path.parent for path in self._durable if path != self.root} - self._durable.keys()
+        removed -= self._names.keys()
+        self._durable = {path: node for path, node in self._durable.items() if path.parent not in removed}
+        self._journal = [change for change in self._journal if not change.folders <= removed]
 
     def _keep_all(self, path: Path) -> None:
         """Save the durable content of *path* before it is rewritten."""
@@ -276,21 +276,21 @@ class PowerCutDisk:
             moved = {source: self._names[source]}
             if moved[source].folder:
                 moved |= {path: node for path, node in self._names.items() if source in path.parents}
-            made = tuple((target / path.relative_to(source), node) for path, node in moved.items())
-            self._change(gone=tuple(moved), made=made)
+            added = tuple((target / path.relative_to(source), node) for path, node in moved.items())
+            self._change(removed=tuple(moved), added=added)
 
     def link_new(self, source: Path, target: Path) -> None:
         with self.lock:
             self.step(f"link {target.name}")
             self._real.link_new(source, target)
-            self._change(made=((target, self._names[source]),))
+            self._change(added=((target, self._names[source]),))
 
     def unlink(self, path: Path) -> None:
         with self.lock:
             self.step(f"unlink {path.name}")
             self._keep_last(path)
             self._real.unlink(path)
-            self._change(gone=(path,))
+            self._change(removed=(path,))
 
     def mkdir(self, path: Path) -> None:
         with self.lock:
@@ -298,44 +298,44 @@ class PowerCutDisk:
             missing = [folder for folder in (path, *path.parents) if not folder.exists()]
             self._real.mkdir(path)
             for folder in reversed(missing):
-                self._change(made=((folder, Inode(folder=True)),))
+                self._change(added=((folder, Inode(folder=True)),))
 
     def rmdir(self, path: Path) -> None:
         with self.lock:
             self.step(f"rmdir {path.name}")
             self._real.rmdir(path)
-            self._change(gone=(path,))
+            self._change(removed=(path,))
 
     def set_mtime(self, path: Path, mtime_ms: int) -> None:
         self.step(f"set_mtime {path.name}")
         self._real.set_mtime(path, mtime_ms)
 
     def free_bytes(self, path: Path) -> int:
-        return self._real.free_bytes(path) if self.room_bytes is None else self.room_bytes
+        return self._real.free_bytes(path) if self.capacity_bytes is None else self.capacity_bytes
 
-    def _change(self, gone: tuple[Path, ...] = (), made: tuple[tuple[Path, Inode], ...] = ()) -> None:
-        change = _Change(gone, made)
-        for path in (*gone, *(path for path, _ in made)):
+    def _change(self, removed: tuple[Path, ...] = (), added: tuple[tuple[Path, Inode], ...] = ()) -> None:
+        change = _Change(removed, added)
+        for path in (*removed, *(path for path, _ in added)):
             if (before := self._names.get(path)) is not None:
                 before.paths.discard(path)
         _apply(change, self._names)
-        for path, node in made:
+        for path, node in added:
             node.paths.add(path)
         self._journal.append(change)
 
-    def lose_unsynced(self, chance: Random | None = None) -> None:
+    def lose_unsynced(self, rng: Random | None = None) -> None:
         """Revert the directory to what survives a power cut. This disk must not be used afterwards.
 
-        Without *chance*, nothing unsynced survives. With it, a random part does: a prefix of the directory changes
+        Without *rng*, nothing unsynced survives. With it, a random part does: a prefix of the directory changes
         (journaling file systems keep their order), and for each file a prefix of the written data, followed by zeros.
         """
         names = dict(self._durable)
-        if chance is not None:
-            for change in self._journal[: chance.randint(0, len(self._journal))]:
+        if rng is not None:
+            for change in self._journal[: rng.randint(0, len(self._journal))]:
                 _apply(change, names)
         names = {path: node for path, node in names.items() if self._reachable(path, names)}
         with tempfile.TemporaryDirectory(dir=self.root.parent) as scratch:
-            kept = self._surviving(names, Path(scratch), chance)
+            kept = self._surviving(names, Path(scratch), rng)
             for path in sorted(self._names, reverse=True):
                 if path not in names or not self._names[path].folder:
                     _remove(path)
@@ -344,7 +344,7 @@ class PowerCutDisk:
             for path, copy in kept.items():
                 os.link(copy, path)
 
-    def _surviving(self, names: dict[Path, Inode], scratch: Path, chance: Random | None) -> dict[Path, Path]:
+    def _surviving(self, names: dict[Path, Inode], scratch: Path, rng: Random | None) -> dict[Path, Path]:
         """Return, for each file in *names*, a temporary link to it with its surviving content."""
         copies: dict[int, Path] = {}
         for node in names.values():
@@ -353,7 +353,7 @@ class PowerCutDisk:
             copy = copies[id(node)] = scratch / str(len(copies))
             if node.paths:
                 os.link(min(node.paths), copy)
-                _cut(node, copy, chance)
+                _cut(node, copy, rng)
             else:
                 copy.write_bytes(node.lost or b"")
                 os.truncate(copy, node.durable_bytes)
@@ -372,18 +372,18 @@ def _remove(path: Path) -> None:
 
 
 def _apply(change: _Change, names: dict[Path, Inode]) -> None:
-    for path in change.gone:
+    for path in change.removed:
         names.pop(path, None)
-    names.update(change.made)
+    names.update(change.added)
 
 
-def _cut(node: Inode, path: Path, chance: Random | None) -> None:
+def _cut(node: Inode, path: Path, rng: Random | None) -> None:
     """Reduce the file to its surviving content."""
     with path.open("r+b") as file:
         size = os.fstat(file.fileno()).st_size
-        if chance is None or (size <= node.durable_bytes and chance.random() < 0.5):
+        if rng is None or (size <= node.durable_bytes and rng.random() < 0.5):
             node.restore(file.fileno())
         elif size > node.durable_bytes:
-            kept = chance.randint(node.durable_bytes, size)
+            kept = rng.randint(node.durable_bytes, size)
             file.truncate(kept)
-            file.truncate(chance.randint(kept, size))
+            file.truncate(rng.randint(kept, size))

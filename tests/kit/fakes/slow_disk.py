@@ -19,26 +19,28 @@ class _SlowFile(PosixFile):
 
 
 class SlowDisk(PosixDisk):
-    """Every fsync of a path takes `delay_s` longer, and blocks while `go` is cleared."""
+    """Every fsync of a path takes `delay_s` longer, and blocks while `gate` is cleared."""
 
-    def __init__(self, whose: str = "", *, open_files: bool = False) -> None:
-        """*whose* is the name prefix of the threads that set `stands`. With *open_files*, DiskFile.fsync is affected
-        too."""
+    def __init__(self, thread_prefix: str = "", *, open_files: bool = False) -> None:
+        """Only threads whose names start with *thread_prefix* set `blocked`.
+
+        With *open_files*, DiskFile.fsync is affected too.
+        """
         self._open_files = open_files
         self.delay_s = 0.0
-        self.whose = whose
-        self.go = threading.Event()
-        self.go.set()
-        self.stands = threading.Event()
-        """Set as soon as one of those threads waits for `go`."""
+        self.thread_prefix = thread_prefix
+        self.gate = threading.Event()
+        self.gate.set()
+        self.blocked = threading.Event()
+        """Set as soon as one of those threads waits for `gate`."""
         self.threads: set[int] = set()
         """The threads that have called fsync."""
 
     def _wait(self) -> None:
         self.threads.add(threading.get_ident())
-        if not self.go.is_set() and threading.current_thread().name.startswith(self.whose):
-            self.stands.set()
-        self.go.wait()
+        if not self.gate.is_set() and threading.current_thread().name.startswith(self.thread_prefix):
+            self.blocked.set()
+        self.gate.wait()
         time.sleep(self.delay_s)
 
     def open(self, path: Path, *, create: bool = False) -> PosixFile:

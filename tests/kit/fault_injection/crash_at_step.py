@@ -25,29 +25,29 @@ _CHANGING = "^(?!fsync)"
 """A kill before an fsync has the same result as a kill after it."""
 
 
-def crashes_at_step(work: Work, step: int, place: Path, *, power_of: Path | None = None) -> bool:
+def crashes_at_step(work: Work, step: int, work_dir: Path, *, power_cut_dir: Path | None = None) -> bool:
     """Return whether *work* crashed, or False if it has fewer than *step* steps.
 
-    Unsynced data under *power_of* is lost in either case. *place* is a directory for temporary files.
+    Unsynced data under *power_cut_dir* is lost in either case. *work_dir* is a directory for temporary files.
     """
-    order = place / "order"
-    order.write_bytes(pickle.dumps((work, step, power_of)))
-    env = os.environ | {"TMPDIR": str(place)}
-    with (place / "said").open("w") as output:
+    order = work_dir / "order"
+    order.write_bytes(pickle.dumps((work, step, power_cut_dir)))
+    env = os.environ | {"TMPDIR": str(work_dir)}
+    with (work_dir / "output").open("w") as output:
         fds = dict.fromkeys(range(3), output.fileno())
-        child = fork_server.ForkedProcess(fork_server.shared_server().bear([__name__, str(order)], env, fds))
+        child = fork_server.ForkedProcess(fork_server.shared_server().spawn([__name__, str(order)], env, fds))
     try:
         code = child.wait(_HANG_S)
     finally:
         child.kill()
-    assert code in (0, -signal.SIGKILL), (place / "said").read_text()
+    assert code in (0, -signal.SIGKILL), (work_dir / "output").read_text()
     return code != 0
 
 
 def _killed(work: Work, step: int, file: Path) -> None:
     instrument_durable_steps(StepInterceptor(TIERER, file))
     work(
-        PosixDisk(), lambda: KillPoint(role=TIERER, step=_CHANGING, nth=step, after=False, victims=(TIERER,)).lay(file)
+        PosixDisk(), lambda: KillPoint(role=TIERER, step=_CHANGING, nth=step, after=False, victims=(TIERER,)).arm(file)
     )
 
 
@@ -62,11 +62,11 @@ def _cut(work: Work, step: int, folder: Path) -> None:
 
 
 def main(order: Path) -> None:
-    work, step, power_of = pickle.loads(order.read_bytes())
-    if power_of is None:
-        _killed(work, step, order.with_name("mine"))
+    work, step, power_cut_dir = pickle.loads(order.read_bytes())
+    if power_cut_dir is None:
+        _killed(work, step, order.with_name("kill-point"))
     else:
-        _cut(work, step, power_of)
+        _cut(work, step, power_cut_dir)
 
 
 if __name__ == "__main__":

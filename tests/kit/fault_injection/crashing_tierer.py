@@ -64,12 +64,12 @@ def main() -> None:
     if arguments.dies is not None:
         when, _, last = arguments.dies.partition(":")
 
-        def mortal(*of: Any, **how: Any) -> Bucket:
+        def open_crashing_store(*of: Any, **how: Any) -> Bucket:
             bucket = open_store(*of, **how)
             store: Any = CrashingStore(bucket.store, int(last), after=when == "after")
             return Bucket(store, bucket.keys, bucket.url)
 
-        vars(resources)["open_store"] = mortal
+        vars(resources)["open_store"] = open_crashing_store
     process.main(arguments.fd, modes.assemble_own_mode)
 
 

@@ -1,7 +1,7 @@
 """Runs tierd with a kill point: at one chosen durable step, the broker, the tierer or both receive SIGKILL.
 
 Run this module instead of `tierd`, with the same arguments; the tierer that it starts is instrumented too. Arm a
-KillPoint by writing its JSON to $TIERD_MINE. Each process checks that file at every Disk and DiskFile operation,
+KillPoint by writing its JSON to $TIERD_KILL_POINT. Each process checks that file at every Disk and DiskFile operation,
 registry or catalog commit, and bucket write. The process that hits it writes the step to `<file>.hit`.
 """
 
@@ -22,7 +22,7 @@ from kit.servers import fork_server
 
 MODULE = __spec__.name
 """The name to pass to `python -m`."""
-KILL_POINT_ENV = "TIERD_MINE"
+KILL_POINT_ENV = "TIERD_KILL_POINT"
 BROKER, TIERER = "broker", "tierer"
 _DISK = ("open", "write_new", "fsync_file", "fsync_dir", "replace", "link_new", "unlink", "mkdir", "rmdir", "set_mtime")
 _FILE = ("pwrite", "truncate", "fsync")
@@ -47,7 +47,7 @@ class KillPoint:
     after: bool
     victims: tuple[str, ...]
 
-    def lay(self, file: Path) -> None:
+    def arm(self, file: Path) -> None:
         hit_file(file).unlink(missing_ok=True)
         fresh = file.with_suffix(".new")
         fresh.write_text(json.dumps(asdict(self)))
@@ -69,53 +69,53 @@ class StepInterceptor:
         self._seen = 0
         self._kill_point: KillPoint | None = None
         self._file_version: tuple[int, int] | None = None
-        self.nursery: int | None = None
+        self.fork_server_pid: int | None = None
         """The pid of the fork server, a child that does nothing durable and must not be killed."""
 
     def step(self, what: str, work: Callable[[], Any]) -> Any:
         """Run *work*, the step named *what*, unless the kill point comes first. A failed step does not count as
         completed."""
-        mine = self._matching_kill_point(what)
-        if mine is None:
+        kill_point = self._matching_kill_point(what)
+        if kill_point is None:
             return work()
-        if not mine.after:
-            self._count(mine, what)
+        if not kill_point.after:
+            self._count(kill_point, what)
         result = work()
-        if mine.after:
-            self._count(mine, what)
+        if kill_point.after:
+            self._count(kill_point, what)
         return result
 
     def _matching_kill_point(self, what: str) -> KillPoint | None:
         try:
             with self._lock:
-                mine = self._load()
+                kill_point = self._load()
         except FileNotFoundError:
             return None
-        return mine if mine.role == self._role and re.search(mine.step, what) is not None else None
+        return kill_point if kill_point.role == self._role and re.search(kill_point.step, what) is not None else None
 
     def _load(self) -> KillPoint:
         """Return the currently armed kill point. Raises FileNotFoundError."""
-        facts = self._file.stat()
-        if self._kill_point is None or self._file_version != (facts.st_ino, facts.st_mtime_ns):
+        stat = self._file.stat()
+        if self._kill_point is None or self._file_version != (stat.st_ino, stat.st_mtime_ns):
             raw = json.loads(self._file.read_text())
             self._kill_point = KillPoint(**{**raw, "victims": tuple(raw["victims"])})
-            self._file_version = facts.st_ino, facts.st_mtime_ns
+            self._file_version = stat.st_ino, stat.st_mtime_ns
             self._seen = 0
         return self._kill_point
 
-    def _count(self, mine: KillPoint, what: str) -> None:
+    def _count(self, kill_point: KillPoint, what: str) -> None:
         with self._lock:
             self._seen += 1
-            if self._seen != mine.nth:
+            if self._seen != kill_point.nth:
                 return
-        self._kill(mine, what)
+        self._kill(kill_point, what)
 
-    def _kill(self, mine: KillPoint, what: str) -> None:
+    def _kill(self, kill_point: KillPoint, what: str) -> None:
         fresh = self._file.with_suffix(".done")
-        fresh.write_text(f"{self._role} {'after' if mine.after else 'before'} {what}")
+        fresh.write_text(f"{self._role} {'after' if kill_point.after else 'before'} {what}")
         fresh.replace(hit_file(self._file))
         self._file.unlink(missing_ok=True)
-        for role in sorted(mine.victims, key=lambda role: role == self._role):  # this process last
+        for role in sorted(kill_point.victims, key=lambda role: role == self._role):  # this process last
             for pid in self._pids(role):
                 os.kill(pid, signal.SIGKILL)
 
@@ -124,7 +124,7 @@ class StepInterceptor:
             return [os.getpid()]
         if role == BROKER:
             return [self._parent] if os.getppid() == self._parent else []  # else it is dead already
-        return sorted(children() - {self.nursery})
+        return sorted(children() - {self.fork_server_pid})
 
 
 def children() -> set[int]:
@@ -133,12 +133,12 @@ def children() -> set[int]:
     return {int(pid) for task in tasks for pid in (task / "children").read_text().split()}
 
 
-def _instrument(sapper: StepInterceptor, owner: type, name: str, say: Callable[[Sequence[Any]], str]) -> None:
+def _instrument(interceptor: StepInterceptor, owner: type, name: str, describe: Callable[[Sequence[Any]], str]) -> None:
     real = getattr(owner, name)
 
     @functools.wraps(real)
     def step(*args: Any, **kwargs: Any) -> Any:
-        return sapper.step(say(args), lambda: real(*args, **kwargs))
+        return interceptor.step(describe(args), lambda: real(*args, **kwargs))
 
     setattr(owner, name, step)
 
@@ -164,8 +164,8 @@ def _named(text: str) -> Callable[[Sequence[Any]], str]:
     return lambda _: text
 
 
-def instrument_durable_steps(sapper: StepInterceptor) -> None:
-    """Route every durable step of this process through *sapper*."""
+def instrument_durable_steps(interceptor: StepInterceptor) -> None:
+    """Route every durable step of this process through *interceptor*."""
     from tierd.broker.partitions.registry import Registry
     from tierd.remote.file.multipart import FileUpload
     from tierd.remote.file.store import FileStore
@@ -174,19 +174,19 @@ def instrument_durable_steps(sapper: StepInterceptor) -> None:
     from tierd.tiering.catalog.catalog import Catalog
 
     for name in _DISK:
-        _instrument(sapper, PosixDisk, name, _paths(name))
+        _instrument(interceptor, PosixDisk, name, _paths(name))
     for name in _FILE:
-        _instrument(sapper, PosixFile, name, _file(name))
+        _instrument(interceptor, PosixFile, name, _file(name))
     for name in _REGISTRY:
-        _instrument(sapper, Registry, name, _named(f"registry.{name}"))
+        _instrument(interceptor, Registry, name, _named(f"registry.{name}"))
     for name in _CATALOG:
-        _instrument(sapper, Catalog, name, _named(f"catalog.{name}"))
+        _instrument(interceptor, Catalog, name, _named(f"catalog.{name}"))
     for store in (FileStore, S3Store):
         for name in _STORE:
-            _instrument(sapper, store, name, _key(name))
+            _instrument(interceptor, store, name, _key(name))
     for upload in (FileUpload, S3Upload):
         for name in _UPLOAD:
-            _instrument(sapper, upload, name, _upload_key(name))
+            _instrument(interceptor, upload, name, _upload_key(name))
 
 
 def main() -> None:
@@ -200,9 +200,9 @@ def main() -> None:
     from tierd.__main__ import main as tierd
 
     tierers = fork_server.forked()
-    sapper = StepInterceptor(BROKER, file)
-    sapper.nursery = tierers.pid
-    instrument_durable_steps(sapper)
+    interceptor = StepInterceptor(BROKER, file)
+    interceptor.fork_server_pid = tierers.pid
+    instrument_durable_steps(interceptor)
     fork_server.patch_subprocess_exec({"tierd.tiering": (MODULE, TIERER)}, lambda: tierers)
     tierd()
 

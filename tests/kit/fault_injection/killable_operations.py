@@ -11,11 +11,11 @@ LONG, SHORT = "chaos", "short"
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Candidates for a kill point: the first *most* steps of process *role* that match *pattern*."""
+    """Candidates for a kill point: the first *max_nth* steps of process *role* that match *pattern*."""
 
     role: str
     pattern: str
-    most: int = 1
+    max_nth: int = 1
 
 
 _SEGMENT = rf"/data/{LONG}-0/\d{{20}}\."
@@ -64,21 +64,21 @@ OPERATIONS: dict[str, tuple[Step, ...]] = {
     ),
     "commit": (Step(BROKER, r"^pwrite .*/data/__consumer_offsets-\d+/\d{20}\.log$", 10),),
     "start": (Step(BROKER, ".", 80), Step(TIERER, ".", 25)),
-    "tierer again": (Step(TIERER, ".", 25),),
+    "tierer restart": (Step(TIERER, ".", 25),),
 }
 
 
-def choose_kill_point(deed: str, dice: random.Random, *, in_folder: bool) -> KillPoint:
+def choose_kill_point(operation: str, rng: random.Random, *, in_folder: bool) -> KillPoint:
     """Return a random kill point in the operation. A startup is always interrupted by killing the starting process.
 
     *in_folder* means that the bucket is a directory, whose file system steps are candidates too.
     """
-    step = dice.choice([step for step in OPERATIONS[deed] if in_folder or "/bucket/" not in step.pattern])
-    victims = dice.choice([(BROKER,), (TIERER,), (BROKER, TIERER)])
-    if deed == "start":
-        victims = dice.choice([(BROKER,), (BROKER, TIERER)])
-    if deed == "tierer again":
-        victims = dice.choice([(TIERER,), (BROKER, TIERER)])
+    step = rng.choice([step for step in OPERATIONS[operation] if in_folder or "/bucket/" not in step.pattern])
+    victims = rng.choice([(BROKER,), (TIERER,), (BROKER, TIERER)])
+    if operation == "start":
+        victims = rng.choice([(BROKER,), (BROKER, TIERER)])
+    if operation == "tierer restart":
+        victims = rng.choice([(TIERER,), (BROKER, TIERER)])
     return KillPoint(
-        role=step.role, step=step.pattern, nth=dice.randint(1, step.most), after=dice.random() < 0.5, victims=victims
+        role=step.role, step=step.pattern, nth=rng.randint(1, step.max_nth), after=rng.random() < 0.5, victims=victims
     )

@@ -20,13 +20,13 @@ class Fault(Enum):
     """The connection is reset before the request is forwarded."""
     STALL = "stall"
     """The request is neither forwarded nor answered until the client disconnects."""
-    TRUNCATED = "truncated answer"
+    TRUNCATED = "truncated response"
     """The response ends within its headers or body."""
     WRONG_BYTES = "wrong bytes"
     """One bit of an object is flipped, during a download or an upload."""
-    LOST = "lost answer"
+    LOST = "lost response"
     """The request is executed, but the connection is reset before the response."""
-    DONE_500 = "500 although it is done"
+    DONE_500 = "500 after success"
     SLOW = "slow"
     """The response arrives in small pieces."""
     DRIP = "drip"
@@ -66,15 +66,17 @@ class RequestInfo:
     body_bytes: int
 
     @property
-    def of_object(self) -> bool:
+    def targets_object(self) -> bool:
         return _KEY.fullmatch(self.path.partition("?")[0].encode()) is not None
 
     @property
-    def of_bytes(self) -> bool:
+    def transfers_data(self) -> bool:
         """Whether the request transfers object data, which is protected by checksums."""
         query = self.path.partition("?")[2]
         plain = not query or "uploadId=" in query
-        return self.of_object and plain and (self.method == "GET" or (self.method == "PUT" and self.body_bytes > 0))
+        return (
+            self.targets_object and plain and (self.method == "GET" or (self.method == "PUT" and self.body_bytes > 0))
+        )
 
 
 def describe_request(request: Message) -> RequestInfo:
@@ -83,20 +85,20 @@ def describe_request(request: Message) -> RequestInfo:
 
 
 class FaultPlan:
-    """Chooses a fault for about *share* of the requests, up to *most* faults in total. Thread-safe."""
+    """Chooses a fault for about *share* of the requests, up to *max_faults* in total. Thread-safe."""
 
     def __init__(
         self,
         seed: int,
         share: float,
         *,
-        most: int | None = None,
+        max_faults: int | None = None,
         weights: Mapping[Fault, int] = WEIGHTS,
         only: Callable[[RequestInfo], bool] = lambda _: True,
     ) -> None:
         self._random = random.Random(seed)
         self._share = share
-        self._remaining = most
+        self._remaining = max_faults
         self._faults, self._weights = list(weights), list(weights.values())
         self._only = only
         self._lock = threading.Lock()
@@ -112,29 +114,29 @@ class FaultPlan:
             if self._stopped or self._remaining == 0 or not self._only(request) or self._random.random() >= self._share:
                 return None
             (fault,) = self._random.choices(self._faults, self._weights)
-            if fault is Fault.WRONG_BYTES and not request.of_bytes:
+            if fault is Fault.WRONG_BYTES and not request.transfers_data:
                 fault = Fault.RESET
             if self._remaining is not None:
                 self._remaining -= 1
             self.done[fault] += 1
             return fault
 
-    def number(self, below: int) -> int:
+    def randrange(self, below: int) -> int:
         """Return a random number for a detail of a fault, such as the byte to corrupt."""
         with self._lock:
             return self._random.randrange(below)
 
-    def rest(self) -> None:
+    def stop(self) -> None:
         """Stop injecting faults."""
         with self._lock:
             self._stopped = True
 
     @property
-    def over(self) -> bool:
+    def exhausted(self) -> bool:
         """Whether all planned faults have been injected."""
         return self._remaining == 0
 
-    def words(self) -> str:
+    def summary(self) -> str:
         kinds = ", ".join(f"{fault.value} {self.done[fault]}" for fault in self._faults if self.done[fault])
         return f"{self.done.total()} faults in {self.requests} requests: {kinds}"
 

@@ -41,7 +41,7 @@ class S3FaultProxy:
         self._key = ACCESS_KEY
         self._rotations = 0
         self.refused_keys = 0
-        self.ahead = timedelta()
+        self.date_offset = timedelta()
         """An offset that is added to the `Date` header of responses."""
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
@@ -146,8 +146,8 @@ class S3FaultProxy:
             return _reset(client)
         if fault is Fault.DONE_500:
             return _send_error(client, request, *ERRORS[fault])
-        if self.ahead:
-            answer = answer.with_headers(date=format_datetime(datetime.now(UTC) + self.ahead, usegmt=True))
+        if self.date_offset:
+            answer = answer.with_headers(date=format_datetime(datetime.now(UTC) + self.date_offset, usegmt=True))
         if fault is Fault.SKEWED:
             answer = answer.with_headers(date=self._wrong_date())
         if fault is Fault.WRONG_BYTES and request.first.startswith(b"GET") and answer.body:
@@ -155,7 +155,7 @@ class S3FaultProxy:
         head = answer.head(None if request.first.startswith(b"HEAD") else len(answer.body))
         if fault is Fault.TRUNCATED:
             whole = head + answer.body
-            client.sendall(whole[: self.plan.number(len(whole))])
+            client.sendall(whole[: self.plan.randrange(len(whole))])
             return False
         if fault is Fault.DRIP:
             return self._drip(client, head + answer.body)
@@ -193,12 +193,12 @@ class S3FaultProxy:
         return Message(request.first, request.headers, self._flip_one_bit(request.body))
 
     def _flip_one_bit(self, body: bytes) -> bytes:
-        at = self.plan.number(len(body))
-        return body[:at] + bytes([body[at] ^ (1 << self.plan.number(8))]) + body[at + 1 :]
+        at = self.plan.randrange(len(body))
+        return body[:at] + bytes([body[at] ^ (1 << self.plan.randrange(8))]) + body[at + 1 :]
 
     def _wrong_date(self) -> str:
-        hours = self.plan.number(48) + 1
-        skew = timedelta(hours=hours if self.plan.number(2) else -hours)
+        hours = self.plan.randrange(48) + 1
+        skew = timedelta(hours=hours if self.plan.randrange(2) else -hours)
         return format_datetime(datetime.now(UTC) + skew, usegmt=True)
 
 
@@ -216,7 +216,9 @@ def _signed(request: Message, server: tuple[str, int]) -> Message:
     return Message(f"{method} {path} {version}".encode(), tuple(signed.headers.items()), request.body)
 
 
-def _send_error(client: socket.socket, request: Message, status: int, code: str, message: str = "by the plan") -> bool:
+def _send_error(
+    client: socket.socket, request: Message, status: int, code: str, message: str = "injected fault"
+) -> bool:
     """Send an S3 error response. For HEAD it has no body."""
     body = f"<?xml version='1.0'?><Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()
     date = format_datetime(datetime.now(UTC), usegmt=True)

@@ -26,7 +26,7 @@ class TcpProxy:
         return f"http://127.0.0.1:{self.port}"
 
     def cut(self) -> None:
-        """Reset all connections, and reject new ones until `join`."""
+        """Reset all connections, and reject new ones until `restore`."""
         with self._lock:
             self._cut, self._left = True, None
             for one in self._open:
@@ -38,7 +38,7 @@ class TcpProxy:
         with self._lock:
             self._left = sent_bytes
 
-    def join(self) -> None:
+    def restore(self) -> None:
         """Let connections through again."""
         with self._lock:
             self._cut = False
@@ -59,9 +59,9 @@ class TcpProxy:
                 client, _ = self._listening.accept()
             except OSError:
                 return
-            self._join_up(client)
+            self._connect(client)
 
-    def _join_up(self, client: socket.socket) -> None:
+    def _connect(self, client: socket.socket) -> None:
         if self._cut:
             _reset(client)
             return

@@ -41,7 +41,7 @@ class BucketFixture:
     def objects(self) -> list[str]:
         return [info.key for info in self.bucket.store.list(self.bucket.keys.prefix)]
 
-    def named(self, pattern: str) -> list[str]:
+    def glob(self, pattern: str) -> list[str]:
         """Return the sorted keys that match the glob *pattern* after the prefix."""
         return sorted(fnmatch.filter(self.objects(), self.bucket.keys.prefix + pattern))
 
@@ -61,7 +61,7 @@ class BucketFixture:
             self.bucket.store.delete([key])
 
     @property
-    def sets(self) -> list[str]:
+    def set_args(self) -> list[str]:
         """The settings as `--set` arguments."""
         return [word for pair in self.settings.items() for word in ("--set", "=".join(pair))]
 
@@ -70,11 +70,11 @@ class BucketFixture:
         file.write_text("".join(f'{key} = "{value}"\n' for key, value in self.settings.items()))
         return ["-c", str(file)]
 
-    def through(self, endpoint: str) -> "BucketFixture":
+    def via_proxy(self, endpoint: str) -> "BucketFixture":
         """Point tierd at a proxy. The test's own connection stays direct."""
         return replace(self, settings=self.settings | {"remote.s3.endpoint": endpoint})
 
-    def below(self, name: str) -> "BucketFixture":
+    def with_prefix(self, name: str) -> "BucketFixture":
         """Return a nested prefix of this bucket. This avoids new buckets, for which SeaweedFS allocates whole
         volumes."""
         if self.folder is not None:
@@ -93,7 +93,7 @@ class BucketFixture:
         self.bucket.store.delete(sorted(existing - wanted))
 
     @contextmanager
-    def only_read(self) -> Iterator[None]:
+    def assert_unchanged(self) -> Iterator[None]:
         """Assert that the block changes no object."""
         before = list(self.bucket.store.list(self.bucket.keys.prefix))
         yield
@@ -111,9 +111,6 @@ def in_s3(server: S3Server | SeaweedServer, name: str) -> BucketFixture:
     settings = {"remote.s3.endpoint": server.endpoint, "remote.s3.region": "us-east-1"}
     remote = RemoteSettings(url=f"s3://{server.bucket(name)}/tier/", s3=s3)
     return BucketFixture(_open(remote), None, remote, settings, server.env)
-
-
-in_weed = in_s3
 
 
 def _open(remote: RemoteSettings) -> Bucket:
@@ -143,14 +140,14 @@ def ranges(state: Path, topic: str) -> list[tuple[int, int]]:
         return db.execute(query, (topic,)).fetchall()
 
 
-def find_orphans(remotely: BucketFixture, state: Path) -> list[str]:
+def find_orphans(remote_bucket: BucketFixture, state: Path) -> list[str]:
     """Describe the inconsistencies between bucket and catalog.
 
     These are objects and multipart uploads without a catalog row, committed segments with missing objects, and, in a
     directory bucket, metadata files without an object.
     """
     named, stored = rows(state), defaultdict[str, set[str]](set)
-    for key in remotely.objects():
+    for key in remote_bucket.objects():
         stem, dot, kind = key.rpartition(".")
         if dot + kind in SUFFIXES:
             stored[stem].add(dot + kind)
@@ -158,12 +155,12 @@ def find_orphans(remotely: BucketFixture, state: Path) -> list[str]:
     for stem, (row_state, size) in named.items():
         if row_state == _FINISHED and size and stored.get(stem) != SUFFIXES:
             problems.append(f"{stem}: committed, but only {sorted(stored.get(stem, ()))} are there")
-    for upload in remotely.bucket.store.list_uploads(remotely.bucket.keys.prefix):
+    for upload in remote_bucket.bucket.store.list_uploads(remote_bucket.bucket.keys.prefix):
         if (
             PROBE_PREFIX not in upload.key and upload.key.rpartition(".")[0] not in named
         ):  # the sweep removes the uploads of the capability probe
             problems.append(f"an upload of {upload.key}, which no row names")
-    return problems if remotely.folder is None else problems + _check_metadata_files(remotely.folder, named)
+    return problems if remote_bucket.folder is None else problems + _check_metadata_files(remote_bucket.folder, named)
 
 
 def _check_metadata_files(folder: Path, named: dict[str, tuple[int, int]]) -> list[str]:
@@ -185,14 +182,14 @@ def _check_metadata_files(folder: Path, named: dict[str, tuple[int, int]]) -> li
     return wrong
 
 
-def find_topic_leftovers(prefix: str, remotely: BucketFixture, data: Path, state: Path) -> list[str]:
+def find_topic_leftovers(prefix: str, remote_bucket: BucketFixture, data: Path, state: Path) -> list[str]:
     """List what remains of deleted topics named *prefix*... in the bucket, on disk and in the databases.
 
     Their tombstones in `tierd/topics/` are permanent and are not counted.
     """
-    found = [key for key in remotely.objects() if f"/{prefix}" in f"/{key}" and "tierd/topics/" not in key]
-    if remotely.folder is not None:
-        found += [str(path) for path in remotely.folder.rglob(f"{prefix}*") if "topics" not in path.parts]
+    found = [key for key in remote_bucket.objects() if f"/{prefix}" in f"/{key}" and "tierd/topics/" not in key]
+    if remote_bucket.folder is not None:
+        found += [str(path) for path in remote_bucket.folder.rglob(f"{prefix}*") if "topics" not in path.parts]
     found += [str(path) for path in data.glob(f"{prefix}*")]
     tables = (("catalog", "segments", "topic"), ("catalog", "partitions", "topic"), ("registry", "topics", "name"))
     for file, table, column in tables:

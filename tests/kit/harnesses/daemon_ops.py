@@ -33,18 +33,18 @@ class Broker(Protocol):
     def address(self) -> str: ...
 
 
-def until(what: str, look: Callable[[], Answer | None], *, timeout_s: float = _WAIT_S) -> Answer:
-    """Poll *look* and return its first result that is neither None nor False."""
+def until(what: str, probe: Callable[[], Answer | None], *, timeout_s: float = _WAIT_S) -> Answer:
+    """Poll *probe* and return its first result that is neither None nor False."""
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:
-        answer = look()
+        answer = probe()
         if answer is not None and answer is not False:
             return answer
         Event().wait(_PAUSE_S)
     raise AssertionError(f"timed out after {timeout_s} s waiting for: {what}")
 
 
-def state_of(daemon: Daemon) -> Path:
+def state_dir_of(daemon: Daemon) -> Path:
     return daemon.control.parent
 
 
@@ -56,8 +56,8 @@ def http(daemon: Daemon, path: str) -> str:
         return text
 
 
-def reason(daemon: Daemon, topic: str) -> str | None:
-    """Why the next segment is not in the bucket."""
+def wait_reason(daemon: Daemon, topic: str) -> str | None:
+    """Return the reason why the topic's next segment has not been uploaded, if any."""
     waiting = daemon.partition(topic)["waiting"]
     return None if waiting is None else str(waiting["reason"])
 
@@ -76,12 +76,12 @@ def _run_command(daemon: Daemon, command: str, **how: bool) -> None:
     assert reply.exit == 0, (command, reply)
 
 
-def refused(daemon: Daemon) -> str:
+def expect_startup_refused(daemon: Daemon) -> str:
     """Assert that startup is refused, and return the log output."""
     with pytest.raises(StartupFailed) as caught:
         daemon.start()
-    assert caught.value.exit_code == 4, caught.value.said
-    return caught.value.said
+    assert caught.value.exit_code == 4, caught.value.output
+    return caught.value.output
 
 
 def create(daemon: Broker, topic: str, **config: str) -> None:

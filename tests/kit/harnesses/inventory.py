@@ -30,7 +30,7 @@ class InventoryScan:
     changes: InventoryChanges
 
     @property
-    def gone(self) -> tuple[Uuid, ...]:
+    def removed(self) -> tuple[Uuid, ...]:
         return tuple(self.changes.removed)
 
     @property
@@ -47,38 +47,38 @@ class InventoryHarness:
         for path in sorted(folder.rglob("*.*")):
             self.put(path.relative_to(folder).as_posix(), path.read_bytes())
         self.catalog = Catalog.open(root / "catalog.sqlite")
-        self.survey = self.anew()
+        self.inventory = self.new_inventory()
         self.gets: list[str] = []
         self.store.before = lambda operation, key: self.gets.append(key) if operation.startswith("get") else None
 
-    def anew(self) -> BucketInventory:
+    def new_inventory(self) -> BucketInventory:
         """Return the inventory of a restarted tierer, which keeps its catalog."""
         return BucketInventory(Bucket(ReadOnlyStore(self.store), KEYS, "memory:"), self.catalog)
 
     def put(self, key: str, data: bytes) -> None:
         self.store.put(key, data, crc32c=crc.crc32c(data))
 
-    def look(self) -> "InventoryScan":
+    def scan(self) -> "InventoryScan":
         self.gets.clear()
-        return InventoryScan(self.survey.scan(), self.survey.take_changes())
+        return InventoryScan(self.inventory.scan(), self.inventory.take_changes())
 
     def topic(self) -> ArchivedTopic:
-        (topic,) = self.look().topics.values()
+        (topic,) = self.scan().topics.values()
         return topic
 
-    def part(self) -> ArchivedPartition:
+    def partition(self) -> ArchivedPartition:
         return self.topic().partitions[0]
 
     def keys(self, base: int) -> list[str]:
         """Return the keys of the segment at *base*: indexes, log and manifest."""
         return sorted(info.key for info in self.store.list("tier/") if f"/{base:020d}-" in info.key)
 
-    def take_away(self, *keys: str) -> dict[str, bytes]:
+    def remove_objects(self, *keys: str) -> dict[str, bytes]:
         kept = {key: self.store.get(key) for key in keys}
         self.store.delete(keys)
         return kept
 
-    def put_back(self, kept: dict[str, bytes]) -> None:
+    def restore_objects(self, kept: dict[str, bytes]) -> None:
         for key, data in kept.items():
             self.put(key, data)
 
@@ -95,9 +95,9 @@ class InventoryHarness:
             self.put(info.key.replace(str(PLAIN), str(topic_id)), data)
 
 
-def head_of(looking: InventoryHarness) -> Head:
+def head_of(harness: InventoryHarness) -> Head:
     """Return the head that tierd would write for the scanned segments."""
-    entries = tuple(to_head_entry(row) for row in looking.catalog.segments(PART))
+    entries = tuple(to_head_entry(row) for row in harness.catalog.segments(PART))
     return Head(
         topic="plain", topic_id=PLAIN, partition=0, epoch=3, incarnation=PLAIN, updated_ms=0, copied_to=END,
         entries=entries,

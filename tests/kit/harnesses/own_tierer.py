@@ -70,7 +70,7 @@ class TiererHarness:
         claimed: Claim | None = None,
         local_epoch: int = 4,
         lost_host: bool = False,
-        if_silent: bool = False,
+        only_if_owner_idle: bool = False,
     ) -> OpenReport:
         return await self.tierer.open(
             OpenRequest(
@@ -81,7 +81,7 @@ class TiererHarness:
                 recover=recover,
                 claimed=claimed,
                 lost_host=lost_host,
-                only_if_owner_idle=if_silent,
+                only_if_owner_idle=only_if_owner_idle,
             )
         )
 
@@ -102,11 +102,11 @@ class TiererHarness:
 
 async def copied(root: Path, store: MemoryStore, clock: FakeClock) -> tuple[TiererHarness, PartitionView]:
     """Return a tierer that holds the claim and has uploaded a recorded partition, but has not written its head."""
-    bench = TiererHarness(root, store, clock)
-    view = bench.adopt("codec-none-0")
-    await bench.open(run_identity())
-    await bench.copy_only()
-    return bench, view
+    harness = TiererHarness(root, store, clock)
+    view = harness.adopt("codec-none-0")
+    await harness.open(run_identity())
+    await harness.copy_only()
+    return harness, view
 
 
 def run_with_tierer(
@@ -117,10 +117,10 @@ def run_with_tierer(
 ) -> None:
     async def run() -> None:
         clock = FakeClock()
-        bench = TiererHarness(tmp_path, MemoryStore(clock), clock, remote=remote, ring=ring)
+        harness = TiererHarness(tmp_path, MemoryStore(clock), clock, remote=remote, ring=ring)
         try:
-            await work(bench)
+            await work(harness)
         finally:
-            await bench.close()
+            await harness.close()
 
     asyncio.run(run())

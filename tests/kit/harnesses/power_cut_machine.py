@@ -48,17 +48,17 @@ fork_server.patch_subprocess_exec({_TIERER: (_TIERER,)}, fork_server.shared_serv
 class Machine:
     """The state that persists across boots."""
 
-    place: Path
+    work_dir: Path
     topics: dict[str, str]
     """Topic settings, as with --set."""
     clock: FakeClock = field(default_factory=FakeClock)
 
     def __post_init__(self) -> None:
-        self.root = self.place / "machine"
+        self.root = self.work_dir / "machine"
         self.root.mkdir()
-        self.bucket = self.place / "bucket"
+        self.bucket = self.work_dir / "bucket"
         self.data, self.state = self.root / "data", self.root / "data.tierd"
-        self.dark = self.place / "dark"
+        self.power_off_file = self.work_dir / "power-off"
         """This file exists while the power is off."""
 
     @property
@@ -73,7 +73,7 @@ class Machine:
             disk_reserve_bytes=0,
         )
 
-    def not_ours(self, path: Path) -> bool:
+    def is_unmodeled(self, path: Path) -> bool:
         """Whether *path* is a database or cache file. Those are not written through the broker's disk."""
         return self.state in path.parents and self.state / SET_ASIDE not in path.parents
 
@@ -81,13 +81,13 @@ class Machine:
     def catalog(self) -> Path:
         return self.state / CATALOG
 
-    def spoil_cache(self, dice: Random) -> None:
+    def corrupt_cache(self, rng: Random) -> None:
         """Simulate the loss of unsynced data in the read cache: files keep their size but are partly zeroed."""
         for path in sorted((self.state / CACHE).rglob("*")):
-            if path.is_file() and dice.random() < 0.5:
+            if path.is_file() and rng.random() < 0.5:
                 size = path.stat().st_size
                 with path.open("r+b") as file:
-                    file.truncate(dice.randint(0, size))
+                    file.truncate(rng.randint(0, size))
                     file.truncate(size)
 
     def save_catalog(self, copy: Path) -> bool:
@@ -138,18 +138,18 @@ class MachineRun:
         a lost one.
         """
         self.machine = machine
-        self.disk = disk or PowerCutDisk(machine.root, foreign=machine.not_ours)
+        self.disk = disk or PowerCutDisk(machine.root, foreign=machine.is_unmodeled)
         self.disk.power_on(dies_after, self._cut)
         self.recover = recover
         self.broker: Broker | None = None
-        self.link: TiererClient | None = None
+        self.tierer: TiererClient | None = None
         self.on_cut: list[Callable[[], None]] = []
         self._tierer_dies = tierer_dies is not None
         self._off: Future[None] = Future()
-        self._going = threading.Event()
+        self._cutting = threading.Event()
         """Set before the first process dies. Responses received after that may come from a partly dead machine."""
         self._problems: list[BaseException | str] = []
-        command = [sys.executable, "-m", _TIERER, "--unless", str(machine.dark)]
+        command = [sys.executable, "-m", _TIERER, "--unless", str(machine.power_off_file)]
         command += ["--dies", tierer_dies] if tierer_dies else []
         self._opened = LocalStorage(machine.settings, machine.clock, self.disk, tierer_command=command)
         self._watched: int | None = None
@@ -158,27 +158,27 @@ class MachineRun:
         self._loop.set_exception_handler(self._note)
         self._thread = threading.Thread(target=self._loop.run_forever, name="broker", daemon=True)
 
-    # -- the power --
+    # -- power cuts --
 
     def cut(self) -> None:
         """Cut the power now."""
         self.disk.cut()
 
     @property
-    def off(self) -> bool:
+    def is_off(self) -> bool:
         """Whether the power is off. Waits for a cut in progress to finish. Do not call it on the event loop."""
-        if self._going.is_set() or self._has_lost_its_tierer():
+        if self._cutting.is_set() or self._has_lost_its_tierer():
             self._off.result(HANG_S)
         return self._off.done()
 
     def _has_lost_its_tierer(self) -> bool:
         """The broker sees the tierer's socket close before the kernel reports the process as dead."""
-        return self._tierer_dies and self.link is not None and not self.link.ready
+        return self._tierer_dies and self.tierer is not None and not self.tierer.ready
 
     def _cut(self) -> None:
         """Stop everything on the machine. Runs in the thread that performed the last step."""
-        self._going.set()
-        self.machine.dark.touch()
+        self._cutting.set()
+        self.machine.power_off_file.touch()
         for pid in _tierers():
             os.kill(pid, signal.SIGKILL)
         self._off.set_result(None)
@@ -188,11 +188,11 @@ class MachineRun:
     def _note(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self._problems.append(context.get("exception") or context["message"])
 
-    # -- from boot to the end --
+    # -- lifecycle --
 
     def start(self) -> tuple[str, int]:
         """Boot until tierd is ready. Raises PowerCut; any other exception is a bug."""
-        self.machine.dark.unlink(missing_ok=True)
+        self.machine.power_off_file.unlink(missing_ok=True)
         self._thread.start()
         self._opened.open()
         try:
@@ -200,23 +200,23 @@ class MachineRun:
         except (StartRefused, ProcessLookupError):
             if self._tierer_dies:
                 self.cut()
-            if self.off:
+            if self.is_off:
                 raise PowerCut("while tierd started") from None
             raise
 
     async def _start(self) -> tuple[str, int]:
         self._starting = asyncio.current_task()
-        self.broker, self.link = await assemble_own_mode(self._opened, take_over=self.recover, recover=self.recover)
-        assert self.link is not None
-        assert self.link.pid is not None
-        self._watched = os.pidfd_open(self.link.pid)
+        self.broker, self.tierer = await assemble_own_mode(self._opened, take_over=self.recover, recover=self.recover)
+        assert self.tierer is not None
+        assert self.tierer.pid is not None
+        self._watched = os.pidfd_open(self.tierer.pid)
         self._loop.add_reader(self._watched, self._tierer_gone)
         return await self.broker.start()
 
     def _tierer_gone(self) -> None:
         assert self._watched is not None
         self._loop.remove_reader(self._watched)
-        if not self._tierer_dies and not self._going.is_set():
+        if not self._tierer_dies and not self._cutting.is_set():
             self._problems.append("the tierer exited unexpectedly")
         self.cut()
 
@@ -228,7 +228,7 @@ class MachineRun:
 
         future = asyncio.run_coroutine_threadsafe(done(), self._loop)
         wait(_any(future, self._off), HANG_S, FIRST_COMPLETED)
-        if self.off or (self._tierer_dies and future.done() and isinstance(future.exception(), RemoteUnavailable)):
+        if self.is_off or (self._tierer_dies and future.done() and isinstance(future.exception(), RemoteUnavailable)):
             self._off.result(HANG_S)
             raise PowerCut("meanwhile")
         return future.result(0)
@@ -239,12 +239,12 @@ class MachineRun:
 
         return self.run(called())
 
-    def verb(self, name: str, **request: Any) -> None:
-        """`tierd copy` or `tierd evict`, which must succeed."""
+    def run_command(self, name: str, **request: Any) -> None:
+        """Run `tierd copy` or `tierd evict`, which must succeed."""
         assert self.broker is not None
-        handler = ControlCommands(self.broker, self.link, self.machine.state).handlers()[name]
+        handler = ControlCommands(self.broker, self.tierer, self.machine.state).handlers()[name]
         answer = self.run(handler({"do": name, **request}, lambda _: None))
-        if answer.exit != Exit.DONE and self.off:
+        if answer.exit != Exit.DONE and self.is_off:
             raise PowerCut(f"during {name}")
         assert answer.exit == Exit.DONE, answer.result
 
@@ -281,8 +281,8 @@ class MachineRun:
         if self.broker is not None:
             with suppress(PowerCut):  # housekeeping may have found out first
                 await self.broker.stop(quick=True)
-        if self.link is not None:
-            await self.link.close()
+        if self.tierer is not None:
+            await self.tierer.close()
         left = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
         for task in left:
             task.cancel()
@@ -318,7 +318,7 @@ def _is_cut(problem: BaseException | str) -> bool:
 
 
 def _tierers() -> list[int]:
-    """Our own children that run a tierer."""
+    """Return the pids of this process's children that run a tierer."""
     found = []
     for task in Path("/proc/self/task").iterdir():
         # the thread has exited, and another thread has inherited its children

@@ -34,25 +34,25 @@ class RestoreHarness:
     def __post_init__(self) -> None:
         self.bucket = replace(self.bucket, store=ReadOnlyStore(self.bucket.store))
         self.journal = RestoreJournal(asked=RestoreRequest(url=self.bucket.url))
-        self.to.mkdir(exist_ok=True)
+        self.target.mkdir(exist_ok=True)
 
     @property
-    def to(self) -> Path:
+    def target(self) -> Path:
         return self.root / "restored"
 
     @contextmanager
-    def survey(self) -> Iterator[BucketInventory]:
-        catalog = Catalog.open(self.root / "survey.sqlite")
+    def open_inventory(self) -> Iterator[BucketInventory]:
+        catalog = Catalog.open(self.root / "inventory.sqlite")
         try:
             yield BucketInventory(self.bucket, catalog)
         finally:
             catalog.close()
-            (self.root / "survey.sqlite").unlink()
+            (self.root / "inventory.sqlite").unlink()
 
     def plan(self, *topics: str, until_ms: int | None = None, ends: dict[str, int] | None = None) -> RestorePlan:
-        """*ends*: offsets by partition."""
-        with self.survey() as survey:
-            plan = make_plan(survey, topics)
+        """Plan the restore. *ends* has the end offsets by partition name."""
+        with self.open_inventory() as inventory:
+            plan = make_plan(inventory, topics)
         if until_ms is None and ends is None:
             return plan
         bounds = {
@@ -68,12 +68,14 @@ class RestoreHarness:
         return self.run(self.plan(*topics, until_ms=until_ms, ends=ends))
 
     def run(
-        self, plan: RestorePlan, beside: Mapping[TopicPartition, int] = MappingProxyType({})
+        self, plan: RestorePlan, existing_ends: Mapping[TopicPartition, int] = MappingProxyType({})
     ) -> Sequence[RestoredPartition]:
-        """*beside* has the end offsets of partitions that the test has created in the target."""
+        """*existing_ends* has the end offsets of partitions that the test has created in the target."""
         self.journal = self.journal.with_ids(one.topic.topic_id for one in plan.topics)
         self.seen.clear()
-        return Restorer(self.bucket, self.disk, self.to, plan, self.journal, 3, self.seen.append, beside).run()
+        return Restorer(
+            self.bucket, self.disk, self.target, plan, self.journal, 3, self.seen.append, existing_ends
+        ).run()
 
 
 def files(folder: Path) -> dict[str, bytes]:

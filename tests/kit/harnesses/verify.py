@@ -26,22 +26,27 @@ class VerifyHarness:
     """Each call is one run of verify. The checkpoint is kept between runs, as the command does."""
 
     bucket: Bucket
-    kept: VerifyCheckpoint | None = None
+    checkpoint: VerifyCheckpoint | None = None
     seen: list[VerifyProgress] = field(default_factory=list)
 
     def __call__(
-        self, fresh: VerifyCheckpoint = DEEP, *, budget: Budget | None = None, anew: bool = False, threads: int = 3
+        self,
+        fresh: VerifyCheckpoint = DEEP,
+        *,
+        budget: Budget | None = None,
+        start_over: bool = False,
+        threads: int = 3,
     ) -> VerifyReport:
-        def keep_it(checkpoint: VerifyCheckpoint) -> None:
-            self.kept = checkpoint
+        def save(checkpoint: VerifyCheckpoint) -> None:
+            self.checkpoint = checkpoint
 
         return Verifier(
             self.bucket,
             FakeClock(),
-            starting_checkpoint(self.kept, fresh, start_over=anew),
+            starting_checkpoint(self.checkpoint, fresh, start_over=start_over),
             budget=budget or Budget(),
             threads=threads,
-            save=keep_it,
+            save=save,
             report=self.seen.append,
         ).run()
 
@@ -73,14 +78,14 @@ def topic_of(view: PartitionView, *, adopted: bool = True, **config: str) -> Top
 def with_copy(tmp_path: Path, work: Callable[[TiererHarness, VerifyHarness, list[RemoteSegment]], None]) -> None:
     """Run *work* on a partition of several segments that is fully uploaded and has a head."""
 
-    async def run(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity(), topics=(topic_of(view),))
-        await bench.copy()
-        await bench.tierer.publish_head(view.id)
-        rows = [row.remote for row in bench.catalog.segments(view.id)]
+    async def run(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity(), topics=(topic_of(view),))
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        rows = [row.remote for row in harness.catalog.segments(view.id)]
         assert len(rows) > 3
-        work(bench, VerifyHarness(Bucket(bench.store, KEYS, "memory:")), rows)
+        work(harness, VerifyHarness(Bucket(harness.store, KEYS, "memory:")), rows)
 
     run_with_tierer(tmp_path, run)
 

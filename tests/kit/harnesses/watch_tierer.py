@@ -46,8 +46,8 @@ class WatchTiererHarness:
         options = TiererOptions(remote=RemoteSettings(url="file:/memory"), state_dir=state, node_id=node, watch=watch)
         self.store = store
         self.bucket = Bucket(store, KEYS, "memory:")
-        self.shown = Catalog.open(state / "catalog.sqlite")
-        self.survey = BucketInventory(self.bucket, self.shown)
+        self.inventory_catalog = Catalog.open(state / "catalog.sqlite")
+        self.inventory = BucketInventory(self.bucket, self.inventory_catalog)
         disk, clock = PosixDisk(), SystemClock()
         self.tierer = WatchTierer(
             options,
@@ -56,7 +56,7 @@ class WatchTiererHarness:
             Catalog.open(state / "copies.sqlite"),
             open_broker_access(watch, node, disk, clock),
             disk=disk,
-            inventory=self.survey,
+            inventory=self.inventory,
             drop_cached=lambda _: None,
         )
 
@@ -67,23 +67,23 @@ class WatchTiererHarness:
         await self.tierer.pipeline.update_pins()
         await self.tierer.pipeline.poll_cluster()
 
-    async def round(self) -> None:
+    async def run_cycle(self) -> None:
         """Scan, upload all eligible segments, and release the pins of uploaded ones."""
         tierer = self.tierer
         await tierer.pipeline.run_once()
         copied = await tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
         assert copied.outcome in (Outcome.DONE, Outcome.PINNED), copied
-        await asyncio.to_thread(self.survey.scan, incremental=True)
+        await asyncio.to_thread(self.inventory.scan, incremental=True)
         await tierer.pipeline.gap_filler.run_once()
         await tierer.pipeline.run_once()
 
     async def close(self) -> None:
         await self.tierer.close()
-        self.shown.close()
+        self.inventory_catalog.close()
 
     def records(self, part: PartitionId) -> Mapping[int, bytes]:
         """Return the values of the authoritative segments in the bucket, by offset. Asserts that there is no gap."""
-        rows = [row.remote for row in self.shown.segments(part, CopyState.COPY_FINISHED)]
+        rows = [row.remote for row in self.inventory_catalog.segments(part, CopyState.COPY_FINISHED)]
         assert all(one.next_base == two.base for one, two in pairwise(rows))
         found: dict[int, bytes] = {}
         for row in rows:

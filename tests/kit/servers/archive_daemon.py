@@ -51,7 +51,7 @@ class InProcessArchive:
         )
         self.settings = load(options, need_data=True)
         self.broker: Broker
-        self.link: TiererClient
+        self.tierer: TiererClient
         self.address = ("", 0)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="archive", daemon=True)
@@ -64,7 +64,7 @@ class InProcessArchive:
         self.run(self._start())
 
     async def _start(self) -> None:
-        self.broker, self.link = await assemble_read_only(self._opened)
+        self.broker, self.tierer = await assemble_read_only(self._opened)
         self._assembled = True
         self.address = await self.broker.start()
 
@@ -72,7 +72,7 @@ class InProcessArchive:
         try:
             if self._assembled:
                 self.run(self.broker.stop())
-                self.run(self.link.close())
+                self.run(self.tierer.close())
         finally:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
@@ -117,7 +117,7 @@ class ArchiveDaemon(Daemon):
         return [*words, "--listen", listen, *self.extra]
 
     @property
-    def place(self) -> list[str]:
+    def location_args(self) -> list[str]:
         return ["--state", str(self.state)]
 
 
@@ -131,14 +131,14 @@ def fetched(client: "Client", topic: str, offset: int, **how: Any) -> Any:
     """Return the first non-empty fetch response. Like a client, it repeats the fetch while the remote read is
     pending."""
 
-    def look() -> Any:
+    def probe() -> Any:
         got = client.fetch(topic, offset, max_wait=500, **how)
         return got if got.records else None
 
-    return until(f"{topic} at {offset}", look)
+    return until(f"{topic} at {offset}", probe)
 
 
-def read_on(client: "Client", topic: str, stop: int, **how: Any) -> bytes:
+def fetch_until(client: "Client", topic: str, stop: int, **how: Any) -> bytes:
     data, offset = b"", 0
     while offset < stop:
         records = bytes(fetched(client, topic, offset, **how).records)

@@ -26,10 +26,10 @@ LEAN = KIT / "lean"
 class StartupFailed(AssertionError):
     """tierd exited or timed out before its ready line. Holds the exit code and the log output."""
 
-    def __init__(self, exit_code: int | None, said: str) -> None:
-        super().__init__(f"exit {exit_code}\n{said}")
+    def __init__(self, exit_code: int | None, output: str) -> None:
+        super().__init__(f"exit {exit_code}\n{output}")
         self.exit_code = exit_code
-        self.said = said
+        self.output = output
 
 
 @dataclass
@@ -140,14 +140,16 @@ class Daemon:
         return self._process.wait(timeout_s)
 
     @property
-    def place(self) -> list[str]:
+    def location_args(self) -> list[str]:
         """The arguments with which a command finds this daemon."""
         return ["--data", str(self.data), *(["--state", str(self.state)] if self.state else [])]
 
-    def verb(self, *words: str, expect: int | None = 0, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
+    def run_command(
+        self, *words: str, expect: int | None = 0, timeout_s: float = 120
+    ) -> subprocess.CompletedProcess[str]:
         """Run `tierd WORDS --data ...`; fails the test unless it ends with *expect* (None: any)."""
         done = subprocess.run(
-            [sys.executable, "-m", "tierd", *words, *self.place],
+            [sys.executable, "-m", "tierd", *words, *self.location_args],
             capture_output=True,
             text=True,
             timeout=timeout_s,
@@ -164,7 +166,7 @@ class Daemon:
         try:
             answer = send_request(self.control, "status").result
         except NotRunning:
-            answer = json.loads(self.verb("status", "--json").stdout)
+            answer = json.loads(self.run_command("status", "--json").stdout)
         return answer
 
     def partition(self, topic: str, partition: int = 0) -> dict[str, Any]:

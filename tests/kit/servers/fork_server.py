@@ -45,7 +45,7 @@ _SUBREAPER = 36
 """PR_SET_CHILD_SUBREAPER of prctl(2)."""
 _LINE_BYTES = 8_000
 """Space reserved for the command line of a forked process."""
-_ORDER_BYTES = 100_000
+_REQUEST_BYTES = 100_000
 _HIGH = 100
 """A descriptor number above all that the fork server uses."""
 
@@ -58,14 +58,14 @@ class ForkServer:
         self._sock = sock
         self._lock = threading.Lock()
 
-    def bear(self, program: Sequence[str], env: Mapping[str, str], fds: Mapping[int, int]) -> int:
+    def spawn(self, program: Sequence[str], env: Mapping[str, str], fds: Mapping[int, int]) -> int:
         """Run *program*, a module and its arguments, like `python -m`, and return its pid.
 
         *fds* maps the new process's descriptor numbers to ours.
         """
-        order = json.dumps([list(program), dict(env), list(fds)]).encode()
+        request = json.dumps([list(program), dict(env), list(fds)]).encode()
         with self._lock, _adopting():
-            socket.send_fds(self._sock, [order], list(fds.values()))
+            socket.send_fds(self._sock, [request], list(fds.values()))
             return int(self._sock.recv(20))
 
 
@@ -111,7 +111,7 @@ def forked() -> ForkServer:
     return ForkServer(ours, pid)
 
 
-# --- handles for forked processes - ---------------------------------------------------------------------------------
+# --- handles for forked processes -----------------------------------------------------------------------------------
 class ForkedProcess:
     """The subset of subprocess.Popen that tests use."""
 
@@ -123,9 +123,9 @@ class ForkedProcess:
 
     def wait(self, timeout: float | None = None) -> int:
         if self.returncode is None:
-            look = select.poll()
-            look.register(self._ended, select.POLLIN)
-            if not look.poll(None if timeout is None else timeout * 1000):
+            poller = select.poll()
+            poller.register(self._ended, select.POLLIN)
+            if not poller.poll(None if timeout is None else timeout * 1000):
                 raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
             self._reap()
         assert self.returncode is not None
@@ -165,11 +165,11 @@ def popen(command: Sequence[str], *, stderr: IO[str], env: Mapping[str, str]) ->
     reading, writing = os.pipe()
     with open(os.devnull) as nothing, open(writing, "w") as out:
         fds = {0: nothing.fileno(), 1: out.fileno(), 2: stderr.fileno()}
-        pid = shared_server().bear(command[module:], env, fds)
+        pid = shared_server().spawn(command[module:], env, fds)
     return ForkedProcess(pid, open(reading))
 
 
-def patch_subprocess_exec(started: Mapping[str, Sequence[str]], nursery: Callable[[], ForkServer]) -> None:
+def patch_subprocess_exec(started: Mapping[str, Sequence[str]], get_server: Callable[[], ForkServer]) -> None:
     """Patch asyncio so that `PYTHON -m MODULE --fd N ...` runs the program `started[MODULE]` through the fork
     server."""
     real = asyncio.create_subprocess_exec
@@ -181,7 +181,7 @@ def patch_subprocess_exec(started: Mapping[str, Sequence[str]], nursery: Callabl
         words = ["3" if before == "--fd" else word for before, word in itertools.pairwise(command[module:])]
         with open(os.devnull) as nothing:
             fds = {0: nothing.fileno(), 1: 1, 2: 2, 3: pass_fds[0]}
-            return AsyncForkedProcess(nursery().bear([*started[command[module]], *words], env, fds))
+            return AsyncForkedProcess(get_server().spawn([*started[command[module]], *words], env, fds))
 
     vars(asyncio)["create_subprocess_exec"] = start
 
@@ -192,25 +192,25 @@ def _serve(sock: socket.socket) -> NoReturn:
     program."""
     gc.freeze()
     while True:
-        raw, received, _, _ = socket.recv_fds(sock, _ORDER_BYTES, 8)
+        raw, received, _, _ = socket.recv_fds(sock, _REQUEST_BYTES, 8)
         if not raw:
             os._exit(0)
         program, env, numbers = json.loads(raw)
-        adopted, tell = os.pipe()
+        adopted, signal_adopted = os.pipe()
         read_pid, write_pid = os.pipe()
-        between = os.fork()
-        if between == 0:
+        intermediate = os.fork()
+        if intermediate == 0:
             if pid := os.fork():
                 os.write(write_pid, b"%d" % pid)
                 os._exit(0)
-            os.close(tell)
+            os.close(signal_adopted)
             os.read(adopted, 1)  # returns at end of file, once the requester has become our parent
             sock.detach()
             _install_fds(dict(zip(numbers, received, strict=True)))
             _run(program, env)
-        os.waitpid(between, 0)
+        os.waitpid(intermediate, 0)
         sock.send(os.read(read_pid, 20))
-        for fd in (*received, adopted, tell, read_pid, write_pid):
+        for fd in (*received, adopted, signal_adopted, read_pid, write_pid):
             os.close(fd)
 
 
@@ -234,8 +234,8 @@ def _run(program: Sequence[str], env: Mapping[str, str]) -> NoReturn:
 
 def _set_command_line(words: Sequence[str]) -> None:
     """Overwrite this process's command line."""
-    facts = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
-    start, stop = int(facts[45]), int(facts[46])
+    stat = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+    start, stop = int(stat[45]), int(stat[46])
     line = b"".join(word.encode() + b"\0" for word in words)
     assert len(line) < stop - start, "a command line is too long for the fork server's"
     ctypes.memmove(start, line.ljust(stop - start, b"\0"), stop - start)
@@ -244,8 +244,8 @@ def _set_command_line(words: Sequence[str]) -> None:
 if __name__ == "__main__":
     for known in _PRELOADED_MODULES:
         importlib.import_module(known)
-    for asked in _PRELOADED_APIS:
-        for version in schema_name_map[api_key_map[asked]]:
-            load_request_schema(asked, version)
-            load_response_schema(asked, version)
+    for api_key in _PRELOADED_APIS:
+        for version in schema_name_map[api_key_map[api_key]]:
+            load_request_schema(api_key, version)
+            load_response_schema(api_key, version)
     _serve(socket.socket(fileno=int(sys.argv[1])))

@@ -55,7 +55,7 @@ LOADING = tuple(
 )
 """Enables detailed logging of log loading and recovery."""
 
-_COMPLAINT = re.compile("WARN|ERROR|Recovering unflushed|[Rr]ebuilding (?!producer state)|[Cc]orrupt|[Tt]runcat")
+_WARNING = re.compile("WARN|ERROR|Recovering unflushed|[Rr]ebuilding (?!producer state)|[Cc]orrupt|[Tt]runcat")
 _HARMLESS = re.compile(
     "controller activation|log.cleaner.enable` is deprecated|"
     # coordinators start loading during the first leader epoch, and then restart
@@ -211,17 +211,17 @@ class Kafka:
             pytest.fail(f"Kafka did not start:\n{self.log.read_text()[-4000:]}")
         return self
 
-    def complaints(self) -> list[str]:
+    def log_warnings(self) -> list[str]:
         """Return the log lines with warnings and errors, and those about recovering, rebuilding or truncating logs."""
         lines = self.log.read_text().splitlines()
-        return [line for line in lines if _COMPLAINT.search(line) and not _HARMLESS.search(line)]
+        return [line for line in lines if _WARNING.search(line) and not _HARMLESS.search(line)]
 
     def recovered_nothing(self, logs: int) -> bool:
         """Whether the broker loaded *logs* logs as cleanly shut down, without recovery."""
         return f"Skipping recovery of {logs} logs from {self.data}" in self.log.read_text()
 
     def stop(self) -> None:
-        """A clean stop."""
+        """Shut the broker down cleanly."""
         self._end(signal.SIGTERM)
 
     def kill(self) -> None:
@@ -356,7 +356,7 @@ def opened(
     """Run a Kafka that serves copies of the partition directories of *topics* in *source*.
 
     Its leader epoch is above all of theirs. Checkpoints and the clean shutdown marker are copied if they exist. Log
-    loading is logged in detail, for `complaints` and `recovered_nothing`.
+    loading is logged in detail, for `log_warnings` and `recovered_nothing`.
     """
     with _stopped_on_exit(Kafka(home, settings or {}, (*FLAGS, *LOADING))) as kafka:
         fill(kafka, source, topics)
@@ -396,9 +396,9 @@ def fill(kafka: Kafka, source: Path, topics: Sequence[str]) -> None:
 
 def _leads(kafka: Kafka, source: Path, topics: Sequence[str]) -> bool:
     """Whether the broker leads all partitions. It logs "started" before its registration has bumped every epoch."""
-    with KafkaConnection(kafka.address) as asker:
+    with KafkaConnection(kafka.address) as connection:
         return all(
-            asker.list_offsets(topic, LATEST, partition=number).leader_epoch > _epoch(source, topic)
+            connection.list_offsets(topic, LATEST, partition=number).leader_epoch > _epoch(source, topic)
             for topic in topics
             for number in _partitions(source, topic)
         )

@@ -81,7 +81,7 @@ class Cluster:
         settings = {key.replace("_", "."): str(value) for key, value in config.items()}
         admin = self._admin()
         admin.create_topics([NewTopic(topic, partitions, config=settings)])[topic].result(START_S)
-        until(f"{topic} is whole", lambda: self.is_whole(topic), timeout_s=START_S)
+        until(f"{topic} is fully replicated", lambda: self.is_fully_replicated(topic), timeout_s=START_S)
         return self.topic_id(topic)
 
     def alter(self, topic: str, **config: object) -> None:
@@ -114,7 +114,7 @@ class Cluster:
             for one in self._described(topic).partitions
         }
 
-    def is_whole(self, topic: str) -> bool:
+    def is_fully_replicated(self, topic: str) -> bool:
         """Whether every partition has a leader and all its replicas in sync."""
         found = self.partitions(topic).values()
         return bool(found) and all(one.leader >= 0 and one.in_sync == set(one.replicas) for one in found)
@@ -125,7 +125,7 @@ class Cluster:
         return self._send(request).topics[0]
 
     # --- leadership and assignment -----------------------------------------------------------------------------------
-    def lead(self, topic: str, partition: int, node: int) -> Partition:
+    def move_leader(self, topic: str, partition: int, node: int) -> Partition:
         """Make *node*, an in-sync replica, the leader of the partition."""
         replicas = self.partitions(topic)[partition].replicas
         self.reassign(topic, partition, [node, *(other for other in replicas if other != node)])
@@ -162,8 +162,8 @@ class Cluster:
     def _send(self, request: Any) -> Any:
         """Send *request* to any running broker, which forwards it to the controller if necessary."""
         running = next(node for node in self.nodes.values() if node.is_running)
-        with KafkaConnection(running.address, START_S) as asker:
-            return asker.call(request)
+        with KafkaConnection(running.address, START_S) as connection:
+            return connection.call(request)
 
 
 @contextmanager

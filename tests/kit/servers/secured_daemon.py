@@ -50,7 +50,7 @@ class SecuredDaemon:
     daemon: Daemon
     folder: Path
     authority: CertificateAuthority
-    shown: IssuedCertificate
+    client_certificate: IssuedCertificate
     """The client certificate of alice."""
     key: Any
 
@@ -71,7 +71,10 @@ class SecuredDaemon:
         if listener != "SASL":
             conf["ssl.ca.location"] = str(self.authority.file)
         if listener == "MUTUAL":
-            conf |= {"ssl.certificate.location": str(self.shown.certificate), "ssl.key.location": str(self.shown.key)}
+            conf |= {
+                "ssl.certificate.location": str(self.client_certificate.certificate),
+                "ssl.key.location": str(self.client_certificate.key),
+            }
         if mechanism == "OAUTHBEARER":
             conf["oauth_cb"] = lambda _: (self.token(), time.time() + 300)
         elif mechanism is not None:
@@ -85,7 +88,9 @@ class SecuredDaemon:
             lines |= {"ssl.truststore.type": "PEM", "ssl.truststore.location": str(self.authority.file)}
         if listener == "MUTUAL":
             store = self.folder / "alice-store.pem"
-            store.write_bytes(self.shown.key.read_bytes() + self.shown.certificate.read_bytes())
+            store.write_bytes(
+                self.client_certificate.key.read_bytes() + self.client_certificate.certificate.read_bytes()
+            )
             lines |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(store)}
         if mechanism is not None:
             lines |= {"sasl.mechanism": mechanism} | self._jaas(mechanism, password)
@@ -121,7 +126,7 @@ def running(root: Path, more: str = "", *words: str) -> Iterator[SecuredDaemon]:
     (root / "tierd.toml").write_text(_FILE.format(folder=folder, more=more))
     (root / "password").write_text(PASSWORD)
     daemon = Daemon(root / "data", extra=("-c", str(root / "tierd.toml"), *words))
-    daemon.verb("users", "add", USER, "--password-file", str(root / "password"))
+    daemon.run_command("users", "add", USER, "--password-file", str(root / "password"))
     try:
         yield SecuredDaemon(daemon.start(), folder, authority, authority.sign(USER.capitalize(), file=USER), key)
     finally:

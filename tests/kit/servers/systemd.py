@@ -57,8 +57,8 @@ class Systemd:
         assert expect is None or done.returncode == expect, (command, done.returncode, done.stdout, done.stderr)
         return done.stdout
 
-    def said(self, unit: str, name: str) -> str:
-        """One property of a unit."""
+    def unit_property(self, unit: str, name: str) -> str:
+        """Return one property of a unit."""
         return self.call("systemctl", "show", "--value", "--property", name, unit).strip()
 
 
@@ -76,7 +76,7 @@ def running() -> Iterator[Systemd]:
     outer = subprocess.Popen(["unshare", *NAMESPACES, "sh", "-c", BEGIN])
     try:
         children = Path(f"/proc/{outer.pid}/task/{outer.pid}/children")
-        first = int(daemon_ops.until("systemd begins", lambda: children.read_text().split() or None)[0])
+        first = int(daemon_ops.until("systemd starts", lambda: children.read_text().split() or None)[0])
         systemd = Systemd(first)
         daemon_ops.until("systemd listens", lambda: (systemd.root / "run/systemd/private").exists())
         yield systemd

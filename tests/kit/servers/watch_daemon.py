@@ -31,10 +31,10 @@ class WatchDaemon(Daemon):
         assert self.remote is not None
         listen = self.address or f"127.0.0.1:{free_ports(1)[0]}"
         words = [sys.executable, *self.program, "serve", "--mode", "watch", "--kafka-config", str(self.kafka_config)]
-        return [*self.launcher, *words, *self.place, "--remote", self.remote, "--listen", listen, *self.extra]
+        return [*self.launcher, *words, *self.location_args, "--remote", self.remote, "--listen", listen, *self.extra]
 
     @property
-    def place(self) -> list[str]:
+    def location_args(self) -> list[str]:
         return ["--state", str(self.state)]
 
 

@@ -27,11 +27,11 @@ class Fleet:
     kafka: Cluster
     tierds: Mapping[int, WatchDaemon]
     """By the node id of the watched broker."""
-    remotely: BucketFixture
+    remote_bucket: BucketFixture
 
     def head(self, topic: str, topic_id: Uuid, partition: int = 0) -> Head | None:
         """Read a partition's head from the bucket."""
-        bucket = self.remotely.bucket
+        bucket = self.remote_bucket.bucket
         stored = read_head(bucket.store, bucket.keys, topic, topic_id, partition)
         return None if stored is None else stored.head
 
@@ -45,21 +45,21 @@ class Fleet:
 @contextmanager
 def running(
     home: Path,
-    remotely: BucketFixture,
+    remote_bucket: BucketFixture,
     settings: Mapping[str, str] | None = None,
     brokers: Mapping[str, str] | None = None,
 ) -> Iterator[Fleet]:
     """Run a fleet. *settings* apply to every tierd, and *brokers* to every Kafka broker."""
-    given = TIERDS | dict(remotely.settings) | dict(settings or {})
+    given = TIERDS | dict(remote_bucket.settings) | dict(settings or {})
     sets = [word for pair in given.items() for word in ("--set", "=".join(pair))]
     with kafka_cluster.running(home, BROKERS | dict(brokers or {})) as kafka:
         tierds = {
             node: WatchDaemon(
                 home / f"tierd-{node}",
-                remotely.url,
+                remote_bucket.url,
                 home / f"tierd-{node}.state",
                 sets,
-                dict(remotely.env),
+                dict(remote_bucket.env),
                 kafka_config=broker.configuration,
             )
             for node, broker in kafka.nodes.items()
@@ -67,7 +67,7 @@ def running(
         try:
             with ThreadPoolExecutor(len(tierds)) as threads:
                 list(threads.map(WatchDaemon.start, tierds.values()))
-            yield Fleet(kafka, tierds, remotely)
+            yield Fleet(kafka, tierds, remote_bucket)
         finally:
             for tierd in tierds.values():
                 tierd.kill()

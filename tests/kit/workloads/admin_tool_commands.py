@@ -15,7 +15,7 @@ TOPICS: Final = (
         "TopicCommand", "--create --topic jt --partitions 2 --config segment.bytes=1048576", "Created topic jt"
     ),
     ToolCommand("TopicCommand", "--create --topic jt --if-not-exists"),
-    ToolCommand("TopicCommand", "--create --topic jt", "already exists", refuses=True),
+    ToolCommand("TopicCommand", "--create --topic jt", "already exists", expect_failure=True),
     ToolCommand("TopicCommand", "--list", "^jt$"),
     ToolCommand(
         "TopicCommand", "--describe --topic jt", r"PartitionCount: 2.*segment.bytes=1048576.*Partition: 1\s+Leader: 1"

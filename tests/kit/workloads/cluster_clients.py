@@ -39,7 +39,7 @@ class Ledger:
     acknowledged: dict[Part, dict[int, bytes]] = field(default_factory=lambda: defaultdict(dict))
     failed: list[str] = field(default_factory=list)
 
-    def take(self, rows: Iterable[tuple[Part, int, bytes]]) -> None:
+    def record(self, rows: Iterable[tuple[Part, int, bytes]]) -> None:
         for part, offset, key in rows:
             before = self.acknowledged[part].setdefault(offset, key)
             if before != key:
@@ -61,7 +61,7 @@ class _ProducerThread(threading.Thread):
         super().__init__(name=name, daemon=True)
         self.ledger = ledger
         self.parts = parts
-        self.enough = threading.Event()
+        self.stopping = threading.Event()
         self.number = 0
 
     def record(self) -> tuple[Part, bytes, bytes]:
@@ -71,7 +71,7 @@ class _ProducerThread(threading.Thread):
         return self.parts[self.number % len(self.parts)], key, (key + b"|") * (VALUE_BYTES // len(key))
 
     def finish(self) -> None:
-        self.enough.set()
+        self.stopping.set()
         self.join(2 * WAIT_S)
         assert not self.is_alive(), f"{self.name} did not end"
 
@@ -86,19 +86,19 @@ class IdempotentProducerThread(_ProducerThread):
         self.start()
 
     def run(self) -> None:
-        while not self.enough.wait(_REST_S):
+        while not self.stopping.wait(_REST_S):
             for _ in range(_RECORDS_PER_BURST):
                 (topic, partition), key, value = self.record()
-                self._producer.produce(topic, value, key, partition=partition, on_delivery=self._told)
+                self._producer.produce(topic, value, key, partition=partition, on_delivery=self._on_delivery)
             self._producer.poll(0)
-            while len(self._producer) > _MAX_IN_FLIGHT and not self.enough.is_set():
+            while len(self._producer) > _MAX_IN_FLIGHT and not self.stopping.is_set():
                 self._producer.poll(0.05)
         if left := self._producer.flush(WAIT_S):
-            self.ledger.failed.append(f"{left} records without an answer")
+            self.ledger.failed.append(f"{left} records without a response")
 
-    def _told(self, error: KafkaError | None, m: confluent_kafka.Message) -> None:
+    def _on_delivery(self, error: KafkaError | None, m: confluent_kafka.Message) -> None:
         if error is None:
-            self.ledger.take(_acknowledged(m))
+            self.ledger.record(_acknowledged(m))
         else:
             self.ledger.failed.append(f"{m.key()!r}: {error}")
 
@@ -115,7 +115,7 @@ class TransactionalProducerThread(_ProducerThread):
 
     def run(self) -> None:
         turn = 0
-        while not self.enough.wait(_REST_S):
+        while not self.stopping.wait(_REST_S):
             turn += 1
             try:
                 self._run_transaction(commit=turn % 3 != 0)
@@ -132,13 +132,13 @@ class TransactionalProducerThread(_ProducerThread):
         self._producer.begin_transaction()
         for _ in range(_TRANSACTION_RECORDS):
             (topic, partition), key, value = self.record()
-            self._producer.produce(topic, value, key, partition=partition, on_delivery=self._told)
+            self._producer.produce(topic, value, key, partition=partition, on_delivery=self._on_delivery)
         self._producer.flush(WAIT_S)
         if not commit:
             self._producer.abort_transaction(WAIT_S)
             return
         self._producer.commit_transaction(WAIT_S)
-        self.ledger.take(self._written)
+        self.ledger.record(self._written)
 
     def _recover(self, error: KafkaException) -> None:
         """Abort, or create a new producer with the same transactional id, which aborts the old one's transaction."""
@@ -148,7 +148,7 @@ class TransactionalProducerThread(_ProducerThread):
                 producer.abort_transaction(WAIT_S)
                 self._producer = producer
 
-    def _told(self, error: KafkaError | None, m: confluent_kafka.Message) -> None:
+    def _on_delivery(self, error: KafkaError | None, m: confluent_kafka.Message) -> None:
         if error is None:
             self._written += _acknowledged(m)
 
@@ -161,7 +161,7 @@ def _position(m: confluent_kafka.Message) -> tuple[Part, int]:
     return (topic, partition), offset
 
 
-def _told(m: confluent_kafka.Message) -> tuple[Part, int, bytes]:
+def _position_and_key(m: confluent_kafka.Message) -> tuple[Part, int, bytes]:
     key = m.key()
     assert isinstance(key, bytes)
     return (*_position(m), key)
@@ -169,7 +169,7 @@ def _told(m: confluent_kafka.Message) -> tuple[Part, int, bytes]:
 
 def _acknowledged(m: confluent_kafka.Message) -> list[tuple[Part, int, bytes]]:
     """The response to a duplicate batch may have no offset. The consumer still sees that record."""
-    return [] if m.offset() is None else [_told(m)]
+    return [] if m.offset() is None else [_position_and_key(m)]
 
 
 class Reader:
@@ -199,7 +199,7 @@ class Reader:
         for m in self._consumer.consume(1000, timeout_s):
             error = m.error()
             if error is None:
-                self._take(*_told(m), m.value() or b"")
+                self._append(*_position_and_key(m), m.value() or b"")
                 taken += 1
             elif error.code() == KafkaError._PARTITION_EOF:
                 part, end = _position(m)
@@ -208,7 +208,7 @@ class Reader:
                 assert error.retriable() or error.code() in _TRANSIENT_ERRORS, error
         return taken
 
-    def _take(self, part: Part, offset: int, key: bytes, value: bytes) -> None:
+    def _append(self, part: Part, offset: int, key: bytes, value: bytes) -> None:
         rows = self.rows[part]
         assert not rows or rows[-1][0] < offset, f"{part}: {offset} came after {rows[-1][0]}"
         rows.append((offset, key, crc32(value)))
@@ -235,13 +235,13 @@ class LiveConsumer(threading.Thread):
     def __init__(self, bootstrap: str, parts: Iterable[Part]) -> None:
         super().__init__(daemon=True)
         self.reader = Reader(bootstrap, parts)
-        self.enough = threading.Event()
+        self.stopping = threading.Event()
         self._failed: BaseException | None = None
         self.start()
 
     def run(self) -> None:
         try:
-            while not self.enough.is_set():
+            while not self.stopping.is_set():
                 self.reader.read()
         except BaseException as error:  # noqa: BLE001 - `finish` raises it
             self._failed = error
@@ -253,7 +253,7 @@ class LiveConsumer(threading.Thread):
 
     def finish(self, ends: Mapping[Part, int]) -> dict[Part, list[Row]]:
         """Stop, read on to at least *ends*, and return the records of each partition."""
-        self.enough.set()
+        self.stopping.set()
         self.join(WAIT_S)
         self.check()
         self.reader.read_to(ends)
@@ -289,10 +289,12 @@ def compare(found: Mapping[Part, list[Row]], seen: Mapping[Part, list[Row]], led
         wanted = seen[part]
         if rows != wanted:
             odd = sorted(set(rows) ^ set(wanted))[:5]
-            raise AssertionError(f"{part}: {len(rows)} records, {len(wanted)} were read along; the first other: {odd}")
+            raise AssertionError(
+                f"{part}: {len(rows)} records, {len(wanted)} were consumed live; first differences: {odd}"
+            )
         keys = {offset: key for offset, key, _ in rows}
-        assert len(set(keys.values())) == len(rows), f"{part}: a record is there twice"
+        assert len(set(keys.values())) == len(rows), f"{part}: a record is duplicated"
         lost = {offset for offset, key in ledger.acknowledged[part].items() if keys.get(offset) != key}
-        assert not lost, f"{part}: acknowledged and not there: {sorted(lost)[:5]} of {len(lost)}"
+        assert not lost, f"{part}: acknowledged but missing: {sorted(lost)[:5]} of {len(lost)}"
         total += len(rows)
     return total

@@ -23,80 +23,80 @@ _SKEWS_S = (0, 200, -200, 7_200, -7_200)
 class ClusterFaults:
     fleet: Fleet
     clients: ClusterWorkload
-    line: TcpProxy
+    s3_link: TcpProxy
     """The proxy between the tierds and their bucket."""
-    dice: random.Random
-    done: Counter[str] = field(default_factory=Counter)
+    rng: random.Random
+    injected: Counter[str] = field(default_factory=Counter)
 
-    def anything(self) -> None:
-        self._one_of(*self._small, self.bucket_away, self.tierd_away)
+    def inject_random(self) -> None:
+        self._one_of(*self._short_faults, self.bucket_outage, self.tierd_outage)
 
-    def leader_moved(self) -> None:
-        self.fleet.kafka.lead(*self.dice.choice(self.clients.parts), self._node())
+    def move_leader(self) -> None:
+        self.fleet.kafka.move_leader(*self.rng.choice(self.clients.parts), self._node())
 
-    def reassigned(self) -> None:
+    def reassign_replica(self) -> None:
         """Remove a broker's replica, add it again without the segments that Kafka has deleted, and make it the
         leader."""
-        kafka, part, node = self.fleet.kafka, self.dice.choice(self.clients.parts), self._node()
+        kafka, part, node = self.fleet.kafka, self.rng.choice(self.clients.parts), self._node()
         kafka.reassign(*part, [other for other in kafka.nodes if other != node])
-        self.clients.more(_RECORDS_PER_STEP)
+        self.clients.wait_for_records(_RECORDS_PER_STEP)
         kafka.reassign(*part, list(kafka.nodes))
-        kafka.lead(*part, node)
+        kafka.move_leader(*part, node)
 
-    def broker_killed(self) -> None:
+    def kill_broker(self) -> None:
         node = self._node()
         self.fleet.kafka.nodes[node].kill()
-        self._broker_back(node)
+        self._restart_broker(node)
 
-    def broker_stopped(self) -> None:
+    def stop_broker(self) -> None:
         node = self._node()
         self.fleet.kafka.nodes[node].stop()
-        self._broker_back(node)
+        self._restart_broker(node)
 
-    def tierd_killed(self) -> None:
+    def kill_tierd(self) -> None:
         with self._without_tierd(self._node()):
-            self.clients.more(_RECORDS_PER_STEP)
+            self.clients.wait_for_records(_RECORDS_PER_STEP)
 
-    def tierd_away(self) -> None:
+    def tierd_outage(self) -> None:
         """Stop a leader's tierd for longer than Kafka's retention, so that only the followers' tierds have the data."""
         with self._without_tierd(self._leader()):
             self._outlast_retention()
 
-    def bucket_away(self) -> None:
+    def bucket_outage(self) -> None:
         """Cut off the bucket for longer than Kafka's retention, with further faults before it returns."""
         with self._without_bucket():
             self._outlast_retention()
-            for _ in range(self.dice.randrange(3)):
-                self._one_of(*self._small)
+            for _ in range(self.rng.randrange(3)):
+                self._one_of(*self._short_faults)
 
-    def both_away(self) -> None:
+    def tierd_and_bucket_outage(self) -> None:
         with self._without_bucket():
-            self.tierd_away()
+            self.tierd_outage()
 
     @property
-    def _small(self) -> tuple[Callable[[], None], ...]:
-        return self.leader_moved, self.reassigned, self.broker_killed, self.broker_stopped, self.tierd_killed
+    def _short_faults(self) -> tuple[Callable[[], None], ...]:
+        return self.move_leader, self.reassign_replica, self.kill_broker, self.stop_broker, self.kill_tierd
 
     def _one_of(self, *faults: Callable[[], None]) -> None:
-        fault = self.dice.choice(faults)
+        fault = self.rng.choice(faults)
         print(f"{self.clients.ledger.count} records: {fault.__name__}", flush=True)
         fault()
-        self.done[fault.__name__.replace("_", " ")] += 1
-        self.clients.more(self.dice.randrange(2 * _RECORDS_PER_STEP))
+        self.injected[fault.__name__.replace("_", " ")] += 1
+        self.clients.wait_for_records(self.rng.randrange(2 * _RECORDS_PER_STEP))
 
     def _node(self) -> int:
-        return self.dice.choice(list(self.fleet.tierds))
+        return self.rng.choice(list(self.fleet.tierds))
 
     def _leader(self) -> int:
-        topic, number = self.dice.choice(self.clients.parts)
+        topic, number = self.rng.choice(self.clients.parts)
         return self.fleet.kafka.partitions(topic)[number].leader
 
-    def _broker_back(self, node: int) -> None:
+    def _restart_broker(self, node: int) -> None:
         kafka = self.fleet.kafka
-        self.clients.more(_RECORDS_PER_STEP)
+        self.clients.wait_for_records(_RECORDS_PER_STEP)
         kafka.nodes[node].start()
         topics = [*self.clients.ids, "__transaction_state"]
-        until("all replicas are in sync", lambda: all(map(kafka.is_whole, topics)), timeout_s=WAIT_S)
+        until("all replicas are in sync", lambda: all(map(kafka.is_fully_replicated, topics)), timeout_s=WAIT_S)
 
     @contextmanager
     def _without_tierd(self, node: int) -> Iterator[None]:
@@ -104,14 +104,14 @@ class ClusterFaults:
         tierd = self.fleet.tierds[node]
         tierd.kill()
         yield
-        tierd.env["CLOCK_SKEW_S"] = str(self.dice.choice(_SKEWS_S))
+        tierd.env["CLOCK_SKEW_S"] = str(self.rng.choice(_SKEWS_S))
         tierd.start()
 
     @contextmanager
     def _without_bucket(self) -> Iterator[None]:
-        self.line.cut()
+        self.s3_link.cut()
         yield
-        self.line.join()
+        self.s3_link.restore()
 
     def _outlast_retention(self) -> None:
         """Wait until every broker has deleted the segments that exist now."""
@@ -126,7 +126,7 @@ class ClusterFaults:
                 for path in (node.data / f"{topic}-{number}").glob("*.log*")
             )
 
-        self.clients.read_along_to(ends)
+        self.clients.wait_until_consumed(ends)
         for topic in self.clients.ids:
             kafka.alter(topic, retention_ms=_SHORT_RETENTION_MS)
         until("Kafka has deleted it", forgotten, timeout_s=WAIT_S)

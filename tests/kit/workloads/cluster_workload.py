@@ -51,10 +51,10 @@ class ClusterWorkload:
             IdempotentProducerThread(bootstrap, self.ledger, [part for part in self.parts if part[0] == STEADY]),
             TransactionalProducerThread(bootstrap, self.ledger, [part for part in self.parts if part[0] == PAID]),
         ]
-        self._along = LiveConsumer(bootstrap, self.parts)
+        self._kafka_consumer = LiveConsumer(bootstrap, self.parts)
         tierd = fleet.tierds[1]
         until("tierd has the topics", lambda: len(tierd.status()["partitions"]) >= len(self.parts), timeout_s=WAIT_S)
-        self._at_tierd = LiveConsumer(tierd.address, self.parts)
+        self._tierd_consumer = LiveConsumer(tierd.address, self.parts)
         self.ends: dict[Part, int] = {}
         self.seen: dict[Part, list[Row]] = {}
 
@@ -62,18 +62,20 @@ class ClusterWorkload:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for thread in (*self._writers, self._along, self._at_tierd):
-            thread.enough.set()
+        for thread in (*self._writers, self._kafka_consumer, self._tierd_consumer):
+            thread.stopping.set()
 
-    def read_along_to(self, ends: Mapping[Part, int]) -> None:
+    def wait_until_consumed(self, ends: Mapping[Part, int]) -> None:
         """Wait until the live consumer on Kafka has reached *ends*."""
-        at = self._along.reader.next
-        until("it is read", lambda: all(at[part] >= end for part, end in ends.items()), timeout_s=WAIT_S)
+        at = self._kafka_consumer.reader.next
+        until(
+            "the live consumer catches up", lambda: all(at[part] >= end for part, end in ends.items()), timeout_s=WAIT_S
+        )
 
-    def more(self, records: int) -> None:
+    def wait_for_records(self, records: int) -> None:
         """Wait until this many more records are acknowledged, spread evenly over the partitions."""
-        self._along.check()
-        self._at_tierd.check()
+        self._kafka_consumer.check()
+        self._tierd_consumer.check()
         acknowledged = self.ledger.acknowledged
         wanted = {part: len(acknowledged[part]) + records // len(self.parts) for part in self.parts}
         until(
@@ -89,8 +91,8 @@ class ClusterWorkload:
         self.ends = {part: end for part, (_, end) in offsets(self._fleet.kafka.bootstrap, self.parts).items()}
         for part in self.parts:  # the last transaction's marker is written after the commit is acknowledged
             self.ends[part] = max(self.ends[part], self.ledger.end(part) + (part[0] == PAID))
-        self.seen = self._along.finish(self.ends)
-        compare(self._at_tierd.finish(self.ends), self.seen, self.ledger)
+        self.seen = self._kafka_consumer.finish(self.ends)
+        compare(self._tierd_consumer.finish(self.ends), self.seen, self.ledger)
         self._close_segments()
 
     def _close_segments(self) -> None:
@@ -110,7 +112,7 @@ class ClusterWorkload:
                 due_s = time.monotonic() + _AGAIN_S
             return not missing
 
-        until("the bucket has all", archived, timeout_s=WAIT_S)
+        until("all records are uploaded", archived, timeout_s=WAIT_S)
 
     def compare(self, address: str) -> int:
         """Read everything from *address*, compare it with what was acknowledged and consumed, and return the count."""
@@ -118,9 +120,11 @@ class ClusterWorkload:
 
 
 @contextmanager
-def archive(place: Path, remotely: BucketFixture) -> Iterator[ArchiveDaemon]:
+def archive(work_dir: Path, remote_bucket: BucketFixture) -> Iterator[ArchiveDaemon]:
     """Run an archive mode tierd on the bucket."""
-    daemon = ArchiveDaemon(place / "archive", remotely.url, place / "archive.state", remotely.sets, remotely.env)
+    daemon = ArchiveDaemon(
+        work_dir / "archive", remote_bucket.url, work_dir / "archive.state", remote_bucket.set_args, remote_bucket.env
+    )
     try:
         yield daemon.start(timeout_s=WAIT_S)
     finally:
@@ -128,23 +132,23 @@ def archive(place: Path, remotely: BucketFixture) -> Iterator[ArchiveDaemon]:
 
 
 @contextmanager
-def restored(place: Path, remotely: BucketFixture) -> Iterator[Kafka]:
+def restored(work_dir: Path, remote_bucket: BucketFixture) -> Iterator[Kafka]:
     """Run a new Kafka on a full restore of the bucket."""
-    with kafka.formatted(place / "restored") as broker:
-        run_command(remotely, "restore", "--to", str(broker.data), "--kafka")
+    with kafka.formatted(work_dir / "restored") as broker:
+        run_command(remote_bucket, "restore", "--to", str(broker.data), "--kafka")
         yield broker.start()
 
 
-def verify(remotely: BucketFixture) -> dict[str, Any]:
+def verify(remote_bucket: BucketFixture) -> dict[str, Any]:
     """Run `tierd verify --deep`, assert success, and return its report."""
-    report: dict[str, Any] = json.loads(run_command(remotely, "verify", "--deep", "--json"))
+    report: dict[str, Any] = json.loads(run_command(remote_bucket, "verify", "--deep", "--json"))
     return report
 
 
-def run_command(remotely: BucketFixture, *words: str) -> str:
+def run_command(remote_bucket: BucketFixture, *words: str) -> str:
     """Run a command that needs no daemon, and return its output."""
-    command = [sys.executable, "-m", "tierd", *words, "--remote", remotely.url, *remotely.sets]
-    env = Daemon(Path(), env=remotely.env).environment
+    command = [sys.executable, "-m", "tierd", *words, "--remote", remote_bucket.url, *remote_bucket.set_args]
+    env = Daemon(Path(), env=remote_bucket.env).environment
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False, env=env)
     assert done.returncode == 0, (words, done.stdout[-4000:], done.stderr[-4000:])
     return done.stdout

@@ -25,7 +25,7 @@ class _Producer:
 class KeyedWorkload:
     """Appends random batches to a log. *clock_ms* advances with each batch and is both broker and record time."""
 
-    dice: Random
+    rng: Random
     keys: int = 20
     codecs: tuple[Codec, ...] = tuple(Codec)
     clock_ms: int = T0
@@ -41,16 +41,16 @@ class KeyedWorkload:
     def write(self, log: Log, batches: int, *, roll: float = 0.1) -> None:
         """Append *batches* batches or transaction markers. Before each, roll the log with probability *roll*."""
         for _ in range(batches):
-            if self.dice.random() < roll:
+            if self.rng.random() < roll:
                 log.roll()
-            self.clock_ms += self.dice.randrange(1, 50)
-            producer = self.dice.choice(self.producers)
-            if producer.producer_id % 2 and producer.open and self.dice.random() < 0.3:
+            self.clock_ms += self.rng.randrange(1, 50)
+            producer = self.rng.choice(self.producers)
+            if producer.producer_id % 2 and producer.open and self.rng.random() < 0.3:
                 self._end(log, producer)
             else:
                 self._data(log, producer)
 
-    def settle(self, log: Log) -> None:
+    def finish(self, log: Log) -> None:
         """End every open transaction, write something after it, and close the segment."""
         for producer in self.producers:
             if producer.open:
@@ -63,37 +63,37 @@ class KeyedWorkload:
         self._append(log, [self._record(0)], _Producer(-1, -1, -1), transactional=False)
 
     def _data(self, log: Log, producer: _Producer) -> None:
-        if self.large and self.dice.random() < self.large:
+        if self.large and self.rng.random() < self.large:
             records = self._alike()
         else:
-            records = [self._record(i) for i in range(self.dice.randrange(1, 8))]
+            records = [self._record(i) for i in range(self.rng.randrange(1, 8))]
         if producer.producer_id % 2:
             producer.open = True
             self._append(log, records, producer, transactional=True)
-        elif self.dice.random() < 0.5:
+        elif self.rng.random() < 0.5:
             self._append(log, records, producer, transactional=False)
         else:
             self._append(log, records, _Producer(-1, -1, -1), transactional=False)
 
     def _alike(self) -> list[Record]:
-        step_ms, value = self.dice.choice((0, 1, -2, 300)), b"v" * self.dice.randrange(40)
+        step_ms, value = self.rng.choice((0, 1, -2, 300)), b"v" * self.rng.randrange(40)
         return [
-            Record(i, self.clock_ms + i * step_ms, b"k%06d" % self.dice.randrange(8 * self.keys), value)
-            for i in range(self.dice.randrange(20, 100))
+            Record(i, self.clock_ms + i * step_ms, b"k%06d" % self.rng.randrange(8 * self.keys), value)
+            for i in range(self.rng.randrange(20, 100))
         ]
 
     def _record(self, delta: int) -> Record:
-        number = self.dice.randrange(self.keys)
+        number = self.rng.randrange(self.keys)
         key = f"k{number}".encode() * (1 + number % 9)
-        value = None if self.dice.random() < 0.2 else self.dice.choice(_NAMES).encode() * self.dice.randrange(60)
-        headers = (("h", b"x"), ("n", None)) if self.dice.random() < 0.2 else ()
-        return Record(delta, self.clock_ms + self.dice.randrange(-20, 20), key, value, headers)
+        value = None if self.rng.random() < 0.2 else self.rng.choice(_NAMES).encode() * self.rng.randrange(60)
+        headers = (("h", b"x"), ("n", None)) if self.rng.random() < 0.2 else ()
+        return Record(delta, self.clock_ms + self.rng.randrange(-20, 20), key, value, headers)
 
     def _append(self, log: Log, records: list[Record], producer: _Producer, *, transactional: bool) -> None:
         batch = encode_batch(
             records,
             base_offset=0,
-            codec=self.dice.choice(self.codecs),
+            codec=self.rng.choice(self.codecs),
             producer_id=producer.producer_id,
             producer_epoch=producer.epoch,
             base_sequence=producer.sequence,
@@ -119,7 +119,7 @@ class KeyedWorkload:
             self.committed += placed
 
     def _end(self, log: Log, producer: _Producer) -> None:
-        commit = self.dice.random() < 0.6
+        commit = self.rng.random() < 0.6
         producer.epoch += 1
         batch = encode_control_batch(
             0,
@@ -136,7 +136,7 @@ class KeyedWorkload:
         if commit:
             self.committed += records
 
-    def known(self) -> dict[bytes, bytes]:
+    def latest_values(self) -> dict[bytes, bytes]:
         """Return the latest committed value of each key, omitting keys whose latest record is a tombstone."""
         latest: dict[bytes, Record] = {}
         for record in self.committed:

@@ -27,7 +27,7 @@ class MixedGroup:
     """A group whose members are addressed by name. The broker assigns the ids of classic members."""
 
     def __init__(self, client: Client, group: str, topic: str, partitions: int) -> None:
-        self.said: list[tuple[Any, ...]] = []
+        self.transcript: list[tuple[Any, ...]] = []
         self._client, self._group, self._topic = client, group, topic
         self._all = tuple(range(partitions))
         self._ids: dict[str, str] = {}
@@ -36,15 +36,17 @@ class MixedGroup:
         self._epochs: dict[str, int] = {}
         self._assignments: dict[str, Sequence[Any]] = {}
 
-    def _record(self, *facts: Any) -> None:
-        self.said.append(facts)
+    def _record(self, *fields: Any) -> None:
+        self.transcript.append(fields)
 
     # the consumer protocol
 
-    def beat(self, name: str, epoch: int | None = None, instance: str | None = None, *, again: bool = False) -> None:
-        """Send a heartbeat that acknowledges the last assignment, or that rejoins if *again* is set."""
+    def consumer_heartbeat(
+        self, name: str, epoch: int | None = None, instance: str | None = None, *, rejoin: bool = False
+    ) -> None:
+        """Send a heartbeat that acknowledges the last assignment, or that rejoins if *rejoin* is set."""
         epoch = self._epochs.get(name, 0) if epoch is None else epoch
-        starts = epoch == 0 or again
+        starts = epoch == 0 or rejoin
         asked = {
             "group_id": self._group, "member_id": name, "member_epoch": epoch, "instance_id": instance,
             "rack_id": None, "rebalance_timeout": datetime.timedelta(milliseconds=60_000 if starts else -1),
@@ -87,11 +89,12 @@ class MixedGroup:
         if error is ErrorCode.NONE:
             self._ids[name], self._generations[name] = response.member_id, response.generation_id
 
-    def sync(self, name: str, *, take_all: bool = False, later: int = 0, **fields: Any) -> None:
+    def sync(self, name: str, *, take_all: bool = False, epoch_delta: int = 0, **fields: Any) -> None:
         everything = [(self._topic, n) for n in self._all] if take_all else []
         rows = [{"member_id": self._ids[name], "assignment": encode_assignment(1, everything)}] if take_all else []
         asked = {
-            "group_id": self._group, "generation_id": self._generations[name] + later, "member_id": self._ids[name],
+            "group_id": self._group, "member_id": self._ids[name],
+            "generation_id": self._generations[name] + epoch_delta,
             "group_instance_id": None, "protocol_type": "consumer", "protocol_name": "range", "assignments": rows,
         } | fields  # fmt: skip
         answer = self._client.call(ApiKey.SYNC_GROUP, 5, **asked)
@@ -100,44 +103,44 @@ class MixedGroup:
         reads = {topic: len(parts) for topic, parts in self._reads.get(name, {}).items()}
         self._record("sync", name, ErrorCode(answer.error_code).name, reads)
 
-    def heartbeat(self, name: str, *, later: int = 0, instance: str | None = None) -> None:
+    def heartbeat(self, name: str, *, epoch_delta: int = 0, instance: str | None = None) -> None:
         answer = self._client.call(
-            ApiKey.HEARTBEAT, 4, group_id=self._group, generation_id=self._generations[name] + later,
+            ApiKey.HEARTBEAT, 4, group_id=self._group, generation_id=self._generations[name] + epoch_delta,
             member_id=self._ids[name], group_instance_id=instance,
         )  # fmt: skip
-        self._record("heartbeat", name, later, ErrorCode(answer.error_code).name)
+        self._record("heartbeat", name, epoch_delta, ErrorCode(answer.error_code).name)
 
     def leave(self, name: str) -> None:
         members = [{"member_id": self._ids.get(name, name), "group_instance_id": None, "reason": None}]
         answer = self._client.call(ApiKey.LEAVE_GROUP, 5, group_id=self._group, members=members)
         self._record("leave", name, answer.error_code, [member.error_code for member in answer.members])
 
-    # either
+    # both protocols
 
-    def commit(self, name: str, version: int = 9, *, later: int = 0) -> None:
+    def commit(self, name: str, version: int = 9, *, epoch_delta: int = 0) -> None:
         epoch = self._generations[name] if name in self._generations else self._epochs[name]
         partition = {
             "partition_index": 0, "committed_offset": 1, "committed_leader_epoch": -1, "committed_metadata": "",
         }  # fmt: skip
         answer = self._client.call(
             ApiKey.OFFSET_COMMIT, version, group_id=self._group, member_id=self._ids.get(name, name),
-            generation_id_or_member_epoch=epoch + later, group_instance_id=None,
+            generation_id_or_member_epoch=epoch + epoch_delta, group_instance_id=None,
             topics=[{"name": self._topic, "partitions": [partition]}],
         )  # fmt: skip
         error = ErrorCode(answer.topics[0].partitions[0].error_code)
-        self._record("commit", name, version, later, error.name)
+        self._record("commit", name, version, epoch_delta, error.name)
 
-    def look(self) -> None:
+    def describe(self) -> None:
         asked = {"group_ids": [self._group], "include_authorized_operations": False}
         group = self._client.call(ApiKey.CONSUMER_GROUP_DESCRIBE, 1, **asked).groups[0]
-        facts = [ErrorCode(group.error_code).name, group.group_state, group.group_epoch, group.assignment_epoch]
-        self._record("look", *facts, sorted(self._members(group)))
+        fields = [ErrorCode(group.error_code).name, group.group_state, group.group_epoch, group.assignment_epoch]
+        self._record("look", *fields, sorted(self._members(group)))
 
     def _members(self, group: Any) -> Iterator[tuple[Any, ...]]:
         names = {member_id: name for name, member_id in self._ids.items()}
         for member in group.members:
-            places = (member.assignment, member.target_assignment)
-            counts = [sum(len(row.partitions) for row in place.topic_partitions) for place in places]
+            assignments = (member.assignment, member.target_assignment)
+            counts = [sum(len(row.partitions) for row in assignment.topic_partitions) for assignment in assignments]
             name = names.get(member.member_id, member.member_id)
             yield name, member.member_type, member.member_epoch, counts, sorted(member.subscribed_topic_names)
 
@@ -147,22 +150,22 @@ def upgrade_and_downgrade(group: MixedGroup, *, eager: bool) -> None:
     group.join("c")
     group.sync("c", take_all=True)
     group.commit("c")
-    group.beat("a")
-    group.look()
+    group.consumer_heartbeat("a")
+    group.describe()
     group.heartbeat("c")
     group.sync("c")
     for _ in range(2):
         group.join("c", eager=eager)
         group.sync("c")
         group.heartbeat("c")
-        group.beat("a")
-    group.look()
+        group.consumer_heartbeat("a")
+    group.describe()
     for version in (8, 9):
         group.commit("c", version)
-        group.commit("c", version, later=-1)
+        group.commit("c", version, epoch_delta=-1)
     group.commit("a")
-    group.heartbeat("c", later=1)
-    group.sync("c", later=1)
+    group.heartbeat("c", epoch_delta=1)
+    group.sync("c", epoch_delta=1)
     group.sync("c", protocol_name="other")
     group.join("d", protocol_type="connect")
     group.join("d", protocols=[{"name": "mine", "metadata": subscription("t", owned={})}])
@@ -172,44 +175,44 @@ def upgrade_and_downgrade(group: MixedGroup, *, eager: bool) -> None:
         group.heartbeat("c")
         group.join("c", eager=eager)
         group.sync("c")
-        group.beat("a")
+        group.consumer_heartbeat("a")
         group.heartbeat("d")
         group.join("d", eager=eager)
         group.sync("d")
-    group.look()
+    group.describe()
     group.leave("d")
     group.leave("nobody")
-    group.beat("a")
+    group.consumer_heartbeat("a")
     group.heartbeat("c")
     group.join("c", eager=eager)
     group.sync("c")
-    group.beat("a", -1)
-    group.look()
+    group.consumer_heartbeat("a", -1)
+    group.describe()
     group.heartbeat("c")
     group.sync("c")
     group.join("c", eager=eager)
     group.sync("c", take_all=True)
     group.heartbeat("c")
     group.commit("c")
-    group.beat("a", 5)
+    group.consumer_heartbeat("a", 5)
 
 
 def static(group: MixedGroup) -> None:
     """A static member changes its protocol, and changes it back."""
     group.join("s", instance="i")
     group.sync("s", take_all=True, group_instance_id="i")
-    group.beat("a", instance="i")
-    group.look()
+    group.consumer_heartbeat("a", instance="i")
+    group.describe()
     group.heartbeat("s", instance="i")
     group.join("s2", instance="i")
     group.sync("s2", take_all=True, group_instance_id="i")
     group.heartbeat("s2", instance="i")
-    group.look()
-    group.beat("a", 2, instance="i")
+    group.describe()
+    group.consumer_heartbeat("a", 2, instance="i")
 
 
 def non_consumer_group(group: MixedGroup) -> None:
     """A group whose protocol type is not "consumer" cannot be upgraded."""
     group.join("c", protocol_type="connect")
-    group.beat("a")
-    group.look()
+    group.consumer_heartbeat("a")
+    group.describe()

@@ -51,45 +51,47 @@ SETTINGS = {
 class KillRounds:
     """One tierd across many kills, its clients, and the record of what was acknowledged."""
 
-    place: Path
-    remotely: BucketFixture
+    work_dir: Path
+    remote_bucket: BucketFixture
     seed: int
-    say: Callable[[str], None]
+    report: Callable[[str], None]
     settings: dict[str, str] = field(default_factory=dict)
     ledgers: dict[str, Ledger] = field(default_factory=dict)
-    landed: Counter[str] = field(default_factory=Counter)
+    kills: Counter[str] = field(default_factory=Counter)
     """The number of kills during each operation."""
-    doomed: set[str] = field(default_factory=set)
+    pending_deletion: set[str] = field(default_factory=set)
     """Topics whose deletion was requested but not yet confirmed."""
 
     def __post_init__(self) -> None:
-        self.dice = random.Random(self.seed)
-        self.mine = self.place / "mine.json"
-        given = SETTINGS | self.remotely.settings | self.settings
+        self.rng = random.Random(self.seed)
+        self.kill_point_file = self.work_dir / "kill-point.json"
+        given = SETTINGS | self.remote_bucket.settings | self.settings
         sets = [word for pair in given.items() for word in ("--set", "=".join(pair))]
-        env = {KILL_POINT_ENV: str(self.mine), "PYTHONPATH": str(TESTS)} | self.remotely.env
-        self.daemon = Daemon(self.place / "data", self.remotely.url, None, sets, env, program=("-m", MODULE), warm=True)
+        env = {KILL_POINT_ENV: str(self.kill_point_file), "PYTHONPATH": str(TESTS)} | self.remote_bucket.env
+        self.daemon = Daemon(
+            self.work_dir / "data", self.remote_bucket.url, None, sets, env, program=("-m", MODULE), warm=True
+        )
         self.ledgers = {LONG: Ledger(LONG, 1_000), SHORT: Ledger(SHORT, 1_000)}
         self._pause = threading.Event()
-        self._trying = threading.Thread()
+        self._background = threading.Thread()
 
     # --- the rounds --------------------------------------------------------------------------------------------------
     def run(self, rounds: int) -> "KillRounds":
         """Kill tierd *rounds* times, about equally often in each operation, then check the invariants and stop it."""
         operations = [*OPERATIONS, ANYTIME]
         order = [operations[n % len(operations)] for n in range(rounds)]
-        self.dice.shuffle(order)
+        self.rng.shuffle(order)
         try:
             self.daemon.start()
             for topic in (LONG, SHORT):
                 self.create(topic)
             self._run_rounds(order)
-            reckoning = InvariantChecker(self.daemon, self.remotely)
-            reckoning.all_is_there(self.ledgers.values(), kept_bytes={SHORT: KEPT_BYTES})
-            reckoning.nothing_else_is_there("gone-")
+            checker = InvariantChecker(self.daemon, self.remote_bucket)
+            checker.check_no_data_loss(self.ledgers.values(), kept_bytes={SHORT: KEPT_BYTES})
+            checker.check_no_leftovers("gone-")
             assert self.daemon.stop() == 0
             self.daemon.start()
-            reckoning.log(self.ledgers[LONG])
+            checker.check_topic(self.ledgers[LONG])
             assert self.daemon.stop() == 0
         finally:
             self.daemon.kill()
@@ -102,20 +104,20 @@ class KillRounds:
             for number, operation in enumerate(order):
                 committed_before = self.ledgers[LONG].committed
                 how = self._round(number, operation)
-                writer.await_answer()
-                self.landed[operation] += 1
+                writer.wait_for_ack()
+                self.kills[operation] += 1
                 acknowledged = sum(len(ledger.acknowledged) for ledger in self.ledgers.values())
-                self.say(f"round {number + 1}/{len(order)}: {operation}: {how}; {acknowledged} acknowledged")
+                self.report(f"round {number + 1}/{len(order)}: {operation}: {how}; {acknowledged} acknowledged")
                 for ledger in self.ledgers.values():
                     assert not ledger.failed, ledger.failed[:3]
                 committed_now = traffic.committed_confluent(self.daemon.address, LONG, follower.group)
                 assert max(committed_now, 0) >= committed_before, (
                     f"the group went back from {committed_before} to {committed_now}"
                 )
-                if self.dice.random() < 0.3:  # otherwise the client survives several kills
+                if self.rng.random() < 0.3:  # otherwise the client survives several kills
                     writer.finish()
                     writer = VerifiableProducer(self.daemon.address, list(self.ledgers.values()))
-                if self.dice.random() < 0.15:
+                if self.rng.random() < 0.15:
                     follower.finish()
                     follower = VerifiableConsumer(self.daemon.address, self.ledgers[LONG], "followers")
         finally:
@@ -128,31 +130,33 @@ class KillRounds:
         """Kill during *operation*, restart, and return a description of where the kill occurred."""
         if operation == ANYTIME:
             return self._any_time()
-        mine = choose_kill_point(operation, self.dice, in_folder=self.remotely.folder is not None)
-        tries = range(mine.nth, 0, -1) if mine.nth < 4 else (mine.nth, mine.nth // 2, 2, 1)
+        kill_point = choose_kill_point(operation, self.rng, in_folder=self.remote_bucket.folder is not None)
+        tries = range(kill_point.nth, 0, -1) if kill_point.nth < 4 else (kill_point.nth, kill_point.nth // 2, 2, 1)
         for attempt, nth in enumerate(tries):
-            self.mine.unlink(missing_ok=True)  # a previous kill point that was never reached
+            self.kill_point_file.unlink(missing_ok=True)  # a previous kill point that was never reached
             topic = f"gone-{number * 10 + attempt}"
             if operation == "delete":
                 self.create(topic)
-                traffic.produce_confluent(self.daemon.address, topic, self._gone(topic))
-                until("the tierer is back and copies it", lambda: self.verb("copy", wait=True, roll=True))
-            mine = KillPoint(role=mine.role, step=mine.step, nth=nth, after=mine.after, victims=mine.victims)
-            mine.lay(self.mine)
+                traffic.produce_confluent(self.daemon.address, topic, self._records_of(topic))
+                until("the tierer is back and copies it", lambda: self.run_command("copy", wait=True, roll=True))
+            kill_point = KillPoint(
+                role=kill_point.role, step=kill_point.step, nth=nth, after=kill_point.after, victims=kill_point.victims
+            )
+            kill_point.arm(self.kill_point_file)
             if self._drive(operation, topic):
                 break
         else:
-            raise AssertionError(f"{operation} never came to {mine}")
-        hit = hit_file(self.mine).read_text()
-        if BROKER in mine.victims:
+            raise AssertionError(f"{operation} never reached {kill_point}")
+        hit = hit_file(self.kill_point_file).read_text()
+        if BROKER in kill_point.victims:
             self._start_again()
         if operation in ("create", "delete"):
             self._check_intact_or_deleted(topic)
-        return f"{' and '.join(mine.victims)} killed {hit.replace(str(self.place), '')}"
+        return f"{' and '.join(kill_point.victims)} killed {hit.replace(str(self.work_dir), '')}"
 
     def _any_time(self) -> str:
-        threading.Thread(target=self.verb, args=("copy",), kwargs={"roll": True}, daemon=True).start()
-        after_s = self.dice.uniform(0, 1)
+        threading.Thread(target=self.run_command, args=("copy",), kwargs={"roll": True}, daemon=True).start()
+        after_s = self.rng.uniform(0, 1)
         self._pause.wait(after_s)
         self.daemon.kill()
         self._start_again()
@@ -167,23 +171,23 @@ class KillRounds:
         """Perform the operation until the kill point is hit. Return False if it never is."""
         if operation == "start":
             return self._die_starting()
-        if operation == "tierer again":
+        if operation == "tierer restart":
             for pid in self.daemon.tierer_pids():
                 kill(pid, signal.SIGKILL)
         if operation == "create":
-            self._try(lambda: self.create(topic))
+            self._run_in_background(lambda: self.create(topic))
         if operation == "delete":
-            self.doomed.add(topic)
-            self._try(lambda: self.delete(topic))
+            self.pending_deletion.add(topic)
+            self._run_in_background(lambda: self.delete(topic))
         for _ in range(int(HIT_S * 10)):
-            if hit_file(self.mine).exists():
+            if hit_file(self.kill_point_file).exists():
                 return True
             if operation in ("roll", "copy", "evict"):
-                self.verb(
+                self.run_command(
                     "copy", wait=operation == "evict", roll=True, timeout_ms=5_000 if operation == "evict" else None
                 )
             if operation == "evict":
-                self.verb("evict")
+                self.run_command("evict")
             self._pause.wait(0.1)
         return False
 
@@ -192,26 +196,26 @@ class KillRounds:
         try:
             self.daemon.start()
         except StartupFailed:
-            if hit_file(self.mine).exists():
+            if hit_file(self.kill_point_file).exists():
                 return True
             raise
         self._pause.wait(1)  # work that starts with the listener is part of startup too
-        return hit_file(self.mine).exists()
+        return hit_file(self.kill_point_file).exists()
 
-    def verb(self, do: str, **facts: object) -> bool:
+    def run_command(self, command: str, **arguments: object) -> bool:
         """Send a control command and return whether it succeeded. tierd may be killed before it replies."""
         try:
-            return send_request(self.place / "data.tierd" / "control.sock", do, **facts).exit == 0
+            return send_request(self.work_dir / "data.tierd" / "control.sock", command, **arguments).exit == 0
         except (TierdError, OSError):
             self._pause.wait(0.05)
             return False
 
-    def _try(self, work: Callable[[], None]) -> None:
+    def _run_in_background(self, work: Callable[[], None]) -> None:
         """Run *work*, whose response may be lost when the broker is killed."""
-        self._trying = threading.Thread(target=_ignore_kafka_errors, args=(work,))
-        self._trying.start()
-        while self._trying.is_alive() and not hit_file(self.mine).exists():
-            self._trying.join(0.05)
+        self._background = threading.Thread(target=_ignore_kafka_errors, args=(work,))
+        self._background.start()
+        while self._background.is_alive() and not hit_file(self.kill_point_file).exists():
+            self._background.join(0.05)
 
     def create(self, topic: str) -> None:
         admin = self._admin()
@@ -228,19 +232,19 @@ class KillRounds:
         return AdminClient({"bootstrap.servers": self.daemon.address, "log_level": 0})
 
     @staticmethod
-    def _gone(topic: str) -> list[traffic.Message]:
+    def _records_of(topic: str) -> list[traffic.Message]:
         return list(traffic.stream(topic, 0, GONE_RECORDS, GONE_BYTES))
 
     def _check_intact_or_deleted(self, topic: str) -> None:
         """Check that, after a kill during its creation or deletion, a topic is either fully usable or absent."""
-        self._trying.join()  # the client may retry against the restarted broker
-        deleting = topic in self.doomed
+        self._background.join()  # the client may retry against the restarted broker
+        deleting = topic in self.pending_deletion
         if topic in self.topics():
             if not deleting:
-                traffic.produce_confluent(self.daemon.address, topic, self._gone(topic))
+                traffic.produce_confluent(self.daemon.address, topic, self._records_of(topic))
             got = traffic.consume_confluent(self.daemon.address, topic, 0, GONE_RECORDS)
-            assert traffic.digest(got) == traffic.digest(self._gone(topic)), topic
-            self.doomed.add(topic)
+            assert traffic.digest(got) == traffic.digest(self._records_of(topic)), topic
+            self.pending_deletion.add(topic)
             self.delete(topic)
         assert topic not in self.topics()
 
@@ -253,13 +257,15 @@ def _ignore_kafka_errors(work: Callable[[], None]) -> None:
 
 
 def kill_rounds(
-    place: Path,
+    work_dir: Path,
     rounds: int,
     seed: int,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
     *,
-    remotely: BucketFixture | None = None,
+    remote_bucket: BucketFixture | None = None,
     settings: dict[str, str] | None = None,
 ) -> KillRounds:
     """Run the kill rounds, by default with a directory bucket, and check the invariants at the end."""
-    return KillRounds(place, remotely or bucket.in_folder(place / "bucket"), seed, say, settings or {}).run(rounds)
+    return KillRounds(
+        work_dir, remote_bucket or bucket.in_folder(work_dir / "bucket"), seed, report, settings or {}
+    ).run(rounds)

@@ -15,7 +15,7 @@ from kit.clients import traffic
 from kit.fault_injection.s3_fault_plan import FaultPlan
 from kit.fault_injection.s3_proxy import S3FaultProxy, s3_fault_proxy
 from kit.harnesses import bucket, daemon_ops
-from kit.harnesses.bucket import BucketFixture, in_weed
+from kit.harnesses.bucket import BucketFixture, in_s3
 from kit.servers.daemon import Daemon
 from kit.servers.seaweedfs import SeaweedServer
 from kit.workloads.verifiable_clients import Ledger, VerifiableConsumer, VerifiableProducer
@@ -26,8 +26,7 @@ SMALL, LARGE = ("bad-0", "bad-1", "bad-2"), "bad-large"
 GONE = "gone-0"
 SETTINGS = {
     "internal.segment.bytes": "40KiB",
-    f"topics.{LARGE}.internal.segment.bytes": "5500KiB",  # goes in parts
-    # uploaded in several parts
+    f"topics.{LARGE}.internal.segment.bytes": "5500KiB",  # uploaded in several parts
     "remote.part.bytes": "5MiB",
     "local.retention.bytes": "64KiB",
     "log.retention.check.interval.ms": "200ms",
@@ -108,9 +107,9 @@ class Reader:
 
     def _check_timestamp_lookup(self, time_ms: int, times: list[int]) -> None:
         """Check a timestamp lookup. Timestamps ascend, because there is a single producer."""
-        place = confluent_kafka.TopicPartition(self._ledger.topic, 0, time_ms)
+        partition = confluent_kafka.TopicPartition(self._ledger.topic, 0, time_ms)
         try:
-            (found,) = self._consumer.offsets_for_times([place], timeout=10)
+            (found,) = self._consumer.offsets_for_times([partition], timeout=10)
         except confluent_kafka.KafkaException:
             return  # the bucket is unavailable, and tierd reports that
         right = bisect.bisect_left(times, time_ms)
@@ -135,42 +134,44 @@ _FORBIDDEN_ERRORS = frozenset(
 class S3FaultRun:
     """A tierd behind the fault proxy, its clients, and the record of what was acknowledged."""
 
-    place: Path
+    work_dir: Path
     server: SeaweedServer
     plan: FaultPlan
-    say: Callable[[str], None]
+    report: Callable[[str], None]
     settings: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.remotely: BucketFixture = in_weed(self.server, self.place.name.replace("_", "-").lower()[:40] or "bad")
+        self.remote_bucket: BucketFixture = in_s3(
+            self.server, self.work_dir.name.replace("_", "-").lower()[:40] or "bad"
+        )
         self.ledgers = {topic: Ledger(topic, 1_000) for topic in SMALL} | {LARGE: Ledger(LARGE, 20_000)}
         self._pause = threading.Event()
 
     def run(self) -> "S3FaultRun":
         """Run until all faults of the plan have occurred, then check the invariants."""
-        with s3_fault_proxy(self.server.endpoint, self.plan) as bad:
-            daemon = self._daemon(bad)
+        with s3_fault_proxy(self.server.endpoint, self.plan) as proxy:
+            daemon = self._daemon(proxy)
             try:
                 daemon.start()
                 for topic in self.ledgers:
                     daemon_ops.create(daemon, topic)
-                self._run_clients(daemon, bad)
-                self.plan.rest()
-                self._check_invariants(daemon, bad)
+                self._run_clients(daemon, proxy)
+                self.plan.stop()
+                self._check_invariants(daemon, proxy)
                 assert daemon.stop() == 0
             finally:
                 daemon.kill()
         return self
 
-    def _daemon(self, bad: S3FaultProxy) -> Daemon:
-        credentials = self.place / "credentials"
-        bad.rotate(credentials)
-        given = SETTINGS | self.remotely.settings | {"remote.s3.endpoint": bad.endpoint} | self.settings
+    def _daemon(self, proxy: S3FaultProxy) -> Daemon:
+        credentials = self.work_dir / "credentials"
+        proxy.rotate(credentials)
+        given = SETTINGS | self.remote_bucket.settings | {"remote.s3.endpoint": proxy.endpoint} | self.settings
         sets = [word for pair in given.items() for word in ("--set", "=".join(pair))]
         env = {"AWS_SHARED_CREDENTIALS_FILE": str(credentials), "AWS_EC2_METADATA_DISABLED": "true"}
-        return Daemon(self.place / "data", self.remotely.url, None, sets, env)
+        return Daemon(self.work_dir / "data", self.remote_bucket.url, None, sets, env)
 
-    def _run_clients(self, daemon: Daemon, bad: S3FaultProxy) -> None:
+    def _run_clients(self, daemon: Daemon, proxy: S3FaultProxy) -> None:
         ledgers = list(self.ledgers.values())
         writer = VerifiableProducer(daemon.address, ledgers, _REST_S)
         follower = VerifiableConsumer(daemon.address, ledgers[0], "followers")
@@ -179,14 +180,14 @@ class S3FaultRun:
         try:
             self._create_and_delete_topic(daemon)
             for turn in range(LIMIT_S * 10):
-                if self.plan.over or any(ledger.failed for ledger in ledgers):
+                if self.plan.exhausted or any(ledger.failed for ledger in ledgers):
                     break
                 self._pause.wait(0.1)
                 if self.plan.done.total() // _ROTATED_EVERY > rotated:
                     rotated += 1
-                    bad.rotate(self.place / "credentials")
+                    proxy.rotate(self.work_dir / "credentials")
                 if turn % 100 == 99:
-                    self.say(self.plan.words())
+                    self.report(self.plan.summary())
         finally:
             writer.finish()
             follower.finish()
@@ -194,8 +195,8 @@ class S3FaultRun:
                 reader.finish()
         for ledger in ledgers:
             assert not ledger.failed, ledger.failed[:3]
-        self.say(
-            f"{self.plan.words()}; {sum(one.passes for one in readers)} passes, "
+        self.report(
+            f"{self.plan.summary()}; {sum(one.passes for one in readers)} passes, "
             f"{sum(one.records for one in readers)} records read, "
             f"{sum(len(one.acknowledged) for one in ledgers)} acknowledged, {rotated} rotations"
         )
@@ -205,35 +206,37 @@ class S3FaultRun:
         daemon_ops.create(daemon, GONE, internal_segment_bytes="40000")
         traffic.produce_confluent(daemon.address, GONE, traffic.stream(GONE, 0, 200, 1_000), **{"batch.size": 16_384})
         daemon_ops.until(
-            f"a copy of {GONE}", lambda: any(self.remotely.named(f"{GONE}-*.rsm-manifest")), timeout_s=LIMIT_S
+            f"a copy of {GONE}", lambda: any(self.remote_bucket.glob(f"{GONE}-*.rsm-manifest")), timeout_s=LIMIT_S
         )
         daemon_ops.delete(daemon, GONE)
-        self.say(f"{GONE} was deleted after {self.plan.done.total()} faults")
+        self.report(f"{GONE} was deleted after {self.plan.done.total()} faults")
 
-    def _sweep(self, daemon: Daemon, bad: S3FaultProxy) -> None:
+    def _sweep(self, daemon: Daemon, proxy: S3FaultProxy) -> None:
         """Check that the sweep keeps objects and uploads from late requests at first, and deletes them two days
         later."""
-        store, needed = self.remotely.bucket.store, self.remotely.named("bad-*.rsm-manifest")
+        store, needed = self.remote_bucket.bucket.store, self.remote_bucket.glob("bad-*.rsm-manifest")
         late = [f"{needed[0].rpartition('/')[0]}/{0:020d}-{Uuid(byte * 16)}.log" for byte in (b"a", b"b")]
-        self.remotely.put(late[0], b"late")
+        self.remote_bucket.put(late[0], b"late")
         store.begin_upload(late[1])
         store.begin_upload(needed[0].replace(".rsm-manifest", ".log"))  # as if its response was lost
         send_request(daemon.control, "sweep")
-        assert len(bucket.find_orphans(self.remotely, daemon_ops.state_of(daemon))) == len(late)
+        assert len(bucket.find_orphans(self.remote_bucket, daemon_ops.state_dir_of(daemon))) == len(late)
         assert daemon.stop() == 0
-        bad.ahead, daemon.env["CLOCK_SKEW_S"] = _LATER, f"{_LATER.total_seconds():.0f}"
+        proxy.date_offset, daemon.env["CLOCK_SKEW_S"] = _LATER, f"{_LATER.total_seconds():.0f}"
         daemon.start()
         swept = send_request(daemon.control, "sweep")
         assert (swept.exit, swept.result["deleted"]) == (0, swept.result["found"]), swept
         assert {one["keys"][0] for one in swept.result["leftovers"]} >= set(late), swept
-        daemon_ops.until("no upload is left", lambda: not list(store.list_uploads(self.remotely.bucket.keys.prefix)))
+        daemon_ops.until(
+            "no upload is left", lambda: not list(store.list_uploads(self.remote_bucket.bucket.keys.prefix))
+        )
 
-    def _check_invariants(self, daemon: Daemon, bad: S3FaultProxy) -> None:
-        reckoning = InvariantChecker(daemon, self.remotely)
-        reckoning.all_is_there(self.ledgers.values(), kept_bytes={})
-        reckoning.all_is_owned()
-        self._sweep(daemon, bad)
-        reckoning.nothing_else_is_there(GONE)
+    def _check_invariants(self, daemon: Daemon, proxy: S3FaultProxy) -> None:
+        checker = InvariantChecker(daemon, self.remote_bucket)
+        checker.check_no_data_loss(self.ledgers.values(), kept_bytes={})
+        checker.check_no_orphans()
+        self._sweep(daemon, proxy)
+        checker.check_no_leftovers(GONE)
         sets = daemon.extra
-        checked = daemon.verb("verify", "--deep", "--json", "--remote", self.remotely.url, *sets)
+        checked = daemon.run_command("verify", "--deep", "--json", "--remote", self.remote_bucket.url, *sets)
         assert '"verdict": "OK"' in checked.stdout, checked.stdout[:2000]

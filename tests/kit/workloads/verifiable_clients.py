@@ -62,7 +62,7 @@ class VerifiableProducer:
             while len(self._producer) > _MAX_IN_FLIGHT and not self._stop.is_set():
                 self._producer.poll(0.05)
         if left := self._producer.flush(WAIT_S):
-            self._ledgers[0].failed.append(f"{left} records without an answer")
+            self._ledgers[0].failed.append(f"{left} records without a response")
 
     def _send(self, ledger: Ledger) -> None:
         number = ledger.next_number
@@ -84,7 +84,7 @@ class VerifiableProducer:
 
         return report
 
-    def await_answer(self) -> None:
+    def wait_for_ack(self) -> None:
         """Wait until one more record is acknowledged."""
         self._acknowledged.clear()
         assert self._acknowledged.wait(WAIT_S), "no record was acknowledged"

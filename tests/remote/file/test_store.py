@@ -109,11 +109,11 @@ def test_delete_survives_power_loss(tmp_path: Path) -> None:
 
 
 def test_full_disk_raises_bucket_full_until_space_is_freed(tmp_path: Path) -> None:
-    disk = PowerCutDisk(tmp_path, room_bytes=100)
+    disk = PowerCutDisk(tmp_path, capacity_bytes=100)
     store = open_file_store(tmp_path, disk)
     with pytest.raises(BucketFull):
         put(store, "k", b"x" * 200)
-    disk.room_bytes = None
+    disk.capacity_bytes = None
     put(store, "k", b"x" * 200)
     assert list((tmp_path / "bucket" / ".tierd-meta" / "tmp").iterdir()) == []
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
-from kit.harnesses.bucket import in_folder, in_weed
+from kit.harnesses.bucket import in_folder, in_s3
 from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
@@ -22,10 +22,10 @@ ID, KEYS = Uuid(b"i" * 16), Keys("p/")
 KEY = KEYS.head("t", ID, 0)
 
 
-def write(store: ObjectStore, bases: Iterable[int], on_rotten: OnCorrupt | None = None) -> Head:
+def write(store: ObjectStore, bases: Iterable[int], on_corrupt: OnCorrupt | None = None) -> Head:
     entries = tuple(HeadEntry(base=n, next_base=n + 1, segment_id=ID, size_bytes=1, index_sizes=()) for n in bases)
     head = Head(topic="t", topic_id=ID, partition=0, epoch=1, incarnation=ID, updated_ms=0, entries=entries)
-    return update_head(store, KEYS, lambda _: head, topic="t", topic_id=ID, partition=0, on_rotten=on_rotten).head
+    return update_head(store, KEYS, lambda _: head, topic="t", topic_id=ID, partition=0, on_rotten=on_corrupt).head
 
 
 def pages(store: ObjectStore) -> list[str]:
@@ -98,8 +98,8 @@ def test_head_with_a_missing_or_corrupt_page_is_rewritten(store: MemoryStore, le
 
 @pytest.mark.s3
 def test_paged_heads_work_on_file_and_s3_stores(tmp_path: Path, weed_server: SeaweedServer) -> None:
-    for remotely in (in_folder(tmp_path), in_weed(weed_server, "pages")):
-        with closing(remotely.bucket.store) as store:
+    for remote_bucket in (in_folder(tmp_path), in_s3(weed_server, "pages")):
+        with closing(remote_bucket.bucket.store) as store:
             for now in (range(100, 2_110), range(150, 3_100), range(0)):
                 write(store, now)
                 assert bases(store) == list(now)

@@ -72,11 +72,11 @@ def test_reload_of_revoked_instance_credentials_is_rate_limited(instance: FakeCr
 
 def test_recovers_when_instance_metadata_was_unavailable_at_startup(instance: FakeCredentialServer) -> None:
     clock = FakeClock()
-    instance.away = True
+    instance.unavailable = True
     store = store_at(instance, clock)
     with pytest.raises(AccessRefused, match="credentials"):
         store.get("k")
-    instance.away = False
+    instance.unavailable = False
     with pytest.raises(AccessRefused, match="credentials"):
         store.get("k")
     clock.advance(MIN_RELOAD_INTERVAL_MS)
@@ -119,7 +119,7 @@ def test_container_credentials_are_refreshed(
 def test_profile_and_environment_credentials_are_used(
     provider: FakeCredentialServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    first = provider.give()
+    first = provider.issue()
     lines = [
         "[archive]",
         f"aws_access_key_id = {first['AccessKeyId']}",
@@ -130,7 +130,7 @@ def test_profile_and_environment_credentials_are_used(
     store = store_at(provider, FakeClock(), profile="archive")
     assert store.get("k") == BODY
     store.close()
-    second = provider.give()
+    second = provider.issue()
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", second["AccessKeyId"])
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", second["SecretAccessKey"])
     monkeypatch.setenv("AWS_SESSION_TOKEN", second["Token"])

@@ -105,7 +105,7 @@ def test_response_truncated_at_any_point_is_an_error(weed_server: SeaweedServer,
 
 @pytest.mark.s3
 def test_stalled_request_is_retried(weed_server: SeaweedServer, bucket: str) -> None:
-    first = FaultPlan(1, 1, most=1, weights={Fault.DRIP: 1})
+    first = FaultPlan(1, 1, max_faults=1, weights={Fault.DRIP: 1})
     with faulty_store(weed_server, bucket, first, RetryPolicy(tries=9, limit_ms=60_000), 500) as store:
         put(store, "again", b"x")
         assert store.requests["put_object"] >= 2
@@ -145,7 +145,7 @@ def test_probe_results_are_unaffected_by_transient_errors(
 
 @pytest.mark.s3
 def test_default_retry_policy_retries_after_a_full_timeout(weed_server: SeaweedServer, bucket: str) -> None:
-    once = FaultPlan(1, 1, most=1, weights={Fault.STALL: 1})
+    once = FaultPlan(1, 1, max_faults=1, weights={Fault.STALL: 1})
     with s3_fault_proxy(weed_server.endpoint, once) as bad, store_of(bad.endpoint, bucket, None, 2_000) as store:
         assert store.get("there", 0, 3) == BIG[:3]
         assert store.requests["get_object"] > 1

@@ -14,16 +14,16 @@ from tierd.remote.wrappers.availability import MonitoredStore
 
 
 class ScriptedStore(MemoryStore):
-    """HEAD of `slow` blocks until `go` is set, `away` is unavailable, and `denied` is refused."""
+    """HEAD of `slow` blocks until `gate` is set, `away` is unavailable, and `denied` is refused."""
 
     def __init__(self, clock: FakeClock) -> None:
         super().__init__(clock)
-        self.begun, self.go = threading.Event(), threading.Event()
+        self.begun, self.gate = threading.Event(), threading.Event()
 
     def head(self, key: str) -> ObjectInfo:
         if key == "slow":
             self.begun.set()
-            self.go.wait()
+            self.gate.wait()
         if key == "away":
             raise RemoteUnavailable("away")
         if key == "denied":
@@ -74,6 +74,6 @@ def test_stuck_call_is_visible_while_other_calls_succeed() -> None:
     assert [info.key for info in store.list("")] == ["slow"]
     clock.advance(1_000)
     assert (store.calls.silent_ms, store.calls.oldest_ms) == (1_000, 8_000)
-    backend.go.set()
+    backend.gate.set()
     stuck.join()
     assert (store.calls.silent_ms, store.calls.oldest_ms) == (0, 0)

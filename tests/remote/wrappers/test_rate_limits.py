@@ -217,12 +217,12 @@ def test_rate_limit_delay_does_not_count_as_unavailability() -> None:
 
 def test_rate_limit_delay_extends_the_watchdog_deadline() -> None:
     clock = FakeClock()
-    dog = Watchdog(clock, 1000)
-    with dog.request(0):
+    watchdog = Watchdog(clock, 1000)
+    with watchdog.request(0):
         before = _THREAD.request
         assert before is not None
         begun_ms, since_ms = before.begun_ms, before.since_ms
         extend_deadline(500)
         assert (before.begun_ms - begun_ms, before.since_ms - since_ms) == (500, 500)
     extend_deadline(500)  # no effect outside a request
-    dog.close()
+    watchdog.close()

@@ -33,9 +33,9 @@ class Writer:
     """A compacted log with a clock and shortcuts for writing to it."""
 
     def __init__(self, root: Path, **settings: object) -> None:
-        self.place = DataDirectory(root, replace(COMPACTED, **settings))  # type: ignore[arg-type]
-        self.directory: LogDirectory = self.place.open()
-        self.log: Log = self.place.new_log(self.directory)
+        self.data_dir = DataDirectory(root, replace(COMPACTED, **settings))  # type: ignore[arg-type]
+        self.directory: LogDirectory = self.data_dir.open()
+        self.log: Log = self.data_dir.new_log(self.directory)
         self.now_ms = T0
 
     def put(
@@ -212,8 +212,8 @@ def lose_the_index_of_an_abort(writer: Writer, *, listed: bool) -> None:
     (index,) = writer.log.directory.glob("*.txnindex")
     index.unlink()
     if not listed:
-        shutil.rmtree(writer.place.set_aside.parent / TXN_INVENTORY_DIRECTORY)
-    writer.directory = writer.place.open()
+        shutil.rmtree(writer.data_dir.set_aside.parent / TXN_INVENTORY_DIRECTORY)
+    writer.directory = writer.data_dir.open()
     writer.log = writer.directory.logs[TP]
     writer.log.begin(1, 0)
 
@@ -314,7 +314,7 @@ class _FullAt(PosixDisk):
 
     def write_new(self, path: Path, data: Buffer) -> None:
         if path.name == self._name:
-            raise DiskFull("no room")
+            raise DiskFull("no space")
         super().write_new(path, data)
 
 
@@ -329,19 +329,19 @@ def test_groups_finished_before_a_full_disk_are_reported(suffix: str, writer: Wr
     bases = [source.base for source in job.sources]
     reported: list[int] = []
     disk = _FullAt(f"{bases[2]:020d}.{suffix}.cleaned")
-    with pytest.raises(DiskFull, match="no room"):
+    with pytest.raises(DiskFull, match="no space"):
         Cleaner(job, disk, lambda group: reported.append(group.base), lambda: False).run()
     assert reported == bases[:2]
     assert not list(writer.log.directory.glob(f"{bases[2]:020d}.*.cleaned"))
 
 
 def test_adjacent_segments_are_merged_by_their_original_sizes(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path, replace(COMPACTED, internal_segment_bytes=3000))
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, replace(COMPACTED, internal_segment_bytes=3000))
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     history = KeyedWorkload(Random(3), keys=4, codecs=(Codec.NONE,))
     history.write(log, 60, roll=0.3)
-    history.settle(log)
+    history.finish(log)
     sizes = {view.base: view.size_bytes for view in log.closed()}
     assert clean(log, history.clock_ms) is not None
     bases = [view.base for view in log.closed()]
@@ -354,16 +354,16 @@ def test_adjacent_segments_are_merged_by_their_original_sizes(tmp_path: Path) ->
     snapshots = {int(path.stem) for path in log.directory.glob("*.snapshot")}
     assert snapshots == {*bases[1:], log.view().active_base}
     directory.close(clean=True)
-    assert TP in place.open().logs
+    assert TP in data_dir.open().logs
 
 
 @pytest.mark.parametrize("codec", [Codec.NONE, Codec.LZ4])
 def test_large_uniform_batches_match_a_reference_model(writer: Writer, codec: Codec) -> None:
-    dice, latest, offset = Random(5), dict[str, tuple[int, str | None]](), 0
+    rng, latest, offset = Random(5), dict[str, tuple[int, str | None]](), 0
     for _ in range(3):
         for _ in range(6):
             rows: list[Row] = [
-                (f"key-{dice.randrange(300):03}", "value" if dice.random() < 0.97 else None) for _ in range(150)
+                (f"key-{rng.randrange(300):03}", "value" if rng.random() < 0.97 else None) for _ in range(150)
             ]
             writer.put(*rows, codec=codec)
             latest |= {str(key): (offset + i, value) for i, (key, value) in enumerate(rows)}

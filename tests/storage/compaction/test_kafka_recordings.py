@@ -54,9 +54,9 @@ def _transactions() -> Iterator[bytes]:
         )
 
 
-def _written(place: DataDirectory, topic: str, source: Iterator[bytes], rolls: list[int]) -> Log:
+def _written(data_dir: DataDirectory, topic: str, source: Iterator[bytes], rolls: list[int]) -> Log:
     """Write the input to a log whose segments start at the offsets in *rolls*."""
-    directory = place.open()
+    directory = data_dir.open()
     log = directory.create(TopicPartition(topic, 0), ID, golden_settings(topic))
     log.begin(0, 0)
     for batch in source:

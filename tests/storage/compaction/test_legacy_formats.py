@@ -10,9 +10,9 @@ from tierd.config.topic_settings import DAY_MS
 
 
 def opened(tmp_path, raw):
-    place = DataDirectory(tmp_path, compaction.COMPACTED)
-    write_partition(place.data / str(TP), {0: raw}, TOPIC_ID)
-    log = place.open().logs[TP]
+    data_dir = DataDirectory(tmp_path, compaction.COMPACTED)
+    write_partition(data_dir.data / str(TP), {0: raw}, TOPIC_ID)
+    log = data_dir.open().logs[TP]
     log.begin(1, 0)
     return log
 

@@ -24,32 +24,32 @@ pytestmark = pytest.mark.slow
 SETTINGS = replace(COMPACTED, internal_segment_bytes=2000, delete_retention_ms=100)
 
 
-def prepare(place: DataDirectory, seed: int) -> KeyedWorkload:
+def prepare(data_dir: DataDirectory, seed: int) -> KeyedWorkload:
     """Durably write a log that was compacted once, so that it has delete horizons, and then appended to."""
     history = KeyedWorkload(Random(seed), keys=12)
-    directory = place.open()
-    log = place.new_log(directory)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     history.write(log, 24)
-    history.settle(log)
+    history.finish(log)
     assert clean(log, history.clock_ms) is not None
     history.write(log, 16)
-    history.settle(log)
+    history.finish(log)
     flush(log)
     directory.close(clean=True)
     return history
 
 
-def run_compactions(place: DataDirectory, history: KeyedWorkload) -> None:
-    directory = place.open()
+def run_compactions(data_dir: DataDirectory, history: KeyedWorkload) -> None:
+    directory = data_dir.open()
     log = directory.logs[TP]
     log.begin(5, 0)
     late = history.clock_ms + 10_000
-    assert clean(log, late, disk=place.disk) is not None
+    assert clean(log, late, disk=data_dir.disk) is not None
     directory.purge()
     directory.write_checkpoints()
     log.roll()
     log.compaction.cleaned_to = None
-    assert clean(log, late + 10_000, disk=place.disk) is not None
+    assert clean(log, late + 10_000, disk=data_dir.disk) is not None
     directory.close(clean=True)
 
 
@@ -87,8 +87,8 @@ def check_indexes(directory: Path, stop: int) -> None:
             assert {entry.marker_offset for entry in entries} <= markers, path.name
 
 
-def check(place: DataDirectory, history: KeyedWorkload) -> None:
-    directory = place.open()
+def check(data_dir: DataDirectory, history: KeyedWorkload) -> None:
+    directory = data_dir.open()
     log = directory.logs[TP]
     check_indexes(log.directory, max(history.written))
     assert not log.cuts
@@ -99,13 +99,15 @@ def check(place: DataDirectory, history: KeyedWorkload) -> None:
         at = header.next_offset
         for record in () if header.control else iter_records(raw, header):
             assert record == history.written[record.offset]
-    assert known(log) == history.known()
+    assert known(log) == history.latest_values()
     for record in history.committed[::7]:
         found = by_time(log, record.timestamp_ms)
         assert found is None or found.timestamp_ms >= record.timestamp_ms
     log.begin(9, 0)
-    assert clean(log, history.clock_ms + 50_000, disk=place.disk) is not None or log.compaction.cleaned_to is not None
-    assert known(log) == history.known()
+    assert (
+        clean(log, history.clock_ms + 50_000, disk=data_dir.disk) is not None or log.compaction.cleaned_to is not None
+    )
+    assert known(log) == history.latest_values()
     directory.close(clean=True)
     assert not [path.name for path in log.directory.iterdir() if path.suffix in (".cleaned", ".swap")]
 

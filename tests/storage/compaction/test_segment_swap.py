@@ -19,12 +19,12 @@ from tierd.storage.logdir.log_directory import LogDirectory
 SETTINGS = replace(COMPACTED, internal_segment_bytes=2000)
 
 
-def written(place: DataDirectory, batches: int = 40) -> tuple[LogDirectory, Log, KeyedWorkload]:
-    directory = place.open()
-    log = place.new_log(directory)
+def written(data_dir: DataDirectory, batches: int = 40) -> tuple[LogDirectory, Log, KeyedWorkload]:
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     history = KeyedWorkload(Random(5), keys=15)
     history.write(log, batches)
-    history.settle(log)
+    history.finish(log)
     return directory, log, history
 
 
@@ -116,14 +116,14 @@ def test_interrupted_swap_rejects_appends_until_startup_finishes_it(tmp_path: Pa
 
 
 def test_cleaner_checkpoint_survives_a_restart(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path, SETTINGS)
-    directory, log, history = written(place)
-    assert not (place.data / "cleaner-offset-checkpoint").exists()
+    data_dir = DataDirectory(tmp_path, SETTINGS)
+    directory, log, history = written(data_dir)
+    assert not (data_dir.data / "cleaner-offset-checkpoint").exists()
     assert clean(log, history.clock_ms) is not None
     cleaned_to = log.compaction.cleaned_to
     directory.close(clean=True)
-    assert (place.data / "cleaner-offset-checkpoint").read_text() == f"0\n1\nt 0 {cleaned_to}\n"
-    directory = place.open()
+    assert (data_dir.data / "cleaner-offset-checkpoint").read_text() == f"0\n1\nt 0 {cleaned_to}\n"
+    directory = data_dir.open()
     log = directory.logs[TP]
     assert log.compaction.cleaned_to == cleaned_to == log.view().cleaned_to
     assert plan(log, history.clock_ms) is None
@@ -131,11 +131,11 @@ def test_cleaner_checkpoint_survives_a_restart(tmp_path: Path) -> None:
 
 
 def test_cleaner_checkpoint_is_capped_at_the_log_end(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path, SETTINGS)
-    directory, log, _ = written(place)
+    data_dir = DataDirectory(tmp_path, SETTINGS)
+    directory, log, _ = written(data_dir)
     end = log.log_end
     directory.close(clean=True)
-    (place.data / "cleaner-offset-checkpoint").write_text(f"0\n1\nt 0 {end + 100}\n")
-    directory = place.open()
+    (data_dir.data / "cleaner-offset-checkpoint").write_text(f"0\n1\nt 0 {end + 100}\n")
+    directory = data_dir.open()
     assert directory.logs[TP].compaction.cleaned_to == end
     directory.close(clean=True)

@@ -129,7 +129,7 @@ def test_kafkas_index_is_used_to_skip_to_the_tail(opened: OpenLog, tmp_path: Pat
 def test_deleted_segments_are_left_to_the_bucket(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.catch_up()
-    pair.bucket_has(60)
+    pair.set_remote_range(60)
     slice_bytes(pair.log, 0)  # lists the files and opens one
     pair.log._context.fds.close()
     gone = pair.writer._segments[2].base
@@ -176,7 +176,7 @@ def test_pinned_segments_replace_those_that_kafka_deleted(pair: FollowedLogPair,
 
 def test_a_replica_behind_the_bucket_does_not_shorten_the_log(pair: FollowedLogPair) -> None:
     fill(pair.writer, 20)
-    pair.bucket_has(50)
+    pair.set_remote_range(50)
     pair.catch_up()
     log = pair.log
     assert (log.log_start, log.local_start, log.high_watermark, log.log_end) == (0, 50, 50, 50)
@@ -188,7 +188,7 @@ def test_a_replica_behind_the_bucket_does_not_shorten_the_log(pair: FollowedLogP
 
 def test_log_end_is_kept_when_the_replica_disappears(pair: FollowedLogPair) -> None:
     fill(pair.writer, 20)
-    pair.bucket_has(30)
+    pair.set_remote_range(30)
     pair.catch_up()
     pair.log.follow(None)
     log = pair.log
@@ -199,7 +199,7 @@ def test_log_end_is_kept_when_the_replica_disappears(pair: FollowedLogPair) -> N
 def test_remote_reads_stop_at_offsets_not_yet_uploaded(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.writer.move_log_start(pair.writer._segments[2].base)
-    pair.bucket_has(10)
+    pair.set_remote_range(10)
     pair.catch_up()
     assert pair.log.remote_end(0, committed=False) == 10 < pair.log.local_start
 
@@ -252,7 +252,7 @@ def test_leader_epochs_come_from_the_replica(pair: FollowedLogPair) -> None:
 
 def test_losing_the_replica_does_not_look_like_truncation(pair: FollowedLogPair) -> None:
     fill(pair.writer, 3)
-    pair.bucket_has(2)
+    pair.set_remote_range(2)
     pair.log.follow(replace(pair.partition(), leader_epoch=19))
     pair.log.follow(None)
     assert pair.log.leader_epoch == 19

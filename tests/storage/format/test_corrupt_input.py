@@ -65,8 +65,8 @@ def is_informative(error: CorruptFile | None, raw: bytes) -> bool:
 @pytest.mark.parametrize("kind", FORMATS, ids=str)
 def test_file_truncated_at_any_position(kind: Format) -> None:
     raw = sample(kind)
-    assert kind.again(raw, BASE) == raw
-    refusals = [refusal(kind.again, raw[:size]) for size in range(len(raw))]
+    assert kind.round_trip(raw, BASE) == raw
+    refusals = [refusal(kind.round_trip, raw[:size]) for size in range(len(raw))]
     assert all(is_informative(error, raw) for error in refusals)
     taken = [size for size, error in enumerate(refusals) if error is None]
     whole_entries = {"offset index": 8, "time index": 12, "transaction index": 34}.get(kind.name)
@@ -83,14 +83,14 @@ def test_file_truncated_at_any_position(kind: Format) -> None:
 @pytest.mark.parametrize("kind", FORMATS, ids=str)
 def test_mutated_files_parse_or_raise_corrupt_file(kind: Format) -> None:
     for raw in mutations(sample(kind), MUTATIONS):
-        assert is_informative(refusal(kind.again, raw), raw)
+        assert is_informative(refusal(kind.round_trip, raw), raw)
 
 
 def test_mutated_snapshot_with_a_valid_crc() -> None:
     kind = next(kind for kind in FORMATS if kind.name == "producer snapshot")
     for raw in mutations(sample(kind), MUTATIONS, seed=1):
         sealed = raw[:2] + crc32c(raw[6:]).to_bytes(4, "big") + raw[6:]
-        assert is_informative(refusal(kind.again, sealed), sealed)
+        assert is_informative(refusal(kind.round_trip, sealed), sealed)
 
 
 @pytest.mark.parametrize("codec", COMPRESSED, ids=lambda codec: codec.name.lower())

@@ -41,12 +41,12 @@ def _files(ending: str) -> list[Path]:
 @pytest.mark.parametrize("kind", FORMATS, ids=str)
 def test_recorded_files_round_trip(kind: Format) -> None:
     seen = 0
-    for path in _files(kind.ending):
+    for path in _files(kind.suffix):
         recording = path.parent.parent.name
         if f"{path.parent.name}/{path.name}" in BROKEN or (kind.name == "log" and recording in ("damaged", "live")):
             continue
         raw = path.read_bytes()
-        assert kind.again(raw, base_of(path.name)) == raw, path
+        assert kind.round_trip(raw, base_of(path.name)) == raw, path
         seen += 1
     assert seen == SEEN[kind.name]
 
@@ -54,6 +54,6 @@ def test_recorded_files_round_trip(kind: Format) -> None:
 @pytest.mark.parametrize("file", BROKEN)
 def test_corrupt_files_report_position_and_reason(file: str) -> None:
     path = golden("kafka") / "damaged" / file
-    kind = next(kind for kind in FORMATS if path.name.endswith(kind.ending))
+    kind = next(kind for kind in FORMATS if path.name.endswith(kind.suffix))
     with pytest.raises(CorruptFile, match=BROKEN[file]):
-        kind.again(path.read_bytes(), base_of(path.name))
+        kind.round_trip(path.read_bytes(), base_of(path.name))

@@ -36,7 +36,7 @@ def inputs(magic, codec, count):
         yield before + message(magic, 8, T0_MS, None, legacy.compress(magic, codec, plain), codec) + after
 
 
-def check(raw, dice, file):
+def check(raw, rng, file):
     """The scan accepts a prefix with ascending offsets, and the other walkers agree with it."""
     scan = scan_segment(lambda position, length: raw[position : position + length], len(raw), 0)
     scanned, end = list(scan), 0
@@ -47,7 +47,7 @@ def check(raw, dice, file):
             records = list(iter_records(raw[position:], header))
             assert not header.is_legacy or (len(records), records[-1].offset) == (header.count, header.last_offset)
 
-    seen, step = [], dice.choice((5, 30, 1000))
+    seen, step = [], rng.choice((5, 30, 1000))
     copier, reader = BatchValidator(0, CEILING, "", seen.append), BatchTableBuilder("", 0, floor=0, ceiling=CEILING)
     for walker in (copier, reader):
         with contextlib.suppress(CorruptFile):
@@ -70,11 +70,11 @@ def check(raw, dice, file):
 @every_format
 @pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=pytest.mark.full)])
 def test_parsers_agree_on_mutated_input(tmp_path, magic, codec, count):
-    dice = random.Random(count)
+    rng = random.Random(count)
     with (tmp_path / "log").open("w+b", buffering=0) as file:
         for raw in inputs(magic, codec, count):
             try:
-                check(raw, dice, file)
+                check(raw, rng, file)
             except Exception as error:
                 error.add_note(f"input: {raw.hex()}")
                 raise

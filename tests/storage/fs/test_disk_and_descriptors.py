@@ -50,7 +50,7 @@ def test_enospc_and_edquot_raise_disk_full(number: int, tmp_path: Path, monkeypa
     file = DISK.open(tmp_path / "file", create=True)
 
     def pwrite(*_: object) -> int:
-        raise OSError(number, "no room")
+        raise OSError(number, "no space")
 
     monkeypatch.setattr(os, "pwrite", pwrite)
     with pytest.raises(DiskFull):

@@ -49,33 +49,33 @@ def use(log: Log) -> None:
 @pytest.mark.parametrize("step", ["pwrite", "fsync_file", "replace", "write_new", "open", "truncate", "set_mtime"])
 def test_each_failing_step_takes_the_directory_offline(tmp_path: Path, step: str) -> None:
     disk = FailingDisk()
-    place = DataDirectory(tmp_path, disk=disk)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, disk=disk)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(batch(3), now_ms=T0)
     disk.fail(errno.EIO, step, below=directory.path)
     with pytest.raises((OSError, StorageFailed)):
         use(log)
     assert directory.health.reason is not None
     assert "Input/output error" in directory.health.reason
-    disk.heal()
+    disk.clear_faults()
     directory.close(clean=True)  # a failed disk must not get the clean shutdown marker
     assert not (directory.path / ".kafka_cleanshutdown").exists()
-    again = place.open()
+    again = data_dir.open()
     assert again.logs[TP].log_end in (3, 6)
     again.close(clean=True)
 
 
 def test_full_disk_on_write_keeps_the_directory_online(tmp_path: Path) -> None:
     disk = FailingDisk()
-    place = DataDirectory(tmp_path, disk=disk)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, disk=disk)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     disk.fail(errno.ENOSPC, "pwrite", below=directory.path)
     with pytest.raises(DiskFull):
         log.append(batch(3), now_ms=T0)
     assert directory.health.reason is None
-    disk.heal()
+    disk.clear_faults()
     assert log.append(batch(3), now_ms=T0).first_offset == 0
     directory.close(clean=True)
 
@@ -83,9 +83,9 @@ def test_full_disk_on_write_keeps_the_directory_online(tmp_path: Path) -> None:
 def test_full_disk_on_fsync_takes_the_directory_offline(tmp_path: Path) -> None:
     """A failed fsync loses the dirty pages, whatever the error code."""
     disk = FailingDisk()
-    place = DataDirectory(tmp_path, disk=disk)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, disk=disk)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(batch(3), now_ms=T0)
     disk.fail(errno.ENOSPC, "fsync_file", below=directory.path)
     job = log.unflushed(active=True)
@@ -98,9 +98,9 @@ def test_full_disk_on_fsync_takes_the_directory_offline(tmp_path: Path) -> None:
 
 def test_state_directory_error_keeps_the_data_directory_online(tmp_path: Path) -> None:
     disk = FailingDisk()
-    place = DataDirectory(tmp_path, disk=disk)
-    directory = place.open()
-    disk.fail(errno.EIO, "open", below=place.set_aside)
+    data_dir = DataDirectory(tmp_path, disk=disk)
+    directory = data_dir.open()
+    disk.fail(errno.EIO, "open", below=data_dir.set_aside)
     path = directory.path / "x"
     path.write_bytes(b"x")
     with pytest.raises(OSError, match="Input/output"):

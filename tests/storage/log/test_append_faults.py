@@ -32,7 +32,7 @@ class OnceFailing(FailingDisk):
             try:
                 super().check(step, *paths)
             finally:
-                self.heal()
+                self.clear_faults()
 
 
 def transactional(sequence: int, epoch: int) -> memoryview:
@@ -43,27 +43,27 @@ def abort(log: Log, epoch: int) -> bool:
     return log.end_transaction(7, epoch, 0, commit=False, now_ms=T0, raised=True)
 
 
-def begun(place: DataDirectory, *, full: bool) -> Log:
+def begun(data_dir: DataDirectory, *, full: bool) -> Log:
     """Return a restarted log with an aborted and an open transaction. With *full*, its segment is about to roll."""
-    directory = place.open()
-    log = place.new_log(directory)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)
     abort(log, 1)
     directory.close(clean=True)
-    (log,) = place.open().logs.values()
+    (log,) = data_dir.open().logs.values()
     log.begin(1, 0)
     log.append(transactional(0, 1), now_ms=T0, in_transaction=True)
     if full:
-        while (room := SMALL.roll_bytes - log.active_log()[1]) > 500:
+        while (free_bytes := SMALL.roll_bytes - log.active_log()[1]) > 500:
             fill(log, 1)
-        log.append(batch(size=room - 90), now_ms=T0)
+        log.append(batch(size=free_bytes - 90), now_ms=T0)
     return log
 
 
 def test_an_abort_reads_nothing_after_its_marker_is_written(tmp_path: Path) -> None:
     """The `.txnindex` is loaded at startup, because a later failed read would lose the new entry."""
-    place = DataDirectory(tmp_path)
-    log = begun(place, full=False)
+    data_dir = DataDirectory(tmp_path)
+    log = begun(data_dir, full=False)
     (index,) = log.directory.glob("*.txnindex")
     away = index.rename(index.with_name("away"))
     assert abort(log, 2)
@@ -79,8 +79,8 @@ def test_abort_is_recorded_once_whichever_step_fails(tmp_path: Path, code: int, 
     failed = 0
     for step in itertools.count():
         disk = OnceFailing(code)
-        place = DataDirectory(tmp_path / str(step), disk=disk)
-        log = begun(place, full=full)
+        data_dir = DataDirectory(tmp_path / str(step), disk=disk)
+        log = begun(data_dir, full=full)
         end = log.log_end
         disk.left = step
         try:
@@ -97,19 +97,19 @@ def test_abort_is_recorded_once_whichever_step_fails(tmp_path: Path, code: int, 
             abort(log, 2)  # the coordinator retries, because it does not know the outcome
         else:
             assert log.log_end == end
-            log = _again(place, clean=False)
+            log = _again(data_dir, clean=False)
             assert abort(log, 2)
         expected = (AbortedTxn(7, 0), AbortedTxn(7, 3))
         assert log.aborted(0, log.log_end) == expected
-        assert _again(place, clean=log.failed is None).aborted(0, end + 1) == expected
+        assert _again(data_dir, clean=log.failed is None).aborted(0, end + 1) == expected
     assert failed > (5 if full else 0)
 
 
-def _again(place: DataDirectory, *, clean: bool) -> Log:
-    directory = place.open()
+def _again(data_dir: DataDirectory, *, clean: bool) -> Log:
+    directory = data_dir.open()
     if clean:
         directory.close(clean=True)
-        directory = place.open()
+        directory = data_dir.open()
     (log,) = directory.logs.values()
     log.begin((log.epochs[-1].epoch if log.epochs else 0) + 1, 0)
     return log

@@ -47,13 +47,13 @@ def test_failed_flush_rejects_further_appends(opened: OpenLog) -> None:
     fill(opened.log, 60)
     job = opened.log.unflushed()
     assert job is not None
-    opened.log.directory.rename(opened.place.root / "gone")
+    opened.log.directory.rename(opened.data_dir.root / "gone")
     opened.log.directory.write_bytes(b"no folder")
     with pytest.raises(StorageFailed):
         job.run()
     opened.log.flushed(job)
     opened.log.directory.unlink()
-    (opened.place.root / "gone").rename(opened.log.directory)
+    (opened.data_dir.root / "gone").rename(opened.log.directory)
     with pytest.raises(StorageFailed):
         fill(opened.log, 1)
     assert opened.log.unflushed() is None
@@ -63,8 +63,8 @@ def test_failed_flush_rejects_further_appends(opened: OpenLog) -> None:
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE])
 def test_flush_is_deferred_at_the_open_file_limit(tmp_path: Path, code: int) -> None:
     disk = FailingDisk()
-    place = DataDirectory(tmp_path, disk=disk)
-    log = place.new_log(place.open())
+    data_dir = DataDirectory(tmp_path, disk=disk)
+    log = data_dir.new_log(data_dir.open())
     fill(log, 60)
     job = log.unflushed(active=True)
     assert job is not None
@@ -74,7 +74,7 @@ def test_flush_is_deferred_at_the_open_file_limit(tmp_path: Path, code: int) -> 
     log.flushed(job)
     assert log.failed is None
     assert log.recovery_point == 0
-    disk.heal()
+    disk.clear_faults()
     fill(log, 1)
     job = log.unflushed(active=True)
     assert job is not None
@@ -94,24 +94,24 @@ def test_flush_of_a_deleted_partition_succeeds(opened: OpenLog) -> None:
 
 def test_full_disk_leaves_no_partial_batch_and_appends_resume(tmp_path: Path) -> None:
     disk = PowerCutDisk(tmp_path)
-    place = DataDirectory(tmp_path, disk=disk)
-    log = place.new_log(place.open())
+    data_dir = DataDirectory(tmp_path, disk=disk)
+    log = data_dir.new_log(data_dir.open())
     fill(log, 5)
     before = log_bytes(log)
-    for room in (0, 10, 200, 300):
-        disk.room_bytes = room
+    for free_bytes in (0, 10, 200, 300):
+        disk.capacity_bytes = free_bytes
         with pytest.raises(DiskFull):
             fill(log, 40)
         assert log_bytes(log)[: len(before)] == before
         assert len(log_bytes(log)) == log.size_bytes
-    disk.room_bytes = None
+    disk.capacity_bytes = None
     fill(log, 40)
     assert log.failed is None
     assert log_bytes(log)[: len(before)] == before
 
 
 def test_append_does_not_use_the_disk_reserve(opened: OpenLog, tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path / "other", reserve_bytes=1 << 60)
-    log = place.new_log(place.open())
+    data_dir = DataDirectory(tmp_path / "other", reserve_bytes=1 << 60)
+    log = data_dir.new_log(data_dir.open())
     with pytest.raises(DiskFull, match="reserve"):
         fill(log, 1)

@@ -28,11 +28,11 @@ def sarama(records, max_ms=-1, **fields):
 
 def stored_batches(times, seed):
     """Seed 0 leaves all max timestamps out; other seeds mix correct, missing and impossible ones."""
-    dice, found = random.Random(seed), []
+    rng, found = random.Random(seed), []
     for base in range(0, RECORDS, BATCH_RECORDS):
         records = [Record(offset, times[offset], b"k", b"v" * 60) for offset in range(base, base + BATCH_RECORDS)]
-        raw = encode_batch(records, codec=dice.choice((0, 1)), leader_epoch=3)
-        max_ms = dice.choice((None, None, -1, 0)) if seed else -1
+        raw = encode_batch(records, codec=rng.choice((0, 1)), leader_epoch=3)
+        max_ms = rng.choice((None, None, -1, 0)) if seed else -1
         found.append(raw if max_ms is None else with_max_timestamp(raw, max_ms))
     return found
 
@@ -67,8 +67,8 @@ def stored(request, monkeypatch):
 @pytest.mark.parametrize("codec", [0, 1])
 @pytest.mark.parametrize("max_ms", [-1, 0, T0 - 1, T0 + 400 * DAY_MS])
 def test_produce_corrects_the_header(tmp_path, codec, max_ms):
-    place = DataDirectory(tmp_path)
-    log = place.new_log(place.open())
+    data_dir = DataDirectory(tmp_path)
+    log = data_dir.new_log(data_dir.open())
     raw = sarama([Record(0, T0), Record(1, T0 + 9), Record(2, T0 + 5)], max_ms, codec=codec)
     log.append(memoryview(bytearray(raw)), now_ms=T0)
     written = log_bytes(log)
@@ -76,8 +76,8 @@ def test_produce_corrects_the_header(tmp_path, codec, max_ms):
 
 
 def test_produce_checks_the_record_timestamps(tmp_path):
-    place = DataDirectory(tmp_path)
-    log = place.new_log(place.open())
+    data_dir = DataDirectory(tmp_path)
+    log = data_dir.new_log(data_dir.open())
     raw = sarama([Record(0, T0), Record(1, T0 + 115 * DAY_MS)])
     with pytest.raises(InvalidTimestamp) as refused:
         log.append(memoryview(bytearray(raw)), now_ms=T0)
@@ -85,21 +85,21 @@ def test_produce_checks_the_record_timestamps(tmp_path):
 
 
 def test_produce_does_not_decode_a_batch_with_a_plausible_header(tmp_path):
-    place = DataDirectory(tmp_path)
-    log = place.new_log(place.open())
+    data_dir = DataDirectory(tmp_path)
+    log = data_dir.new_log(data_dir.open())
     log.append(batch(3), now_ms=T0, looking=lambda *_: pytest.fail("the records were decoded"))
     assert log.log_end == 3
 
 
 def test_local_time_lookups(tmp_path, stored):
     times, batches = stored
-    place = DataDirectory(tmp_path)
-    write_partition(place.data / str(TP), segments_of(batches), TOPIC_ID)
+    data_dir = DataDirectory(tmp_path)
+    write_partition(data_dir.data / str(TP), segments_of(batches), TOPIC_ID)
     for timestamp_ms in (*ASCENDING[::5], ASCENDING[-1], ASCENDING[-1] + 1):
-        directory = place.open()  # nothing is cached from an earlier search
+        directory = data_dir.open()  # nothing is cached from an earlier search
         assert offset_of(by_time(directory.logs[TP], timestamp_ms)) == first_at(times, timestamp_ms)
         directory.close(clean=True)
-    assert largest_timestamp(place.open().logs[TP]).offset == times.index(max(times))
+    assert largest_timestamp(data_dir.open().logs[TP]).offset == times.index(max(times))
 
 
 def remote_log(batches):
@@ -177,11 +177,11 @@ def test_restore_until(tmp_path, stored):
 def test_stored_segments_keep_their_retention_age(tmp_path):
     """Neither a lookup nor an append of old records makes them older than their last append."""
     appended_ms = T0 + 100 * DAY_MS
-    place = DataDirectory(tmp_path, replace(SMALL, retention_ms=DAY_MS))
-    write_partition(place.data / str(TP), segments_of(stored_batches(ASCENDING, 0)), TOPIC_ID)
-    for path in (place.data / str(TP)).glob("*.log"):
+    data_dir = DataDirectory(tmp_path, replace(SMALL, retention_ms=DAY_MS))
+    write_partition(data_dir.data / str(TP), segments_of(stored_batches(ASCENDING, 0)), TOPIC_ID)
+    for path in (data_dir.data / str(TP)).glob("*.log"):
         os.utime(path, (appended_ms / 1000, appended_ms / 1000))
-    log = place.open().logs[TP]
+    log = data_dir.open().logs[TP]
     log.begin(4, 0)
     assert by_time(log, ASCENDING[-1]).offset == RECORDS - 1
     log.append(memoryview(bytearray(sarama([Record(0, T0)]))), now_ms=appended_ms)

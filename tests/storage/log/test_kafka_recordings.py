@@ -37,8 +37,8 @@ def by_id(raw: bytes) -> list[ProducerEntry]:
 @pytest.mark.parametrize("topic", WRITTEN)
 def test_appending_the_same_batches_gives_the_same_files(topic: str, tmp_path: Path) -> None:
     source = golden("kafka") / "clean" / f"{topic}-0"
-    place = DataDirectory(tmp_path)
-    directory = place.open()
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
     tp = TopicPartition(topic, 0)
     topic_id = parse_partition_metadata((source / "partition.metadata").read_bytes())
     log = directory.create(tp, topic_id, golden_settings(topic))
@@ -46,22 +46,22 @@ def test_appending_the_same_batches_gives_the_same_files(topic: str, tmp_path: P
     for raw in golden_batches(source):
         want = parse_header(raw)
         raw[:8] = bytes(8)
-        now_ms = want.max_timestamp_ms if topic in LOG_APPEND else place.clock.now_ms() + 10**12
+        now_ms = want.max_timestamp_ms if topic in LOG_APPEND else data_dir.clock.now_ms() + 10**12
         done = log.append(raw, now_ms=now_ms, internal=True)
         assert (done.first_offset, done.duplicate) == (want.base_offset, False)
     directory.close(clean=True)
-    compare(place.data / f"{topic}-0", source)
+    compare(data_dir.data / f"{topic}-0", source)
 
 
 @pytest.mark.parametrize("recording", ["clean", "final"])
 def test_opening_and_closing_changes_nothing(recording: str, tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.adopt(recording)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.adopt(recording)
     assert directory.unidentified == {}
     assert directory.strange == []
     directory.close(clean=True)
     for path in (golden("kafka") / recording).iterdir():
         if path.is_dir():
-            compare(place.data / path.name, path)
+            compare(data_dir.data / path.name, path)
     meta = (golden("kafka") / recording / "meta.properties").read_bytes()
-    assert (place.data / "meta.properties").read_bytes() == meta
+    assert (data_dir.data / "meta.properties").read_bytes() == meta

@@ -34,7 +34,7 @@ def test_transactions_hold_back_the_stable_offset(opened: OpenLog) -> None:
     log.append(transactional(0, 1), now_ms=T0, internal=True)
     log.append(marker(9, ControlType.COMMIT, producer_epoch=2), now_ms=T0, internal=True)
     for clean in (True, False):
-        log = opened.again(clean=clean)
+        log = opened.reopen(clean=clean)
         assert log.aborted(0, log.log_end) == (AbortedTxn(7, 2),)
         assert log.last_stable == log.log_end
 
@@ -43,17 +43,17 @@ def test_an_aborted_transaction_is_kept_across_restarts_and_rolls(opened: OpenLo
     log = opened.log
     log.append(transactional(0, 0), now_ms=T0, internal=True)
     log.append(marker(2, ControlType.ABORT), now_ms=T0, internal=True)
-    log = opened.again()
+    log = opened.reopen()
     log.begin(1, 0)
     log.append(transactional(0, 1), now_ms=T0, internal=True)
     log.append(marker(5, ControlType.ABORT, producer_epoch=2), now_ms=T0, internal=True)
     log.roll()
     assert log.aborted(0, 6) == (AbortedTxn(7, 0), AbortedTxn(7, 3))
-    assert opened.again().aborted(0, 6) == (AbortedTxn(7, 0), AbortedTxn(7, 3))
+    assert opened.reopen().aborted(0, 6) == (AbortedTxn(7, 0), AbortedTxn(7, 3))
 
 
 def test_a_hanging_transaction_survives_a_restart(opened: OpenLog) -> None:
     opened.log.append(transactional(0, 0), now_ms=T0, internal=True)
     fill(opened.log, 30)
     for clean in (True, False):
-        assert opened.again(clean=clean).last_stable == 0
+        assert opened.reopen(clean=clean).last_stable == 0

@@ -27,7 +27,7 @@ def test_leader_epochs_only_increase(log: Log) -> None:
 
 
 def test_append_requires_a_leader_epoch(opened: OpenLog) -> None:
-    log = opened.again()
+    log = opened.reopen()
     with pytest.raises(StorageFailed):
         log.append(batch(), now_ms=T0)
 
@@ -39,10 +39,10 @@ def test_log_behind_the_bucket_is_reset_to_the_remote_end(opened: OpenLog) -> No
     log = opened.log
     assert (log.log_start, log.local_start, log.log_end, log.recovery_point) == (0, 100, 100, 100)
     assert [(entry.epoch, entry.start_offset) for entry in log.epochs] == [(0, 0), (5, 70), (6, 100)]
-    assert f"{0:020d}.log" in opened.place.set_aside_files()
+    assert f"{0:020d}.log" in opened.data_dir.set_aside_files()
     fill(log, 3)
     written = log_bytes(log)
-    log = opened.again(clean=False)
+    log = opened.reopen(clean=False)
     assert (log.local_start, log.log_end) == (100, 106)
     assert log_bytes(log) == written
 
@@ -51,18 +51,18 @@ def test_log_behind_the_bucket_is_reset_to_the_remote_end(opened: OpenLog) -> No
 @pytest.mark.parametrize("again", [False, True])
 def test_empty_segment_is_not_quarantined_on_reset(tmp_path: Path, preallocate: bool, again: bool) -> None:
     """`serve --recover` creates empty logs and then resets them, possibly after a crash in between."""
-    place = DataDirectory(tmp_path, replace(SMALL, preallocate=preallocate))
-    directory = place.open()
-    log = directory.create(TP, TOPIC_ID, place.settings)
+    data_dir = DataDirectory(tmp_path, replace(SMALL, preallocate=preallocate))
+    directory = data_dir.open()
+    log = directory.create(TP, TOPIC_ID, data_dir.settings)
     if again:
         directory.close(clean=False)
-        directory = place.open()
+        directory = data_dir.open()
         log = directory.logs[TP]
     foreign_file = log.directory / f"{0:020d}.txnindex"
     foreign_file.write_bytes(b"not written by tierd")
     log.begin(6, 100, LogSeed(encode_snapshot([]), b"0\n1\n5 70\n"))
     assert (log.log_start, log.local_start, log.log_end) == (0, 100, 100)
-    assert place.set_aside_files() == [foreign_file.name]
+    assert data_dir.set_aside_files() == [foreign_file.name]
     assert [path.name for path in log.directory.glob("*.log")] == [f"{100:020d}.log"]
     fill(log, 1)
     directory.close(clean=False)

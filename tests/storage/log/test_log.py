@@ -56,7 +56,7 @@ def test_outstanding_slice_survives_deletion_of_its_segment(opened: OpenLog) -> 
     want = slice_bytes(opened.log, 0, 1)
     found = opened.log.read(0, 1, committed=False)
     opened.log.move_log_start(opened.log.closed()[1].base)
-    opened.place.clock.advance(opened.log.settings.file_delete_delay_ms + 1)
+    opened.data_dir.clock.advance(opened.log.settings.file_delete_delay_ms + 1)
     assert opened.directory.purge() >= 3
     span = found.spans[0]
     assert os.pread(span.fd, span.length, span.position) == want
@@ -118,7 +118,7 @@ def test_last_append_time_is_stored_as_mtime(opened: OpenLog) -> None:
     assert before[0].append_ms > T0
     path = opened.log.directory / f"{before[0].base:020d}.log"
     assert path.stat().st_mtime_ns == before[0].append_ms * 1_000_000
-    assert opened.again().closed() == before
+    assert opened.reopen().closed() == before
 
 
 def test_append_time_never_runs_backwards(log: Log) -> None:
@@ -158,16 +158,16 @@ def test_out_of_range_timestamps_are_rejected(log: Log) -> None:
 
 
 def test_preallocated_segment_survives_a_restart(opened: OpenLog) -> None:
-    opened.place.settings = opened.log.settings = replace(SMALL, preallocate=True)
+    opened.data_dir.settings = opened.log.settings = replace(SMALL, preallocate=True)
     fill(opened.log, 30)
     active = opened.log.directory / f"{opened.log.view().active_base:020d}.log"
     assert active.stat().st_size == 4096
     written = log_bytes(opened.log)
     for clean in (False, True):
-        log = opened.again(clean=clean)
+        log = opened.reopen(clean=clean)
         assert log_bytes(log) == written
         assert log.cuts == []
-    assert opened.place.set_aside_files() == []
+    assert opened.data_dir.set_aside_files() == []
 
 
 @pytest.mark.parametrize("stops", [True, False])
@@ -177,7 +177,7 @@ def test_preallocated_segment_is_trimmed_after_the_setting_changes(stops: bool, 
     log.roll()
     fill(log, 20)
     written, base = log_bytes(log), log.view().active_base
-    log.settings = opened.place.settings = SMALL
+    log.settings = opened.data_dir.settings = SMALL
     if stops:
         opened.directory.close(clean=True)
     else:

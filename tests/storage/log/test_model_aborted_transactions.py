@@ -63,9 +63,9 @@ class TransactionModel(RuleBasedStateMachine):
         super().__init__()
         self.root = Path(tempfile.mkdtemp(prefix="tierd-model-"))
         self.disk = PowerCutDisk(self.root)
-        self.place = DataDirectory(self.root, SMALL, disk=self.disk)
-        self.directory = self.place.open()
-        self.log: Log = self.place.new_log(self.directory)
+        self.data_dir = DataDirectory(self.root, SMALL, disk=self.disk)
+        self.directory = self.data_dir.open()
+        self.log: Log = self.data_dir.new_log(self.directory)
         self.model = Transactions()
 
     def teardown(self) -> None:
@@ -144,7 +144,7 @@ class TransactionModel(RuleBasedStateMachine):
 
     def _open(self) -> None:
         self.disk.power_on()
-        self.directory = self.place.open()
+        self.directory = self.data_dir.open()
         self.log = self.directory.logs[TP]
         self.log.begin((self.log.epochs[-1].epoch if self.log.epochs else 0) + 1, 0)
 

@@ -23,7 +23,7 @@ class Transactional(LogStateMachine):
     @property
     def unsure(self) -> bool:
         """Whether a power cut has erased all traces of a transactional producer, so that nothing can be asserted."""
-        return any(producer >= 6 for producer in self.model.strangers)
+        return any(producer >= 6 for producer in self.model.uncertain_producers)
 
     @rule(
         keys=st.lists(st.integers(0, 4), min_size=1, max_size=3),
@@ -33,14 +33,14 @@ class Transactional(LogStateMachine):
     )
     @reboot_on_power_cut
     def write_in_a_transaction(self, keys: list[int], size: int, codec: int, producer: int) -> None:
-        if producer in self.model.strangers:
+        if producer in self.model.uncertain_producers:
             return
         known = self.model.transactions()
         epoch, sequence = known.epochs.get(producer, 0), known.sequences.get(producer, 0)
         how: dict[str, Any] = {"producer": producer, "sequence": sequence, "epoch": epoch, "transactional": True}
         raw = client_batch(keys, size=size, at_ms=T0, codec=codec, **how)
-        sent = self.model.sending(raw, producer, sequence, transactional=True)
-        done = self.log.append(sent.again(), now_ms=T0, in_transaction=True)
+        sent = self.model.begin_append(raw, producer, sequence, transactional=True)
+        done = self.log.append(sent.buffer(), now_ms=T0, in_transaction=True)
         assert (done.first_offset, done.next_offset, done.duplicate) == (sent.first, sent.next_offset, False)
         self.model.appended()
 
@@ -53,7 +53,7 @@ class Transactional(LogStateMachine):
         epoch = known.epochs.get(producer, 0) + 1
         kind = ControlType.COMMIT if commit else ControlType.ABORT
         marker: dict[str, int] = {"producer_id": producer, "producer_epoch": epoch, "coordinator_epoch": 0}
-        self.model.sending(encode_control_batch(0, kind, timestamp_ms=T0, **marker), producer, 0, commit=commit)
+        self.model.begin_append(encode_control_batch(0, kind, timestamp_ms=T0, **marker), producer, 0, commit=commit)
         assert self.log.end_transaction(producer, epoch, 0, commit=commit, now_ms=T0, raised=True)
         self.model.appended()
 
@@ -71,7 +71,7 @@ class Transactional(LogStateMachine):
         if self.log.view().active_bytes:
             self.roll()
 
-    def all_is_stable(self) -> None:
+    def check_last_stable(self) -> None:
         assert self.log.last_stable == self.model.stable or self.unsure
 
     @precondition(lambda self: not self.unsure and self.model.stable > self.log.local_start)

@@ -23,19 +23,19 @@ def fill(log: Log, batches: int, producer: int = 5, first: int = 0) -> None:
 
 def torn_in_the_middle(root: Path) -> tuple[DataDirectory, LogDirectory, tuple[int, int]]:
     """Reopen a log whose second segment is corrupt from its third batch on. Also return the lost offsets."""
-    place = DataDirectory(root, TIERED)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(root, TIERED)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 40)
     second = log.closed()[1]
     directory.starts.persist(TP, 0)
     directory.close(clean=False)
-    path = place.data / f"{TP}" / segment_file(second.base, Suffix.LOG)
+    path = data_dir.data / f"{TP}" / segment_file(second.base, Suffix.LOG)
     raw = bytearray(path.read_bytes())
     size = 12 + int.from_bytes(raw[8:12], "big")
     raw[2 * size + 100] ^= 1
     path.write_bytes(raw)
-    return place, place.open(), (second.base + 6, second.next_base)
+    return data_dir, data_dir.open(), (second.base + 6, second.next_base)
 
 
 def test_gap_covered_by_the_bucket_moves_the_local_start(tmp_path: Path) -> None:
@@ -85,9 +85,9 @@ def test_unresolved_gap_survives_a_crash(tmp_path: Path) -> None:
 def evicted(root: Path) -> tuple[DataDirectory, LogSeed, int]:
     """Return a log without snapshots and epoch checkpoint. Producer 5 wrote only the evicted segments, in epochs 0 and
     3, and producer 6 wrote the rest."""
-    place = DataDirectory(root, TIERED)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(root, TIERED)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 20)
     log.begin(3, 0)
     fill(log, 20, producer=5, first=60)
@@ -100,7 +100,7 @@ def evicted(root: Path) -> tuple[DataDirectory, LogSeed, int]:
     assert job is not None
     job.run()
     log.flushed(job)
-    folder = place.data / f"{TP}"
+    folder = data_dir.data / f"{TP}"
     seed = LogSeed((folder / segment_file(at, Suffix.SNAPSHOT)).read_bytes(), encode_epochs(list(log.epochs)))
     assert log.evict(at) == at
     directory.purge()
@@ -108,7 +108,7 @@ def evicted(root: Path) -> tuple[DataDirectory, LogSeed, int]:
     for path in folder.glob("*.snapshot"):
         path.unlink()
     (folder / LEADER_EPOCH_CHECKPOINT).unlink()
-    return place, seed, at
+    return data_dir, seed, at
 
 
 def test_seed_restores_producer_state_and_leader_epochs(tmp_path: Path) -> None:
@@ -159,9 +159,9 @@ def test_seed_inside_the_local_log_replays_only_later_batches(tmp_path: Path) ->
 
 
 def test_eviction_keeps_the_producer_state(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path, TIERED)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, TIERED)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 40)
     job = log.unflushed()
     assert job is not None
@@ -169,4 +169,4 @@ def test_eviction_keeps_the_producer_state(tmp_path: Path) -> None:
     log.flushed(job)
     log.evict(log.closed()[-1].base)
     directory.close(clean=False)
-    assert not place.open().logs[TP].forgetful
+    assert not data_dir.open().logs[TP].forgetful

@@ -9,7 +9,7 @@ TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 
 
 def test_eviction_moves_local_start_only(opened: OpenLog) -> None:
-    opened.place.settings = opened.log.settings = TIERED
+    opened.data_dir.settings = opened.log.settings = TIERED
     fill(opened.log, 60)
     third = opened.log.closed()[2]
     assert opened.log.evict(third.next_base) == 0  # nothing is flushed yet
@@ -18,12 +18,12 @@ def test_eviction_moves_local_start_only(opened: OpenLog) -> None:
     assert opened.log.evict(third.next_base) == third.next_base
     assert opened.log.evict(0) == third.next_base
     assert opened.log.log_start == 0
-    listed = (opened.place.data / "log-start-offset-checkpoint").read_text()
+    listed = (opened.data_dir.data / "log-start-offset-checkpoint").read_text()
     assert listed == f"0\n1\n{TP.topic} {TP.partition} 0\n"
     marked = [path for path in opened.log.directory.iterdir() if path.suffix == ".deleted"]
     assert len(marked) >= 9
     assert opened.directory.purge() == len(marked)
-    log = opened.again(clean=False)
+    log = opened.reopen(clean=False)
     assert (log.log_start, log.local_start) == (0, third.next_base)
 
 
@@ -42,7 +42,7 @@ def test_log_start_deletes_segments_and_survives_a_restart(opened: OpenLog) -> N
     assert opened.log.closed()[0].base == second.base
     assert opened.log.move_log_start(1) == second.base + 3
     for clean in (False, True):
-        log = opened.again(clean=clean)
+        log = opened.reopen(clean=clean)
         assert (log.log_start, log.local_start) == (second.base + 3, second.base + 3)
         assert log.epochs[0].start_offset == second.base + 3
     assert log.move_log_start(10**9) == log.log_end

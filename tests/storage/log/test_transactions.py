@@ -15,9 +15,9 @@ from tierd.storage.view import AbortedTxn
 
 @pytest.fixture
 def log(tmp_path: Path) -> Iterator[Log]:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    yield place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    yield data_dir.new_log(directory)
     directory.close(clean=False)
 
 
@@ -103,16 +103,16 @@ class ScarceDisk(PosixDisk):
 def test_marker_may_use_the_disk_reserve(tmp_path: Path) -> None:
     """Otherwise the segments that the transaction blocks could never be evicted."""
     disk = ScarceDisk()
-    place = DataDirectory(tmp_path, disk=disk, reserve_bytes=1000)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, disk=disk, reserve_bytes=1000)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(transactional(0, 0), now_ms=T0, in_transaction=True)
     disk.free = 500
-    place.clock.advance(1000)
+    data_dir.clock.advance(1000)
     with pytest.raises(DiskFull):
         log.end_transaction(7, 1, 0, commit=True, now_ms=T0)
     disk.free = 600
-    place.clock.advance(1000)
+    data_dir.clock.advance(1000)
     with pytest.raises(DiskFull):
         log.append(batch(), now_ms=T0)
     assert log.end_transaction(7, 1, 0, commit=True, now_ms=T0)

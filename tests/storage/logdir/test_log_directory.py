@@ -15,15 +15,15 @@ from tierd.storage.segment.load_progress import LoadProgress
 
 
 def test_lock_excludes_other_processes(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
     code = (
         "import sys; from pathlib import Path; from tierd.base.errors import StartRefused\n"
         "from tierd.storage.fs.directory_lock import DirectoryLock\n"
         "try: DirectoryLock(Path(sys.argv[1]))\n"
         "except StartRefused as error: sys.exit(str(error))"
     )
-    command = [sys.executable, "-c", code, str(place.data)]
+    command = [sys.executable, "-c", code, str(data_dir.data)]
     refused = subprocess.run(command, capture_output=True, text=True, check=False)
     assert refused.returncode == 1
     assert "in use" in refused.stderr
@@ -37,14 +37,14 @@ def test_a_missing_directory_cannot_be_locked(tmp_path: Path) -> None:
 
 
 def test_identity_is_generated_once(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
     ids = directory.directory_id, directory.cluster_id
     directory.close(clean=False)
-    directory = place.open()
+    directory = data_dir.open()
     assert (directory.directory_id, directory.cluster_id) == ids
     directory.close(clean=True)
-    names = {path.name for path in place.data.iterdir()}
+    names = {path.name for path in data_dir.data.iterdir()}
     assert names == {
         ".lock", "meta.properties", ".kafka_cleanshutdown", "recovery-point-offset-checkpoint",
         "replication-offset-checkpoint", "log-start-offset-checkpoint",
@@ -58,26 +58,26 @@ def test_identity_is_generated_once(tmp_path: Path) -> None:
 def test_directory_of_another_node_or_cluster_is_refused(
     node_id: int, cluster_id: str | None, text: str, tmp_path: Path
 ) -> None:
-    place = DataDirectory(tmp_path)
-    copy_recording("clean", place.data, "tiny")
+    data_dir = DataDirectory(tmp_path)
+    copy_recording("clean", data_dir.data, "tiny")
     with pytest.raises(StartRefused, match=text):
-        place.open(node_id=node_id, cluster_id=cluster_id)
-    place.open().close(clean=True)
+        data_dir.open(node_id=node_id, cluster_id=cluster_id)
+    data_dir.open().close(clean=True)
 
 
 def test_corrupt_meta_properties_is_refused(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    place.data.mkdir()
-    (place.data / "meta.properties").write_text("version=7\n")
+    data_dir = DataDirectory(tmp_path)
+    data_dir.data.mkdir()
+    (data_dir.data / "meta.properties").write_text("version=7\n")
     with pytest.raises(StartRefused, match="version"):
-        place.open()
+        data_dir.open()
 
 
 def test_checkpoints_have_the_format_of_kafka(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    place.settings = replace(SMALL, remote_storage_enable=True)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    data_dir.settings = replace(SMALL, remote_storage_enable=True)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for i in range(40):
         log.append(batch(2, size=100), now_ms=T0 + i)
     job = log.unflushed()
@@ -87,7 +87,7 @@ def test_checkpoints_have_the_format_of_kafka(tmp_path: Path) -> None:
     directory.write_checkpoints()
 
     def rows(name: str) -> list[str]:
-        return (place.data / name).read_text().splitlines()
+        return (data_dir.data / name).read_text().splitlines()
 
     active = log.view().active_base
     assert rows("recovery-point-offset-checkpoint") == ["0", "1", f"t 0 {active}"]
@@ -97,43 +97,43 @@ def test_checkpoints_have_the_format_of_kafka(tmp_path: Path) -> None:
 
 
 def test_an_older_checkpoint_never_overwrites_a_newer_one(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for i in range(40):
         log.append(batch(2, size=100), now_ms=T0 + i)
     old = directory.checkpoint_job()
     log.move_log_start(7)
     old()
-    assert (place.data / "log-start-offset-checkpoint").read_text() == "0\n1\nt 0 7\n"
+    assert (data_dir.data / "log-start-offset-checkpoint").read_text() == "0\n1\nt 0 7\n"
     directory.close(clean=False)
 
 
 def test_corrupt_checkpoint_is_ignored(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    place.new_log(directory).append(batch(), now_ms=T0)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    data_dir.new_log(directory).append(batch(), now_ms=T0)
     directory.close(clean=False)
-    (place.data / "recovery-point-offset-checkpoint").write_text("nonsense")
-    assert place.open().logs[TP].log_end == 1
+    (data_dir.data / "recovery-point-offset-checkpoint").write_text("nonsense")
+    assert data_dir.open().logs[TP].log_end == 1
 
 
 def test_partition_can_be_deleted_and_recreated(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(batch(), now_ms=T0)
     with pytest.raises(FileExistsError):
         directory.create(TP, TOPIC_ID, SMALL)
     directory.remove(TP)
     assert directory.logs == {}
-    gone = [path for path in place.data.iterdir() if path.name.endswith("-delete")]
+    gone = [path for path in data_dir.data.iterdir() if path.name.endswith("-delete")]
     assert len(gone) == 1
     assert directory.purge() == 0
-    again = place.new_log(directory)
+    again = data_dir.new_log(directory)
     assert again.log_end == 0
     directory.close(clean=True)
-    directory = place.open()  # the pending deletion is resumed
+    directory = data_dir.open()  # the pending deletion is resumed
     assert directory.purge() > 4
     assert not gone[0].exists()
     directory.close(clean=True)
@@ -141,59 +141,59 @@ def test_partition_can_be_deleted_and_recreated(tmp_path: Path) -> None:
 
 def test_recreated_partition_ignores_old_checkpoint_entries(tmp_path: Path) -> None:
     """This holds even after a crash before the next checkpoint."""
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for i in range(40):
         log.append(batch(2, size=100), now_ms=T0 + i)
     flush(log)
     log.move_log_start(7)
     directory.write_checkpoints()
     directory.remove(TP)
-    again = place.new_log(directory)
+    again = data_dir.new_log(directory)
     for _ in range(4):
         again.append(batch(2), now_ms=T0)
     directory.close(clean=False)
-    log = place.open().logs[TP]
+    log = data_dir.open().logs[TP]
     assert (log.log_start, log.log_end, log.recovery_point) == (0, 8, 0)
 
 
 def test_partially_created_partition_is_created_again(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    (place.data / f"{TP}").mkdir(parents=True)
-    directory = place.open()
+    data_dir = DataDirectory(tmp_path)
+    (data_dir.data / f"{TP}").mkdir(parents=True)
+    directory = data_dir.open()
     assert list(directory.unidentified) == [TP]
-    log = place.new_log(directory)
+    log = data_dir.new_log(directory)
     assert directory.unidentified == {}
     log.append(batch(), now_ms=T0)
     directory.close(clean=True)
-    assert place.open().logs[TP].log_end == 1
+    assert data_dir.open().logs[TP].log_end == 1
 
 
 def test_missing_partition_metadata_is_restored_from_the_registry(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(batch(), now_ms=T0)
     written = log_bytes(log)
     directory.close(clean=False)
-    metadata = place.data / f"{TP}" / "partition.metadata"
+    metadata = data_dir.data / f"{TP}" / "partition.metadata"
     kept = metadata.read_bytes()
     metadata.unlink()
-    directory = place.open(topic_id=TOPIC_ID)
+    directory = data_dir.open(topic_id=TOPIC_ID)
     assert metadata.read_bytes() == kept
     assert log_bytes(directory.logs[TP]) == written
     directory.close(clean=True)
 
 
 def test_unrecognized_directories_are_left_untouched(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
+    data_dir = DataDirectory(tmp_path)
     for name in ("no partition", "__cluster_metadata-0", "x-0.00000000000000000000000000000000-stray"):
-        (place.data / name).mkdir(parents=True)
-    krafts = place.data / "__cluster_metadata-1"
+        (data_dir.data / name).mkdir(parents=True)
+    krafts = data_dir.data / "__cluster_metadata-1"
     krafts.mkdir()
     (krafts / "partition.metadata").write_text("version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAAAQ")
-    directory = place.open()
+    directory = data_dir.open()
     assert directory.logs == {}
     assert directory.unidentified == {}
     assert len(directory.strange) == 4
@@ -201,26 +201,26 @@ def test_unrecognized_directories_are_left_untouched(tmp_path: Path) -> None:
 
 
 def test_load_progress_is_reported(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    copy_recording("final", place.data)
+    data_dir = DataDirectory(tmp_path)
+    copy_recording("final", data_dir.data)
     reports: list[LoadProgress] = []
-    directory = place.open(on_progress=reports.append)
-    assert {(one.directory, one.logs) for one in reports} == {(place.data, 18)}
+    directory = data_dir.open(on_progress=reports.append)
+    assert {(one.directory, one.logs) for one in reports} == {(data_dir.data, 18)}
     assert [one.logs_left for one in reports] == sorted((one.logs_left for one in reports), reverse=True)
-    assert reports[-1] == LoadProgress(place.data, 18, 0, 0, 0)
+    assert reports[-1] == LoadProgress(data_dir.data, 18, 0, 0, 0)
     directory.close(clean=False)
 
 
 def test_clean_shutdown_needs_no_recovery(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for i in range(40):
         log.append(batch(2, size=100), now_ms=T0 + i)
     directory.close(clean=True)
-    marker = place.data / ".kafka_cleanshutdown"
+    marker = data_dir.data / ".kafka_cleanshutdown"
     assert marker.read_text() == '{"version":0,"brokerEpoch":-1}'
-    directory = place.open()
+    directory = data_dir.open()
     assert not marker.exists()
     assert directory.logs[TP].recovery_point == 80
     directory.close(clean=False)

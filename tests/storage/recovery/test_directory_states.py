@@ -93,11 +93,11 @@ class GeneratedPartition:
 
 def served(log_dir, root, *, clean):
     """The records and status figures of each partition after the daemon's recovery of a copy."""
-    place = DataDirectory(root)
-    shutil.copytree(log_dir, place.data)
+    data_dir = DataDirectory(root)
+    shutil.copytree(log_dir, data_dir.data)
     if not clean:
-        (place.data / file_names.CLEAN_SHUTDOWN).unlink()
-    directory = place.open(settings=SMALL)
+        (data_dir.data / file_names.CLEAN_SHUTDOWN).unlink()
+    directory = data_dir.open(settings=SMALL)
     try:
         records = {str(name): records_in(log_bytes(log)) for name, log in directory.logs.items()}
         return records, {

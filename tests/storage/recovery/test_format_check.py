@@ -10,11 +10,11 @@ from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECK
 
 
 def stopped_log(tmp_path, batches):
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    fill(place.new_log(directory), batches)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    fill(data_dir.new_log(directory), batches)
     directory.close(clean=True)
-    return place, sorted((place.data / str(TP)).glob("*.log"))
+    return data_dir, sorted((data_dir.data / str(TP)).glob("*.log"))
 
 
 def set_magic_3(path, batches):

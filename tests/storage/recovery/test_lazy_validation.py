@@ -22,19 +22,19 @@ TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 
 def stopped(root: Path) -> tuple[DataDirectory, bytes, list[tuple[int, int]]]:
     """Shut a log down cleanly. Return its bytes and the offset range of each closed segment."""
-    place = DataDirectory(root, TIERED)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(root, TIERED)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 60)
     whole = log_bytes(log)
     ranges = [(view.base, view.next_base) for view in log.closed()]
     directory.close(clean=True)
     assert len(ranges) > 3
-    return place, whole, ranges
+    return data_dir, whole, ranges
 
 
-def log_file(place: DataDirectory, base: int) -> Path:
-    return place.data / f"{TP}" / segment_file(base, Suffix.LOG)
+def log_file(data_dir: DataDirectory, base: int) -> Path:
+    return data_dir.data / f"{TP}" / segment_file(base, Suffix.LOG)
 
 
 def torn(root: Path) -> tuple[DataDirectory, bytes, tuple[int, int], int]:
@@ -244,16 +244,16 @@ def shallow() -> Iterator[None]:
 
 def test_long_run_of_emptied_segments_needs_no_recursion(tmp_path: Path, shallow: None) -> None:
     """Only their indexes show that they had records."""
-    place = DataDirectory(tmp_path, TIERED, disk=WithoutSync())
-    directory = place.open()
-    fill(place.new_log(directory), 2)
+    data_dir = DataDirectory(tmp_path, TIERED, disk=WithoutSync())
+    directory = data_dir.open()
+    fill(data_dir.new_log(directory), 2)
     directory.close(clean=True)
     bases = range(4, 4 + 2 * (_DEEP + 20), 2)
     for base in bases:
-        log_file(place, base).touch()
-        log_file(place, base).with_suffix(".index").write_bytes(struct.pack(">II", 1, 0))
-        log_file(place, base).with_suffix(".timeindex").write_bytes(struct.pack(">qI", T0, 1))
-    directory = place.open()
+        log_file(data_dir, base).touch()
+        log_file(data_dir, base).with_suffix(".index").write_bytes(struct.pack(">II", 1, 0))
+        log_file(data_dir, base).with_suffix(".timeindex").write_bytes(struct.pack(">qI", T0, 1))
+    directory = data_dir.open()
     log = directory.logs[TP]
     log.begin(1, 0)
     log.append(batch(), now_ms=T0)

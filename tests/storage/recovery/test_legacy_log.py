@@ -18,11 +18,11 @@ from tierd.storage.format.records import iter_records
 @pytest.mark.parametrize("removed", [(), (CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT), ("*/*index", "*/*.snapshot")])
 def test_kafka_2_8_directory_matches_recorded_responses(tmp_path, removed):
     answers = json.loads((golden("legacy") / "answers.json").read_text())
-    place = DataDirectory(tmp_path)
-    shutil.copytree(golden("legacy") / "data", place.data)
-    for path in [path for pattern in removed for path in place.data.glob(pattern)]:
+    data_dir = DataDirectory(tmp_path)
+    shutil.copytree(golden("legacy") / "data", data_dir.data)
+    for path in [path for pattern in removed for path in data_dir.data.glob(pattern)]:
         path.unlink()
-    directory = place.open(settings=SMALL, topic_id=TOPIC_ID)
+    directory = data_dir.open(settings=SMALL, topic_id=TOPIC_ID)
     assert {name.topic for name in directory.logs} == set(answers)
     for name, log in directory.logs.items():
         log.begin(1, 0)
@@ -51,20 +51,20 @@ def test_kafka_2_8_directory_matches_recorded_responses(tmp_path, removed):
 def test_torn_tail_is_truncated(tmp_path, magic, codec, padding_bytes):
     good = message_set(magic, codec, numbered(range(5), magic))
     torn = message_set(magic, codec, numbered([5], magic))[:-12]
-    place = DataDirectory(tmp_path)
-    write_partition(place.data / str(TP), {0: good + torn + bytes(padding_bytes)}, TOPIC_ID)
-    log = place.open().logs[TP]
+    data_dir = DataDirectory(tmp_path)
+    write_partition(data_dir.data / str(TP), {0: good + torn + bytes(padding_bytes)}, TOPIC_ID)
+    log = data_dir.open().logs[TP]
     log.begin(0, 0)
     assert (log_bytes(log), log.append(batch(), now_ms=T0).first_offset) == (good, 5)
     assert [(entry.epoch, entry.start_offset) for entry in log.epochs] == [(0, 5)]
 
 
 def test_v0_segment_is_as_old_as_its_file(tmp_path):
-    place = DataDirectory(tmp_path)
+    data_dir = DataDirectory(tmp_path)
     segments = {base: message_set(0, NONE, numbered(range(base, base + 5), 0)) for base in (0, 5)}
-    write_partition(place.data / str(TP), segments, TOPIC_ID)
-    os.utime(place.data / str(TP) / f"{0:020d}.log", (1_400_000_000, 1_400_000_000))
+    write_partition(data_dir.data / str(TP), segments, TOPIC_ID)
+    os.utime(data_dir.data / str(TP) / f"{0:020d}.log", (1_400_000_000, 1_400_000_000))
     for clean in (False, True):
-        directory = place.open()
+        directory = data_dir.open()
         assert [view.age_anchor_ms for view in directory.logs[TP].closed()] == [1_400_000_000_000]
         directory.close(clean=clean)

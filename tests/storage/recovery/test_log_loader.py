@@ -25,19 +25,19 @@ def read_bytes() -> int:
     return int(Path("/proc/self/io").read_text().split("rchar: ")[1].split()[0])
 
 
-def opened(place: DataDirectory, reports: list[LoadProgress] | None = None) -> LogDirectory:
-    return place.open(settings=SMALL, on_progress=(reports if reports is not None else []).append)
+def opened(data_dir: DataDirectory, reports: list[LoadProgress] | None = None) -> LogDirectory:
+    return data_dir.open(settings=SMALL, on_progress=(reports if reports is not None else []).append)
 
 
 def many(root: Path, count: int) -> DataDirectory:
     """Create a log of *count* closed single-record segments, as left by a kill."""
-    place = DataDirectory(root)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(root)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(batch(1, size=300), now_ms=T0)
     directory.write_checkpoints()
     directory.close(clean=False)
-    folder, raw = place.data / f"{TP}", batch(1, size=300)
+    folder, raw = data_dir.data / f"{TP}", batch(1, size=300)
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
         (folder / segment_file(0, suffix)).unlink()
     for base in range(count):
@@ -48,7 +48,7 @@ def many(root: Path, count: int) -> DataDirectory:
         (folder / segment_file(base, Suffix.SNAPSHOT)).write_bytes(encode_snapshot([]))
     (folder / segment_file(count, Suffix.LOG)).write_bytes(b"")
     (folder / segment_file(count, Suffix.SNAPSHOT)).write_bytes(encode_snapshot([]))
-    return place
+    return data_dir
 
 
 def test_startup_reads_only_from_the_recovery_point(tmp_path: Path) -> None:
@@ -96,15 +96,15 @@ def test_without_a_checkpoint_everything_is_read_once(tmp_path: Path) -> None:
 
 def several(root: Path, count: int = 12) -> DataDirectory:
     """Create *count* logs of a few segments each, as left by a kill."""
-    place = DataDirectory(root)
-    directory = place.open()
+    data_dir = DataDirectory(root)
+    directory = data_dir.open()
     for number in range(count):
         log = directory.create(TopicPartition("t", number), TOPIC_ID, SMALL)
         log.begin(0, 0)
         for i in range(40):
             log.append(batch(2, size=200, at_ms=T0 + i), now_ms=T0 + i)
     directory.close(clean=False)
-    return place
+    return data_dir
 
 
 def test_logs_are_loaded_in_parallel(tmp_path: Path) -> None:

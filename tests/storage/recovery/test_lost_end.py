@@ -14,13 +14,13 @@ SEED = LogSeed(encode_snapshot([]), b"0\n1\n0 0\n")
 
 def stopped_log(tmp_path, *, clean):
     """Offsets 0 to 9 in five batches. Return the place, the segment and the position of each batch."""
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 5)
     directory.close(clean=clean)
     (path,) = log.directory.glob("*.log")
-    return place, path, [position for position, _ in iter_batches(path.read_bytes())]
+    return data_dir, path, [position for position, _ in iter_batches(path.read_bytes())]
 
 
 def resume(place, *args, **kwargs):

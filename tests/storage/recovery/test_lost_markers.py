@@ -49,11 +49,11 @@ def seen(log: Log, offset: int) -> set[int]:
     return shown
 
 
-def broken(place: DataDirectory, first_commits: bool) -> tuple[Log, dict[str, int]]:
+def broken(data_dir: DataDirectory, first_commits: bool) -> tuple[Log, dict[str, int]]:
     """Write two transactions of one producer, and corrupt the first marker together with a plain record. Return the log
     reopened after a kill, and the offsets of its records."""
-    directory = place.open()
-    log = place.new_log(directory)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     at = {"before": plain(log), "first": write(log, 0)}
     at["lost"] = plain(log)
     end(log, commit=first_commits)
@@ -63,12 +63,12 @@ def broken(place: DataDirectory, first_commits: bool) -> tuple[Log, dict[str, in
     end(log, commit=not first_commits)
     at["after"] = plain(log)
     directory.close(clean=False)
-    (place.data / RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
+    (data_dir.data / RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
     path = log.directory / segment_file(0, Suffix.LOG)
     raw = bytearray(path.read_bytes())
     raw[next(position for position, header in iter_batches(raw) if header.base_offset == at["lost"]) + 70] ^= 1
     path.write_bytes(raw)
-    opened = place.open().logs[TP]
+    opened = data_dir.open().logs[TP]
     opened.begin(1, 0)
     assert opened.gaps == ((at["lost"], at["second"]),)
     return opened, at
@@ -91,20 +91,20 @@ def test_read_does_not_span_a_gap(tmp_path: Path) -> None:
 
 def test_gap_at_the_log_end_discards_the_markers_in_it(tmp_path: Path) -> None:
     """The segment after the gap is empty. The log continues there with the transaction still open."""
-    place = DataDirectory(tmp_path, SMALL)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, SMALL)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     first = write(log, 0)
     lost = plain(log)
     end(log, commit=False)
     log.roll()
     directory.close(clean=False)
-    (place.data / RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
+    (data_dir.data / RECOVERY_POINT_CHECKPOINT).unlink(missing_ok=True)
     path = log.directory / segment_file(0, Suffix.LOG)
     raw = bytearray(path.read_bytes())
     raw[next(position for position, header in iter_batches(raw) if header.base_offset == lost) + 70] ^= 1
     path.write_bytes(raw)
-    again = place.open().logs[TP]
+    again = data_dir.open().logs[TP]
     again.begin(1, 0)
     assert (again.log_end, again.last_stable, again.aborted(0, 100)) == (lost + 2, first, ())
     assert again.gaps == ((lost, lost + 2),)
@@ -114,9 +114,9 @@ def test_gap_at_the_log_end_discards_the_markers_in_it(tmp_path: Path) -> None:
 
 def test_aborts_of_a_missing_segment_stay_hidden(tmp_path: Path) -> None:
     """Only the `.log` with the marker is missing, so its `.txnindex` still lists the abort."""
-    place = DataDirectory(tmp_path, SMALL)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, SMALL)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     before, aborted = plain(log), write(log, 0)
     log.roll()
     end(log, commit=False)
@@ -127,7 +127,7 @@ def test_aborts_of_a_missing_segment_stay_hidden(tmp_path: Path) -> None:
     directory.close(clean=True)
     (log.directory / segment_file(lost, Suffix.LOG)).unlink()
     for _ in range(2):
-        directory = place.open()
+        directory = data_dir.open()
         again = directory.logs[TP]
         assert again.gaps == ((lost, after),)
         assert seen(again, 0) == {before, after}
@@ -138,15 +138,15 @@ def test_aborts_of_a_missing_segment_stay_hidden(tmp_path: Path) -> None:
 def test_log_ending_below_the_recovery_point_logs_an_error(
     clean: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = DataDirectory(tmp_path, SMALL)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, SMALL)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for _ in range(3):
         plain(log)
     directory.close(clean=True)
     path = log.directory / segment_file(0, Suffix.LOG)
     os.truncate(path, list(iter_batches(path.read_bytes()))[2][0])
     if not clean:
-        (place.data / CLEAN_SHUTDOWN).unlink()
-    assert place.open().logs[TP].log_end == 2
+        (data_dir.data / CLEAN_SHUTDOWN).unlink()
+    assert data_dir.open().logs[TP].log_end == 2
     assert "the log ends below its recovery point" in caplog.text

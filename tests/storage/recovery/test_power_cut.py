@@ -49,10 +49,10 @@ class Promise:
             self.durable_to = max(self.durable_to, job.upto)
 
 
-def run_lifecycle(place: DataDirectory, promise: Promise) -> None:
+def run_lifecycle(data_dir: DataDirectory, promise: Promise) -> None:
     """Create, append to, roll, flush, evict, trim, close and reopen a log."""
-    directory = place.open()
-    log = place.new_log(directory)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     promise.created = True
     promise.append(log, 7)
     promise.flush(log)
@@ -67,7 +67,7 @@ def run_lifecycle(place: DataDirectory, promise: Promise) -> None:
     directory.purge()
     directory.close(clean=True)
     promise.durable_to = log.log_end
-    directory = place.open()
+    directory = data_dir.open()
     log = directory.logs[TP]
     log.begin(3, 0)
     promise.append(log, 5)
@@ -75,9 +75,9 @@ def run_lifecycle(place: DataDirectory, promise: Promise) -> None:
     directory.close(clean=False)
 
 
-def check(place: DataDirectory, promise: Promise, *, survives: bool) -> None:
+def check(data_dir: DataDirectory, promise: Promise, *, survives: bool) -> None:
     """Reopen the log. Check that it has all durable records, no foreign ones, and accepts appends."""
-    directory = place.open()
+    directory = data_dir.open()
     must_be_there = promise.durable_to if not survives else max([0, *(b + 2 for b in promise.acked)])
     if TP not in directory.logs:
         assert not must_be_there
@@ -142,10 +142,10 @@ def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
             shutil.rmtree(root)
 
 
-def flush_and_roll(place: DataDirectory) -> None:
+def flush_and_roll(data_dir: DataDirectory) -> None:
     """Flush and checkpoint the active segment, then roll it."""
-    directory = place.open()
-    log = place.new_log(directory)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     promise = Promise()
     promise.append(log, 3)
     promise.flush(log, active=True)
@@ -182,17 +182,17 @@ def test_power_cut_before_indexes_of_a_closed_segment_are_durable(lose: bool, tm
 @pytest.mark.parametrize("seed", range(12))
 def test_truncated_bytes_do_not_reappear_after_a_power_cut(seed: int, tmp_path: Path) -> None:
     """This holds even if only the next segment's name survived, so that this one is not scanned again."""
-    place, promise = DataDirectory(tmp_path, TIERED, disk=PowerCutDisk(tmp_path)), Promise()
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir, promise = DataDirectory(tmp_path, TIERED, disk=PowerCutDisk(tmp_path)), Promise()
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     promise.append(log, 3)
     promise.flush(log, active=True)
     directory.write_checkpoints()
     directory.close(clean=False)
     with (log.directory / f"{0:020d}.log").open("ab") as file:
         file.write(bytes(batch(2, size=60))[:-10])
-    disk = place.disk = PowerCutDisk(tmp_path)
-    directory = place.open()
+    disk = data_dir.disk = PowerCutDisk(tmp_path)
+    directory = data_dir.open()
     directory.logs[TP].roll()
     directory.close(clean=False)
     disk.lose_unsynced(Random(seed))
@@ -233,15 +233,15 @@ def test_segment_rolled_after_its_flush_is_not_treated_as_sealed(tmp_path: Path)
     """The recovery point equals the new segment's base, but it came from a flush while the previous segment was active.
     After a kill, nothing on disk shows that."""
     disk, promise = PowerCutDisk(tmp_path), Promise()
-    place = DataDirectory(tmp_path, TIERED, disk=disk)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path, TIERED, disk=disk)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     promise.append(log, 3)
     promise.flush(log, active=True)
     directory.write_checkpoints()
     log.roll()
     directory.close(clean=False)
-    directory = place.open()
+    directory = data_dir.open()
     log = directory.logs[TP]
     log.begin(1, 0)
     log.move_log_start(log.log_end)
@@ -253,10 +253,10 @@ def test_segment_rolled_after_its_flush_is_not_treated_as_sealed(tmp_path: Path)
 SEED = LogSeed(encode_snapshot([]), b"0\n2\n0 0\n5 70\n")
 
 
-def fall_behind(place: DataDirectory, promise: Promise) -> None:
+def fall_behind(data_dir: DataDirectory, promise: Promise) -> None:
     """Reset a shorter local log to the remote end offset 100."""
-    directory = place.open()
-    log = place.new_log(directory)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     promise.append(log, 8)
     promise.flush(log, active=True)
     log.begin(6, 100, SEED)
@@ -283,9 +283,9 @@ def test_power_cut_during_reset_to_the_remote_end(tmp_path: Path) -> None:
             shutil.rmtree(root)
 
 
-def check_above(place: DataDirectory, promise: Promise) -> None:
+def check_above(data_dir: DataDirectory, promise: Promise) -> None:
     """Check that the next startup completes the reset, and that all old batches are in the log or quarantined."""
-    directory = place.open()
+    directory = data_dir.open()
     if TP not in directory.logs:
         assert promise.durable_to == 0
         directory.close(clean=False)
@@ -300,18 +300,18 @@ def check_above(place: DataDirectory, promise: Promise) -> None:
     for header, raw in log.batches(100, log.log_end - 1):
         assert raw == promise.acked[header.base_offset]
     if promise.durable_to:
-        kept = b"".join(path.read_bytes() for path in place.set_aside.rglob("*.log*"))
+        kept = b"".join(path.read_bytes() for path in data_dir.set_aside.rglob("*.log*"))
         for base, raw in promise.acked.items():
             assert base >= 100 or raw in kept
     directory.close(clean=True)
 
 
-def create_and_delete(place: DataDirectory) -> None:
-    directory = place.open()
-    log = place.new_log(directory)
+def create_and_delete(data_dir: DataDirectory) -> None:
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     Promise().append(log, 8)
     directory.remove(TP)
-    place.clock.advance(1)
+    data_dir.clock.advance(1)
     directory.purge()
     directory.close(clean=True)
 
@@ -331,12 +331,12 @@ def test_power_cut_while_a_partition_is_deleted(how: str, tmp_path: Path) -> Non
             create_and_delete(DataDirectory(root, TIERED, disk=disk))
         if how != "killed":
             disk.lose_unsynced(Random(dies_at) if how == "some" else None)
-        place = DataDirectory(root, TIERED, disk=PowerCutDisk(root))
-        directory = place.open()
+        data_dir = DataDirectory(root, TIERED, disk=PowerCutDisk(root))
+        directory = data_dir.open()
         assert TP not in directory.logs or dies_at <= removed
         directory.purge()
         directory.close(clean=True)
-        assert not [path for path in place.data.iterdir() if path.name.endswith("-delete")]
+        assert not [path for path in data_dir.data.iterdir() if path.name.endswith("-delete")]
         shutil.rmtree(root)
 
 

@@ -17,8 +17,8 @@ def append(log: Log, number: int, pid: int = 5) -> tuple[int, bool]:
     return done.first_offset, done.duplicate
 
 
-def reopened(place: DataDirectory, epoch: int) -> Log:
-    log = place.open().logs[TP]
+def reopened(data_dir: DataDirectory, epoch: int) -> Log:
+    log = data_dir.open().logs[TP]
     log.begin(epoch, 0)
     return log
 
@@ -26,9 +26,9 @@ def reopened(place: DataDirectory, epoch: int) -> Log:
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("rolled_before", range(6))
 def test_five_duplicates_are_detected_after_a_roll_and_restart(rolled_before: int, clean: bool, tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     offsets = []
     for number in range(7):
         if number == 7 - rolled_before:
@@ -36,7 +36,7 @@ def test_five_duplicates_are_detected_after_a_roll_and_restart(rolled_before: in
         offsets.append(append(log, number)[0])
         append(log, number, pid=6)
     directory.close(clean=clean)
-    log = reopened(place, 1)
+    log = reopened(data_dir, 1)
     for number in range(2, 7):
         assert append(log, number) == (offsets[number], True)
     with pytest.raises(OutOfOrderSequence):
@@ -45,15 +45,15 @@ def test_five_duplicates_are_detected_after_a_roll_and_restart(rolled_before: in
 
 
 def test_history_is_restored_across_several_segments_and_restarts(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     offsets = []
     for number in range(5):
         offsets.append(append(log, number)[0])
         log.roll()
         directory.close(clean=number % 2 == 0)
-        directory = place.open()
+        directory = data_dir.open()
         log = directory.logs[TP]
         log.begin(number + 1, 0)
     for number in range(5):
@@ -63,22 +63,22 @@ def test_history_is_restored_across_several_segments_and_restarts(tmp_path: Path
 
 def test_history_search_is_limited_to_the_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producer_history, "TAIL_BYTES", 1000)
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     append(log, 0)
     for number in range(100):
         append(log, number, pid=6)
     directory.close(clean=True)
-    log = reopened(place, 1)
+    log = reopened(data_dir, 1)
     assert append(log, 0)[1]
     assert [append(log, number, pid=6)[1] for number in (98, 99)] == [True, True]
 
 
 def test_corruption_ends_the_history_search(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for number in range(4):
         append(log, number)
     log.roll()
@@ -88,5 +88,5 @@ def test_corruption_ends_the_history_search(tmp_path: Path) -> None:
     raw = bytearray(path.read_bytes())
     raw[16] = 0xFF  # an impossible magic in the first batch
     path.write_bytes(raw)
-    log = reopened(place, 1)
+    log = reopened(data_dir, 1)
     assert append(log, 4)[1]

@@ -42,15 +42,15 @@ def read(path: Path) -> bytes | None:
 
 
 def test_a_killed_broker_recovers_to_kafkas_files(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.adopt("killed")
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.adopt("killed")
     for topic in RECOVERED:
         log = directory.logs[TopicPartition(topic, 0)]
         assert log.cuts == []
         log.begin(parse_epochs((kafkas("recovered", topic) / "leader-epoch-checkpoint").read_bytes())[-1].epoch, 0)
     directory.close(clean=True)
     for topic in RECOVERED:
-        ours, want = place.data / f"{topic}-0", kafkas("recovered", topic)
+        ours, want = data_dir.data / f"{topic}-0", kafkas("recovered", topic)
         for name in differing(ours, want):
             # Kafka forgets producers whose records are old; we remember them.
             assert name.endswith(".snapshot"), (topic, name)
@@ -106,12 +106,12 @@ def test_all_recorded_kinds_of_corruption_are_covered() -> None:
 @pytest.mark.parametrize("kind", sorted(set(KINDS) - {"no-partition-metadata"}))
 def test_damage_is_repaired_as_kafka_does(kind: str, tmp_path: Path) -> None:
     topic = f"rd-{kind}"
-    place = DataDirectory(tmp_path)
-    directory = place.adopt("damaged", topic)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.adopt("damaged", topic)
     log = directory.logs[TopicPartition(topic, 0)]
     log.begin(2, 0)
     assert bool(log.cuts) == (kind in CUT)
-    assert len(list(place.set_aside.rglob("*.log.*"))) == len(log.cuts)
+    assert len(list(data_dir.set_aside.rglob("*.log.*"))) == len(log.cuts)
     _, different = NOT_LIKE_KAFKA.get(kind, ("", {}))
     assert compared(log.directory, kafkas("repaired", topic)) == different
     directory.close(clean=False)
@@ -131,23 +131,23 @@ def compared(ours: Path, want: Path) -> dict[str, str]:
 
 def test_corruption_in_the_middle_keeps_later_segments(tmp_path: Path) -> None:
     """Kafka deletes every later segment. tierd truncates only the corrupt one and quarantines the bytes."""
-    place = DataDirectory(tmp_path)
-    directory = place.adopt("damaged", "rd-flip-mid")
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.adopt("damaged", "rd-flip-mid")
     log = directory.logs[TopicPartition("rd-flip-mid", 0)]
     assert (log.log_start, log.log_end) == (0, 200)
     assert [(cut.base, cut.next_offset) for cut in log.cuts] == [(35, 45)]
     assert log.gaps == ((45, 70),)
-    assert "00000000000000000035.log.587-1987" in place.set_aside_files()
+    assert "00000000000000000035.log.587-1987" in data_dir.set_aside_files()
     source = golden("kafka") / "damaged" / "rd-flip-mid-0"
     whole = {path.name: path.read_bytes() for path in sorted(source.glob("*.log"))}
     whole["00000000000000000035.log"] = whole["00000000000000000035.log"][:587]
     assert log_bytes(log) == b"".join(whole[name] for name in sorted(whole))
     directory.close(clean=True)
-    again = place.open()
+    again = data_dir.open()
     assert again.logs[log.name].gaps == ((45, 70),), "the gap survives a restart"
     again.logs[log.name].move_log_start(70)
     again.close(clean=True)
-    assert place.open().logs[log.name].gaps == ()
+    assert data_dir.open().logs[log.name].gaps == ()
 
 
 @pytest.mark.parametrize("kind", ["bad-index", "bad-index-size", "no-timeindex"])
@@ -168,8 +168,8 @@ def test_wrong_indexes_below_the_recovery_point_are_rebuilt(kind: str, tmp_path:
 
 
 def test_partition_without_metadata_is_read_only(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.adopt("damaged", "rd-no-partition-metadata")
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.adopt("damaged", "rd-no-partition-metadata")
     tp = TopicPartition("rd-no-partition-metadata", 0)
     assert directory.logs == {}
     assert list(directory.unidentified) == [tp]
@@ -185,7 +185,7 @@ def test_partition_without_metadata_is_read_only(tmp_path: Path) -> None:
     assert not (directory.unidentified[tp] / "partition.metadata").exists()
     kept = (directory.path / "recovery-point-offset-checkpoint").read_text()
     assert "rd-no-partition-metadata 0 0" in kept.splitlines()
-    directory = place.open(topic_id=TOPIC_ID)
+    directory = data_dir.open(topic_id=TOPIC_ID)
     assert directory.read_only == {}
     assert log_bytes(directory.logs[tp]) == before
     directory.close(clean=True)
@@ -201,13 +201,13 @@ def fill(log: Log, batches: int = 40, producer: int | None = 5) -> bytes:
 
 
 def test_nothing_is_lost_when_the_process_dies(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     written = fill(log)
     assert len(log.closed()) > 2
     directory.close(clean=False)  # nothing is flushed or trimmed, as after a kill
-    again = place.open().logs[TP]
+    again = data_dir.open().logs[TP]
     assert (again.log_end, again.cuts) == (120, [])
     assert log_bytes(again) == written
     again.begin(1, 0)
@@ -229,9 +229,9 @@ def test_recovery_gives_the_same_files_as_a_clean_shutdown(tmp_path: Path) -> No
 
 
 def test_only_segments_from_the_recovery_point_are_scanned(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log)
     job = log.unflushed()
     assert job is not None
@@ -239,47 +239,47 @@ def test_only_segments_from_the_recovery_point_are_scanned(tmp_path: Path) -> No
     log.flushed(job)
     directory.write_checkpoints()
     directory.close(clean=False)
-    first = place.data / f"{TP}" / segment_file(0, Suffix.LOG)
+    first = data_dir.data / f"{TP}" / segment_file(0, Suffix.LOG)
     broken = bytearray(first.read_bytes())
     broken[200] ^= 1
     first.write_bytes(broken)
-    again = place.open().logs[TP]
+    again = data_dir.open().logs[TP]
     assert again.cuts == []  # the corruption is below the recovery point, where only a scrub finds it
     assert again.log_end == 120
 
 
 def test_a_missing_epoch_file_is_rebuilt_from_the_batches(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 20)
     log.begin(4, 0)
     fill(log, 20, producer=6)
     epochs = log.epochs
     directory.close(clean=True)
-    (place.data / f"{TP}" / "leader-epoch-checkpoint").unlink()
-    assert place.open().logs[TP].epochs == epochs
+    (data_dir.data / f"{TP}" / "leader-epoch-checkpoint").unlink()
+    assert data_dir.open().logs[TP].epochs == epochs
 
 
 def test_the_epoch_at_the_log_end_without_records_is_kept(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 1)
     log.begin(7, 0)
     directory.close(clean=True)
-    assert place.open().logs[TP].leader_epoch == 7
+    assert data_dir.open().logs[TP].leader_epoch == 7
 
 
 @pytest.mark.parametrize("clean", [True, False])
 def test_producers_survive_without_any_snapshot(clean: bool, tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    fill(place.new_log(directory))
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    fill(data_dir.new_log(directory))
     directory.close(clean=clean)
-    for path in (place.data / f"{TP}").glob("*.snapshot"):
+    for path in (data_dir.data / f"{TP}").glob("*.snapshot"):
         path.unlink()
-    directory = place.open()
+    directory = data_dir.open()
     log = directory.logs[TP]
     log.begin(1, 0)
     assert log.append(batch(3, size=100, producer=(5, 0, 117)), now_ms=T0).duplicate
@@ -290,81 +290,81 @@ def test_producers_survive_without_any_snapshot(clean: bool, tmp_path: Path) -> 
 
 def test_interrupted_eviction_leaves_no_hole(tmp_path: Path) -> None:
     """The renames were issued oldest first, but only a later one reached the disk."""
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     written = fill(log)
     views = log.closed()
     directory.close(clean=False)
     second = views[1].base
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
-        path = place.data / f"{TP}" / segment_file(second, suffix)
+        path = data_dir.data / f"{TP}" / segment_file(second, suffix)
         path.rename(path.with_name(path.name + ".deleted"))
-    again = place.open().logs[TP]
+    again = data_dir.open().logs[TP]
     assert (again.local_start, again.gaps) == (0, ())
     assert log_bytes(again) == written
-    assert place.set_aside_files() == []
+    assert data_dir.set_aside_files() == []
 
 
 @pytest.mark.parametrize("marked", [(0,), (0, 1)])
 def test_interrupted_deletion_of_the_oldest_segments_is_finished(marked: tuple[int, ...], tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log)
     views = log.closed()
     directory.close(clean=True)
     for number in marked:
-        for path in (place.data / f"{TP}").glob(f"{views[number].base:020d}.*"):
+        for path in (data_dir.data / f"{TP}").glob(f"{views[number].base:020d}.*"):
             path.rename(path.with_name(path.name + ".deleted"))
-    assert place.open().logs[TP].local_start == views[len(marked)].base
-    assert not list((place.data / f"{TP}").glob("*.deleted"))
+    assert data_dir.open().logs[TP].local_start == views[len(marked)].base
+    assert not list((data_dir.data / f"{TP}").glob("*.deleted"))
 
 
 def test_segments_replaced_by_compaction_are_not_restored(tmp_path: Path) -> None:
     """Kafka marks all source segments of a compacted one as deleted. The topic's policy may be unknown here."""
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log)
     views = log.closed()
     directory.close(clean=True)
-    folder = place.data / f"{TP}"
+    folder = data_dir.data / f"{TP}"
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
         old = folder / segment_file(0, suffix)
         (folder / f"{old.name}.deleted").write_bytes(old.read_bytes())
         second = folder / segment_file(views[1].base, suffix)
         second.rename(folder / f"{second.name}.deleted")
-    again = place.open().logs[TP]
+    again = data_dir.open().logs[TP]
     assert (again.local_start, again.gaps) == (0, ())
     assert [view.base for view in again.closed()] == [0, *(view.base for view in views[2:])]
 
 
 @pytest.mark.parametrize("recording", ["killed", "final"])
 def test_compaction_holes_are_not_gaps_even_if_the_policy_is_unknown(recording: str, tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    copy_recording(recording, place.data, "compacted")
-    directory = place.open(settings=SMALL)
+    data_dir = DataDirectory(tmp_path)
+    copy_recording(recording, data_dir.data, "compacted")
+    directory = data_dir.open(settings=SMALL)
     log = directory.logs[TopicPartition("compacted", 0)]
     assert log.gaps == ()
-    last = max((place.data / "compacted-0").glob("*.log"))
+    last = max((data_dir.data / "compacted-0").glob("*.log"))
     assert log.log_end >= int(last.stem) > 0
     directory.close(clean=False)
 
 
 def test_gap_recorded_without_a_topic_id_is_kept_once_the_id_is_known(tmp_path: Path) -> None:
-    place, tp = DataDirectory(tmp_path), TopicPartition("rd-flip-mid", 0)
-    copy_recording("damaged", place.data, tp.topic)
-    metadata = place.data / str(tp) / "partition.metadata"
+    data_dir, tp = DataDirectory(tmp_path), TopicPartition("rd-flip-mid", 0)
+    copy_recording("damaged", data_dir.data, tp.topic)
+    metadata = data_dir.data / str(tp) / "partition.metadata"
     kept = metadata.read_bytes()
     metadata.unlink()
-    directory = place.open()
+    directory = data_dir.open()
     assert directory.read_only[tp].gaps == ((45, 70),)
     directory.close(clean=True)
     metadata.write_bytes(kept)
     for _ in range(2):
-        directory = place.open()
+        directory = data_dir.open()
         assert directory.logs[tp].gaps == ((45, 70),)
         directory.close(clean=True)
-    notes = [name for name in place.set_aside_files() if name.startswith("gaps-")]
+    notes = [name for name in data_dir.set_aside_files() if name.startswith("gaps-")]
     assert len(notes) == 1

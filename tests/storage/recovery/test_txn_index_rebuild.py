@@ -77,12 +77,12 @@ def test_corrupt_index_is_rebuilt_on_first_use(damaged: OpenLog, kind: str) -> N
     damaged.directory.close(clean=True)
     DAMAGE[kind](victim)
     bad = victim.read_bytes()
-    damaged.directory = damaged.place.open()
+    damaged.directory = damaged.data_dir.open()
     log = damaged.directory.logs[TP]
     assert everything(log) == before
     assert victim.read_bytes() == good
     assert log.log_end == end
-    aside = [path.read_bytes() for path in damaged.place.set_aside.rglob(f"{victim.name}*")]
+    aside = [path.read_bytes() for path in damaged.data_dir.set_aside.rglob(f"{victim.name}*")]
     assert aside == ([bad] if bad else [])
 
 
@@ -94,7 +94,7 @@ def test_truncated_index_of_the_active_segment_is_rebuilt(damaged: OpenLog, less
     victim = max(log.directory.glob("*.txnindex"))
     good = victim.read_bytes()
     os.truncate(victim, len(good) - less_bytes)
-    damaged.directory = damaged.place.open()
+    damaged.directory = damaged.data_dir.open()
     assert everything(damaged.directory.logs[TP]) == before
     assert victim.read_bytes() == good
 
@@ -125,7 +125,7 @@ def test_rebuild_fails_if_the_open_transactions_are_unknown(damaged: OpenLog) ->
 
 
 def test_index_is_cached_after_the_first_read(damaged: OpenLog) -> None:
-    log = damaged.again()
+    log = damaged.reopen()
     before = everything(log)
     for path in log.directory.glob("*.txnindex"):
         path.unlink()
@@ -134,7 +134,7 @@ def test_index_is_cached_after_the_first_read(damaged: OpenLog) -> None:
 
 
 def test_index_deleted_at_runtime_is_rebuilt(damaged: OpenLog) -> None:
-    log = damaged.again()
+    log = damaged.reopen()
     victim = sorted(log.directory.glob("*.txnindex"))[1]
     good = victim.read_bytes()
     victim.unlink()
@@ -153,7 +153,7 @@ def test_index_missing_at_startup_is_rebuilt(damaged: OpenLog, which: int, clean
     victim = sorted(log.directory.glob("*.txnindex"))[which]
     good = victim.read_bytes()
     victim.unlink()
-    log = damaged.again()
+    log = damaged.reopen()
     assert everything(log) == before
     assert victim.read_bytes() == good
 
@@ -168,7 +168,7 @@ def test_inventory_detects_a_missing_entry(damaged: OpenLog, clean: bool) -> Non
     good = victim.read_bytes()
     os.truncate(victim, len(good) - ENTRY_BYTES)
     for again in (False, True):  # the second startup detects it although the index was not used after the first
-        damaged.directory = damaged.place.open()
+        damaged.directory = damaged.data_dir.open()
         if again:
             assert everything(damaged.directory.logs[TP]) == before
         damaged.directory.close(clean=True)
@@ -180,28 +180,28 @@ def test_inventory_entry_is_ignored_if_the_segment_has_changed(damaged: OpenLog)
     log = damaged.log
     base = log.closed()[1].base
     damaged.directory.close(clean=True)
-    [path] = (damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)).iterdir()
+    [path] = (damaged.data_dir.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)).iterdir()
     rows = json.loads(path.read_bytes())
     path.write_text(json.dumps([[one, size + 1, index + 340, 7] for one, size, index, _ in rows if one == base]))
-    log = damaged.again()
+    log = damaged.reopen()
     everything(log)
-    assert damaged.place.set_aside_files() == []
+    assert damaged.data_dir.set_aside_files() == []
 
 
 def test_older_inventory_format_is_accepted(damaged: OpenLog) -> None:
     log = damaged.log
     before = everything(log)
     damaged.directory.close(clean=True)
-    [path] = (damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)).iterdir()
+    [path] = (damaged.data_dir.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)).iterdir()
     path.write_text(json.dumps([row[0] for row in json.loads(path.read_bytes())]))
     min(log.directory.glob("*.txnindex")).unlink()
-    assert everything(damaged.again()) == before
+    assert everything(damaged.reopen()) == before
     damaged.directory.close(clean=True)
     assert {len(row) for row in json.loads(path.read_bytes())} == {4}
 
 
 def test_inventory_tracks_the_segments_and_is_deleted_with_the_log(damaged: OpenLog) -> None:
-    log, folder = damaged.log, damaged.place.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)
+    log, folder = damaged.log, damaged.data_dir.set_aside.parent / TXN_INVENTORY_DIRECTORY / str(TP)
     flush(log)
     [path] = folder.iterdir()
 
@@ -216,9 +216,9 @@ def test_inventory_tracks_the_segments_and_is_deleted_with_the_log(damaged: Open
     damaged.directory.close(clean=True)
     assert listed() == on_disk()
     path.write_text("[1, {}]")
-    assert everything(damaged.again())
+    assert everything(damaged.reopen())
     damaged.directory.close(clean=True)
     assert listed() == on_disk()
-    damaged.again()
+    damaged.reopen()
     damaged.directory.remove(TP)
     assert not path.exists()

@@ -37,8 +37,8 @@ def wrong(log: Log, base: int, number: int, *, offset: int = 0, position: int = 
     path.write_bytes(raw)
 
 
-def reopened(place: DataDirectory) -> Log:
-    log = place.open().logs[TP]
+def reopened(data_dir: DataDirectory) -> Log:
+    log = data_dir.open().logs[TP]
     log.begin(1, 0)
     return log
 
@@ -46,14 +46,14 @@ def reopened(place: DataDirectory) -> Log:
 @pytest.mark.parametrize("error", [{"position": 5}, {"offset": -1}])
 @pytest.mark.parametrize("number", [0, 2])
 def test_wrong_entry_of_the_active_segment_is_rebuilt(number: int, error: dict[str, int], tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     fill(log, 12)
     whole = log_bytes(log)
     directory.close(clean=True)
     wrong(log, 0, number, **error)
-    log = reopened(place)
+    log = reopened(data_dir)
     for offset in range(log.log_end):
         (_, header), *_ = iter_batches(slice_bytes(log, offset, 1))
         assert header.base_offset == offset - offset % 2
@@ -66,10 +66,10 @@ SPARSE = replace(SMALL, index_interval_bytes=600)
 """An entry for every third of the batches below."""
 
 
-def closed(place: DataDirectory) -> Log:
+def closed(data_dir: DataDirectory) -> Log:
     """Write a closed segment of single records, with a transaction that starts in it and is aborted in the next."""
-    directory = place.open()
-    log = place.new_log(directory)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for _ in range(8):
         log.append(batch(1, size=200), now_ms=T0)
     for sequence in range(3):
@@ -84,22 +84,22 @@ def closed(place: DataDirectory) -> Log:
 
 
 def test_wrong_entry_does_not_change_where_a_read_ends(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path, SPARSE)
-    log = closed(place)
+    data_dir = DataDirectory(tmp_path, SPARSE)
+    log = closed(data_dir)
     (_, header), *_ = iter_batches((log.directory / segment_file(0, Suffix.LOG)).read_bytes())
     size = header.size_bytes
     wrong(log, 0, 1, position=3)
-    log = reopened(place)
+    log = reopened(data_dir)
     for most in range(300, 3300, 100):
         assert len(slice_bytes(log, 0, most)) == most // size * size
 
 
 def test_wrong_entry_does_not_hide_an_aborted_transaction(tmp_path: Path) -> None:
     """The corrupt entry suggests that the response ends before the transaction starts."""
-    place = DataDirectory(tmp_path, SPARSE)
-    log = closed(place)
+    data_dir = DataDirectory(tmp_path, SPARSE)
+    log = closed(data_dir)
     wrong(log, 0, 2, offset=-1)
-    log = reopened(place)
+    log = reopened(data_dir)
     for most in range(300, 3300, 100):
         found = log.read(0, most, committed=True)
         found.release()
@@ -108,14 +108,14 @@ def test_wrong_entry_does_not_hide_an_aborted_transaction(tmp_path: Path) -> Non
 
 
 def test_corrupt_log_triggers_only_one_index_rebuild(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    place = DataDirectory(tmp_path, SPARSE)
-    log = closed(place)
+    data_dir = DataDirectory(tmp_path, SPARSE)
+    log = closed(data_dir)
     path = log.directory / segment_file(0, Suffix.LOG)
     raw = bytearray(path.read_bytes())
     position, _ = list(iter_batches(raw))[7]
     raw[position + 8 : position + 17] = bytes(9)
     path.write_bytes(raw)
-    log = reopened(place)
+    log = reopened(data_dir)
     for _ in range(5):
         with pytest.raises(CorruptFile):
             log.read(8, 100, committed=False)
@@ -134,9 +134,9 @@ TIMES = {
 
 
 def test_corrupt_batch_with_a_wrong_time_index_is_repaired_once(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for i in range(60):
         log.append(batch(2, size=60, at_ms=T0 + 100 * i), now_ms=T0 + 100 * i)
     directory.close(clean=True)
@@ -147,7 +147,7 @@ def test_corrupt_batch_with_a_wrong_time_index_is_repaired_once(tmp_path: Path) 
     path.write_bytes(raw)
     times = path.with_suffix(".timeindex")
     times.write_bytes(times.read_bytes()[:-12])
-    directory = place.open()
+    directory = data_dir.open()
     log, waiting = directory.logs[TP], list[RepairTask]()
     directory.repairs.hand_over = waiting.append
     for _ in range(3):
@@ -164,9 +164,9 @@ def test_corrupt_batch_with_a_wrong_time_index_is_repaired_once(tmp_path: Path) 
 @pytest.mark.parametrize("kind", TIMES)
 def test_wrong_time_index_entry_is_rebuilt(kind: str, number: int, tmp_path: Path) -> None:
     """It would otherwise hide records from time lookups and let retention delete them early."""
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     for i in range(90):
         log.append(batch(2, size=60, at_ms=T0 + 100 * i), now_ms=T0 + 100 * i)
     asked = [T0 + 37 * i for i in range(250)]
@@ -178,7 +178,7 @@ def test_wrong_time_index_entry_is_rebuilt(kind: str, number: int, tmp_path: Pat
     assert len(entries) > 3
     entries[entry] = damage(entries[entry])
     path.write_bytes(b"".join(entries))
-    log = reopened(place)
+    log = reopened(data_dir)
     assert ([by_time(log, one) for one in asked], largest_timestamp(log)) == before
     anchors = [segment.age_anchor_ms for segment in log.closed()]
     assert anchors == sorted(anchors)

@@ -50,9 +50,9 @@ class Damaged:
     """A log whose second segment is 100 bytes short. `gap` covers the two records of its last batch."""
 
     def __init__(self, root: Path) -> None:
-        self.place = DataDirectory(root, SETTINGS)
-        directory = self.place.open()
-        log = self.place.new_log(directory)
+        self.data_dir = DataDirectory(root, SETTINGS)
+        directory = self.data_dir.open()
+        log = self.data_dir.new_log(directory)
         fill(log, 60)
         self.whole = log_bytes(log)
         self.ranges = [(view.base, view.next_base) for view in log.closed()]
@@ -62,16 +62,16 @@ class Damaged:
         os.truncate(self.path(Suffix.LOG), self.path(Suffix.LOG).stat().st_size - 100)
 
     def copied(self, root: Path) -> "Damaged":
-        shutil.copytree(self.place.root, root)
+        shutil.copytree(self.data_dir.root, root)
         other = copy(self)
-        other.place = DataDirectory(root, SETTINGS)
+        other.data_dir = DataDirectory(root, SETTINGS)
         return other
 
     def path(self, suffix: Suffix) -> Path:
-        return self.place.data / f"{TP}" / segment_file(self.base, suffix)
+        return self.data_dir.data / f"{TP}" / segment_file(self.base, suffix)
 
     def open(self) -> None:
-        self.directory = self.place.open()
+        self.directory = self.data_dir.open()
         self.log = self.directory.logs[TP]
         self.log.begin(1, 0)
         self.thread = Thread(self.directory)
@@ -127,9 +127,9 @@ def test_appends_and_other_reads_continue_during_a_repair(damaged: Damaged) -> N
     assert len(log.closed()) > segments, "it has rolled"
     assert bases(log) == without(damaged.gap, log.log_end)
     assert (log.gaps, len(log.cuts), damaged.left(), log.repairing) == ((damaged.gap,), 1, [], False)
-    assert len(damaged.place.set_aside_files()) == 2
+    assert len(damaged.data_dir.set_aside_files()) == 2
     damaged.directory.close(clean=True)
-    again = damaged.place.open().logs[TP]
+    again = damaged.data_dir.open().logs[TP]
     assert (bases(again), again.gaps, again.cuts) == (without(damaged.gap, log.log_end), (damaged.gap,), [])
 
 
@@ -150,7 +150,7 @@ def test_repair_does_not_touch_a_recreated_partition(damaged: Damaged) -> None:
     def recreate() -> None:
         if not fresh:
             damaged.directory.remove(TP)
-            fresh.append(damaged.place.new_log(damaged.directory))
+            fresh.append(damaged.data_dir.new_log(damaged.directory))
             fill(fresh[0], 3)
 
     repair = damaged.thread.waiting[0]
@@ -182,15 +182,15 @@ def test_repair_does_not_truncate_a_replaced_file(damaged: Damaged) -> None:
 
 def test_repair_error_is_raised_once_and_the_repair_retried(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
     start_repair(damaged)
-    full = DiskFull("no room")
+    full = DiskFull("no space")
 
-    def no_room(*_: object) -> None:
+    def raise_disk_full(*_: object) -> None:
         raise full
 
     with monkeypatch.context() as patched:
-        patched.setattr(PosixDisk, "write_new", no_room)
+        patched.setattr(PosixDisk, "write_new", raise_disk_full)
         damaged.thread.work()
-    with pytest.raises(DiskFull, match="no room"):
+    with pytest.raises(DiskFull, match="no space"):
         slice_bytes(damaged.log, damaged.base)
     start_repair(damaged)
     finish_repairs(damaged)
@@ -220,15 +220,15 @@ def test_gap_is_recorded_before_the_index_that_reveals_it_is_replaced(tmp_path: 
 
 @pytest.mark.parametrize("more", [3, 20])
 def test_active_segment_grows_or_rolls_during_an_index_rebuild(more: int, tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    fill(place.new_log(directory), 10)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    fill(data_dir.new_log(directory), 10)
     directory.close(clean=True)
-    path = place.data / f"{TP}" / segment_file(0, Suffix.INDEX)
+    path = data_dir.data / f"{TP}" / segment_file(0, Suffix.INDEX)
     raw = bytearray(path.read_bytes())
     raw[7] ^= 1
     path.write_bytes(raw)
-    directory = place.open()
+    directory = data_dir.open()
     log = directory.logs[TP]
     log.begin(1, 0)
     thread = Thread(directory)
@@ -249,21 +249,21 @@ def test_active_segment_grows_or_rolls_during_an_index_rebuild(more: int, tmp_pa
     log.roll()
     whole = log_bytes(log)
     directory.close(clean=True)
-    assert log_bytes(place.open().logs[TP]) == whole
+    assert log_bytes(data_dir.open().logs[TP]) == whole
 
 
 def test_txn_index_is_rebuilt_in_the_background(tmp_path: Path) -> None:
-    place = DataDirectory(tmp_path)
-    directory = place.open()
-    log = place.new_log(directory)
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
     log.append(batch(3, producer=(7, 0, 0), attributes=0x10), now_ms=T0, in_transaction=True)
     log.end_transaction(7, 0, 0, commit=False, now_ms=T0)
     log.roll()
     whole = log.aborted(0, 100)
     directory.close(clean=True)
-    path = place.data / f"{TP}" / segment_file(0, Suffix.TXN_INDEX)
+    path = data_dir.data / f"{TP}" / segment_file(0, Suffix.TXN_INDEX)
     path.write_bytes(path.read_bytes()[:-1])
-    directory = place.open()
+    directory = data_dir.open()
     log = directory.logs[TP]
     thread = Thread(directory)
     with pytest.raises(RepairInProgress):
@@ -278,7 +278,7 @@ def test_crash_at_any_repair_step_loses_and_duplicates_nothing(power: bool, tmp_
     template = Damaged(tmp_path / "template")
     for dies_at in count(1):
         damaged = template.copied(tmp_path / f"{dies_at}")
-        damaged.place.disk = disk = PowerCutDisk(damaged.place.root)
+        damaged.data_dir.disk = disk = PowerCutDisk(damaged.data_dir.root)
         damaged.open()
         disk.power_on(dies_at)
         try:
@@ -290,9 +290,9 @@ def test_crash_at_any_repair_step_loses_and_duplicates_nothing(power: bool, tmp_
         over = disk.steps < dies_at
         if power:
             disk.lose_unsynced()
-        damaged.place.disk = PosixDisk()
+        damaged.data_dir.disk = PosixDisk()
         damaged.directory.close(clean=False)
-        log = damaged.place.open().logs[TP]
+        log = damaged.data_dir.open().logs[TP]
         log.begin(2, 0)
         assert bases(log) == without(damaged.gap, 120), dies_at
         assert (log.gaps, damaged.left()) == ((damaged.gap,), []), dies_at

@@ -27,7 +27,7 @@ def test_lookups_ignore_a_corrupt_entry(opened, tmp_path, mode):
                 corrupt[entry + byte] ^= mask
                 path.write_bytes(corrupt)
                 if mode == "own":
-                    assert lookups(opened.again()) == expected, (entry, byte, mask)
+                    assert lookups(opened.reopen()) == expected, (entry, byte, mask)
                 else:
                     follower = FollowedLogPair(opened.log, reader)
                     follower.catch_up()

@@ -18,11 +18,11 @@ from tierd.tiering.model.options import TopicState
 
 
 def test_copy_reports_segments_blocked_by_an_open_transaction(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        bench.local.views[view.id] = replace(view, last_stable=160, pinned_by="producer 7's transaction since T")
-        await bench.open(run_identity())
-        result = await bench.copy()
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        harness.local.views[view.id] = replace(view, last_stable=160, pinned_by="producer 7's transaction since T")
+        await harness.open(run_identity())
+        result = await harness.copy()
         assert result.outcome is Outcome.PINNED
         assert "producer 7" in result.detail
         assert [row.copied_to for row in result.left] == [150]
@@ -31,23 +31,23 @@ def test_copy_reports_segments_blocked_by_an_open_transaction(tmp_path: Path) ->
 
 
 def test_copy_writes_heads_and_topic_files_or_reports_the_failure(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=9, config={}, created_ms=1)
-        await bench.open(run_identity(), topics=(topic,))
+        await harness.open(run_identity(), topics=(topic,))
 
         def no_heads(operation: str, key: str) -> None:
             if operation == "put" and key.startswith(KEYS.partitions_folder):
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = no_heads
-        result = await bench.copy()
+        harness.store.before = no_heads
+        result = await harness.copy()
         assert (result.outcome, result.segments) == (Outcome.UNAVAILABLE, len(view.closed))
         assert "S3 503" in result.detail
-        bench.store.before = lambda operation, key: None
-        assert (await bench.copy()).detail == ""
-        head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
-        file = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
+        harness.store.before = lambda operation, key: None
+        assert (await harness.copy()).detail == ""
+        head = read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0)
+        file = read_topic(harness.store, KEYS, "codec-none", view.id.topic_id)
         assert head is not None
         assert [entry.base for entry in head.head.entries] == [segment.base for segment in view.closed]
         assert file is not None
@@ -57,89 +57,89 @@ def test_copy_writes_heads_and_topic_files_or_reports_the_failure(tmp_path: Path
 
 
 def test_copy_dry_run_lists_the_eligible_segments(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        bench.local.views[view.id] = replace(view, last_stable=160)
-        assert (await bench.tierer.commands.plan_copy()).outcome is Outcome.UNAVAILABLE
-        await bench.open(run_identity())
-        plan = await bench.tierer.commands.plan_copy()  # the event loop has not run yet, so no upload has started
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        harness.local.views[view.id] = replace(view, last_stable=160)
+        assert (await harness.tierer.commands.plan_copy()).outcome is Outcome.UNAVAILABLE
+        await harness.open(run_identity())
+        plan = await harness.tierer.commands.plan_copy()  # the event loop has not run yet, so no upload has started
         (row,) = plan.planned
         assert (row.start, row.stop) == (0, 150)
         assert plan.bytes == row.bytes == sum(segment.size_bytes for segment in view.closed if segment.next_base <= 150)
-        await bench.copy()
-        assert (await bench.tierer.commands.plan_copy()).planned == ()
+        await harness.copy()
+        assert (await harness.tierer.commands.plan_copy()).planned == ()
 
     run_with_tierer(tmp_path, work)
 
 
 def test_evict_dry_run_lists_verified_segments_and_deletes_nothing(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        lost = bench.catalog.segments(view.id)[2].remote
-        bench.store.delete([lost.indexes_key])
-        plan = await bench.tierer.commands.plan_evict()
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        lost = harness.catalog.segments(view.id)[2].remote
+        harness.store.delete([lost.indexes_key])
+        plan = await harness.tierer.commands.plan_evict()
         (row,) = plan.planned
         assert (row.start, row.stop, row.segments) == (0, lost.base, 2)
-        assert bench.local.views[view.id].closed == view.closed
-        evicted = await bench.tierer.commands.evict(no_report)
+        assert harness.local.views[view.id].closed == view.closed
+        evicted = await harness.tierer.commands.evict(no_report)
         assert (evicted.segments, evicted.bytes) == (plan.segments, plan.bytes)
 
     run_with_tierer(tmp_path, work)
 
 
 def test_copy_reports_an_unavailable_bucket(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        bench.adopt("codec-none-0")
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        harness.adopt("codec-none-0")
+        await harness.open(run_identity())
 
         def fail_request(operation: str, key: str) -> None:
             raise RemoteUnavailable("S3 503")
 
-        bench.store.before = fail_request
-        result = await bench.copy()
+        harness.store.before = fail_request
+        result = await harness.copy()
         assert result.outcome is Outcome.UNAVAILABLE
         assert "503" in result.detail
-        waiting = (await bench.tierer.status())[0].waiting
+        waiting = (await harness.tierer.status())[0].waiting
         assert waiting is not None
         assert waiting.reason in ("retrying", "copying")
-        bench.store.before = lambda operation, key: None
-        assert (await bench.copy()).outcome is Outcome.DONE
+        harness.store.before = lambda operation, key: None
+        assert (await harness.copy()).outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)
 
 
 def test_copy_dry_run_with_roll_includes_the_active_segment_even_during_an_outage(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        (row,) = (await bench.tierer.commands.plan_copy(roll=True)).planned
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        (row,) = (await harness.tierer.commands.plan_copy(roll=True)).planned
         assert (row.start, row.stop, row.bytes) == (view.active_base, view.log_end, view.active_bytes)
-        bench.store.before = _fail_request
-        plan = await bench.tierer.commands.plan_copy(roll=True)
+        harness.store.before = _fail_request
+        plan = await harness.tierer.commands.plan_copy(roll=True)
         assert (plan.outcome, plan.planned) == (Outcome.UNAVAILABLE, (row,))
-        bench.store.before = lambda operation, key: None
+        harness.store.before = lambda operation, key: None
 
     run_with_tierer(tmp_path, work)
 
 
 def test_repeated_copy_reports_an_unavailable_bucket_each_time(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        bench.tierer.context.options = replace(bench.options, retry_ms=600_000)  # one attempt per command
-        bench.store.before = _fail_request
+    async def work(harness: TiererHarness) -> None:
+        harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        harness.tierer.context.options = replace(harness.options, retry_ms=600_000)  # one attempt per command
+        harness.store.before = _fail_request
         for _ in range(2):
-            result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+            result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
             assert result.outcome is Outcome.UNAVAILABLE
             assert "503" in result.detail
-        result = await bench.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
+        result = await harness.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
         assert result.outcome is Outcome.UNAVAILABLE, (
             "the third consecutive failure ends the command, even if earlier commands saw the others"
         )
-        bench.store.before = lambda operation, key: None
+        harness.store.before = lambda operation, key: None
 
     run_with_tierer(tmp_path, work)
 
@@ -149,64 +149,64 @@ def _fail_request(operation: str, key: str) -> None:
 
 
 def test_segment_deleted_by_retention_during_its_upload_does_not_block_copy(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
         gone, *left = view.closed
         (view.directory / f"{gone.base:020d}.log").unlink()
-        result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+        result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
         assert result.outcome is Outcome.TIMEOUT, "a broken disk is not tried again at once"
-        bench.local.set(view.id, closed=tuple(left), log_start=left[0].base, local_start=left[0].base)
-        assert not bench.tierer.scheduler.error(view.id)
-        result = await bench.tierer.commands.copy(wait=True, timeout_ms=60_000, report=no_report)
+        harness.local.set(view.id, closed=tuple(left), log_start=left[0].base, local_start=left[0].base)
+        assert not harness.tierer.scheduler.error(view.id)
+        result = await harness.tierer.commands.copy(wait=True, timeout_ms=60_000, report=no_report)
         assert result.outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)
 
 
 def test_evict_during_an_upload_succeeds_and_lists_the_remaining_segments(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        during_upload = await bench.tierer.commands.evict(no_report)
+    async def work(harness: TiererHarness) -> None:
+        harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        during_upload = await harness.tierer.commands.evict(no_report)
         assert during_upload.outcome is Outcome.DONE
         assert [row.waiting.reason for row in during_upload.left] == ["copying"]
-        await bench.copy()
-        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        await harness.copy()
+        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)
 
 
 def test_copy_times_out_and_a_later_copy_completes(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        bench.local.views[view.id] = replace(view, recovery_point=80)
-        await bench.open(run_identity())
-        result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        harness.local.views[view.id] = replace(view, recovery_point=80)
+        await harness.open(run_identity())
+        result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
         assert (result.outcome, result.segments) == (Outcome.TIMEOUT, 1)
         assert [row.waiting.reason for row in result.left] == ["unflushed"]
-        bench.local.set(view.id, recovery_point=view.active_base)
-        assert (await bench.copy()).outcome is Outcome.DONE
+        harness.local.set(view.id, recovery_point=view.active_base)
+        assert (await harness.copy()).outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)
 
 
 def test_holding_a_partition_waits_for_the_running_upload_and_starts_no_other(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        bench.tierer.partition_changed(view)
-        bench.tierer.partition_changed(replace(view, cleaning=True))
-        await bench.tierer.scheduler.wait_until_idle(view.id)
-        row = bench.catalog.partition(view.id)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        harness.tierer.partition_changed(view)
+        harness.tierer.partition_changed(replace(view, cleaning=True))
+        await harness.tierer.scheduler.wait_until_idle(view.id)
+        row = harness.catalog.partition(view.id)
         assert row is not None
         assert row.copied_to is not None  # the first upload was already in progress
         copied_to = row.copied_to
         assert copied_to < view.closed[-1].next_base
-        assert bench.tierer.scheduler.plan(view.id).segments == ()
-        bench.tierer.partition_changed(replace(view, cleaning=False))
-        await bench.copy()
-        row = bench.catalog.partition(view.id)
+        assert harness.tierer.scheduler.plan(view.id).segments == ()
+        harness.tierer.partition_changed(replace(view, cleaning=False))
+        await harness.copy()
+        row = harness.catalog.partition(view.id)
         assert row is not None
         assert row.copied_to == view.closed[-1].next_base
 
@@ -214,26 +214,26 @@ def test_holding_a_partition_waits_for_the_running_upload_and_starts_no_other(tm
 
 
 def test_holding_a_partition_resolves_interrupted_uploads(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        last = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)[-1]
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        last = harness.catalog.segments(view.id, CopyState.COPY_FINISHED)[-1]
         segment_id = Uuid(os.urandom(16))
         lost = replace(last.remote, segment_id=segment_id, stem=f"{last.remote.stem[:-22]}{segment_id}")
-        bench.catalog.mark_copy_started(replace(last, remote=lost, state=CopyState.COPY_STARTED))
-        assert bench.catalog.segments(view.id, CopyState.COPY_STARTED)
-        await bench.tierer.scheduler.wait_until_idle(view.id)
-        assert bench.catalog.segments(view.id, CopyState.COPY_STARTED) == []
+        harness.catalog.mark_copy_started(replace(last, remote=lost, state=CopyState.COPY_STARTED))
+        assert harness.catalog.segments(view.id, CopyState.COPY_STARTED)
+        await harness.tierer.scheduler.wait_until_idle(view.id)
+        assert harness.catalog.segments(view.id, CopyState.COPY_STARTED) == []
 
     run_with_tierer(tmp_path, work)
 
 
 def test_partition_cannot_be_held_before_the_bucket_is_claimed(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         with pytest.raises(RemoteUnavailable):
-            await bench.tierer.scheduler.wait_until_idle(view.id)
+            await harness.tierer.scheduler.wait_until_idle(view.id)
 
     run_with_tierer(tmp_path, work)
 
@@ -241,19 +241,19 @@ def test_partition_cannot_be_held_before_the_bucket_is_claimed(tmp_path: Path) -
 def test_copy_does_not_wait_for_segments_closed_after_it_started(tmp_path: Path) -> None:
     """Otherwise it would never finish under a fast enough producer."""
 
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         now, later = view.closed[:2], view.closed[2].base
-        bench.local.views[view.id] = replace(view, closed=now, active_base=later, recovery_point=later)
+        harness.local.views[view.id] = replace(view, closed=now, active_base=later, recovery_point=later)
         loop = asyncio.get_running_loop()
 
         def close_more(operation: str, key: str) -> None:
             if key.endswith("manifest"):
-                loop.call_soon_threadsafe(lambda: bench.local.set(view.id, closed=view.closed))
+                loop.call_soon_threadsafe(lambda: harness.local.set(view.id, closed=view.closed))
 
-        bench.store.before = close_more
-        await bench.open(run_identity())
-        result = await bench.tierer.commands.copy(wait=True, timeout_ms=10_000, report=no_report)
+        harness.store.before = close_more
+        await harness.open(run_identity())
+        result = await harness.tierer.commands.copy(wait=True, timeout_ms=10_000, report=no_report)
         assert result.outcome is Outcome.DONE
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "unflushed")]
 
@@ -261,11 +261,11 @@ def test_copy_does_not_wait_for_segments_closed_after_it_started(tmp_path: Path)
 
 
 def test_copy_reports_segments_that_wait_for_compaction(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0", replace(SETTINGS, cleanup_policy=frozenset({"compact"})))
-        bench.local.views[view.id] = replace(view, cleaned_to=view.closed[0].next_base)
-        await bench.open(run_identity())
-        result = await bench.copy()
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0", replace(SETTINGS, cleanup_policy=frozenset({"compact"})))
+        harness.local.views[view.id] = replace(view, cleaned_to=view.closed[0].next_base)
+        await harness.open(run_identity())
+        result = await harness.copy()
         assert result.outcome is Outcome.PINNED
         first = view.closed[0]
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(first.next_base, "uncleaned")]
@@ -274,14 +274,14 @@ def test_copy_reports_segments_that_wait_for_compaction(tmp_path: Path) -> None:
 
 
 def test_copy_waits_while_a_partition_is_being_compacted(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        bench.local.views[view.id] = replace(view, cleaning=True)
-        await bench.open(run_identity())
-        result = await bench.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        harness.local.views[view.id] = replace(view, cleaning=True)
+        await harness.open(run_identity())
+        result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
         assert result.outcome is Outcome.TIMEOUT
-        bench.local.set(view.id, cleaning=False)
-        result = await bench.copy()
+        harness.local.set(view.id, cleaning=False)
+        result = await harness.copy()
         assert (result.outcome, result.left) == (Outcome.DONE, ())
 
     run_with_tierer(tmp_path, work)

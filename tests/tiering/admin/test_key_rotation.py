@@ -49,15 +49,15 @@ class Installation:
 
     def run(self, keys: KeyRing, work: Callable[[TiererHarness, PartitionView], Awaitable[None]]) -> None:
         async def scenario() -> None:
-            bench = TiererHarness(self.root, self.store, self.clock, remote=REMOTE, ring=keys)
+            harness = TiererHarness(self.root, self.store, self.clock, remote=REMOTE, ring=keys)
             try:
                 directory = self.root / "data" / "txn-0"
-                view = view_of(directory, SETTINGS) if directory.exists() else bench.adopt("txn-0")
-                bench.local.views[view.id] = view
-                await bench.open(run_identity())
-                await work(bench, view)
+                view = view_of(directory, SETTINGS) if directory.exists() else harness.adopt("txn-0")
+                harness.local.views[view.id] = view
+                await harness.open(run_identity())
+                await work(harness, view)
             finally:
-                await bench.close()
+                await harness.close()
 
         asyncio.run(asyncio.wait_for(scenario(), 60))
 
@@ -70,10 +70,10 @@ def installation(tmp_path: Path) -> Iterator[Installation]:
     """A bucket whose segments are encrypted with the key `old`."""
     installation = Installation(tmp_path)
 
-    async def copy(bench: TiererHarness, view: PartitionView) -> None:
-        await bench.copy()
-        await bench.tierer.publisher.tick()
-        assert bench.catalog.key_uses() == {
+    async def copy(harness: TiererHarness, view: PartitionView) -> None:
+        await harness.copy()
+        await harness.tierer.publisher.tick()
+        assert harness.catalog.key_uses() == {
             "old": (len(view.closed), sum(map(len, installation.objects(".log").values())))
         }
 
@@ -95,8 +95,8 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
     before = installation.objects("")
     progress: list[CommandProgress] = []
 
-    async def work(bench: TiererHarness, view: PartitionView) -> None:
-        rotation = bench.tierer.rotation
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
+        rotation = harness.tierer.rotation
         planned = await rotation.plan()
         assert (planned.outcome, planned.segments) == (Outcome.DONE, len(view.closed))
         assert [(row.start, row.stop) for row in planned.planned] == [(0, view.active_base)]
@@ -111,12 +111,12 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
         result = await rotation.rotate(progress.append)
         assert (result.outcome, result.segments) == (Outcome.DONE, len(view.closed))
         assert {name: installation.store.head(name).metadata for name in metadata} == metadata
-        rows = bench.catalog.segments(view.id)
+        rows = harness.catalog.segments(view.id)
         assert fetch_faults(installation.store, KEYS, rows) == {}
-        assert set(bench.catalog.key_uses()) == {"new"}
+        assert set(harness.catalog.key_uses()) == {"new"}
         again = await rotation.rotate(no_report)
         assert (again.outcome, again.segments) == (Outcome.DONE, 0)
-        await bench.tierer.publisher.tick()
+        await harness.tierer.publisher.tick()
         head = read_head(installation.store, KEYS, view.name.topic, view.id.topic_id, 0)
         assert head is not None
         assert {entry.key_id for entry in head.head.entries} == {"new"}
@@ -138,11 +138,11 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
 
 
 def test_old_key_can_be_removed_only_after_rotation(installation: Installation) -> None:
-    async def nothing(bench: TiererHarness, view: PartitionView) -> None:
+    async def nothing(harness: TiererHarness, view: PartitionView) -> None:
         """Only the startup is tested."""
 
-    async def rotate(bench: TiererHarness, view: PartitionView) -> None:
-        assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+    async def rotate(harness: TiererHarness, view: PartitionView) -> None:
+        assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
 
     count = len(installation.objects(".log"))
     for keys in (ring("new", active="new"), ring()):
@@ -166,22 +166,22 @@ def test_rotation_resumes_after_a_bucket_outage(installation: Installation, lose
             if left[0] < 0:
                 raise RemoteUnavailable("away")
 
-    async def work(bench: TiererHarness, view: PartitionView) -> None:
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
         done = 0
         for _ in range(count):
             left[0] = 3
             installation.store.before, installation.store.after = (
                 (lambda *_: None, fail_write) if lose_answer else (fail_write, lambda *_: None)
             )
-            result = await bench.tierer.rotation.rotate(no_report)
+            result = await harness.tierer.rotation.rotate(no_report)
             done += result.segments
             if result.outcome is Outcome.DONE:
                 break
             assert result.outcome is Outcome.UNAVAILABLE
             assert lose_answer or key_ids(installation) == set(BOTH)
         installation.store.before = installation.store.after = lambda *_: None
-        assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
-        assert set(bench.catalog.key_uses()) == {"new"}
+        assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+        assert set(harness.catalog.key_uses()) == {"new"}
 
     installation.run(ring(*BOTH, active="new"), work)
     assert key_ids(installation) == {"new"}
@@ -203,17 +203,17 @@ def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, 
             if left[0] <= 0:
                 raise Killed
 
-    async def killed(bench: TiererHarness, view: PartitionView) -> None:
+    async def killed(harness: TiererHarness, view: PartitionView) -> None:
         installation.store.before, installation.store.after = (
             (lambda *_: None, kill) if after else (kill, lambda *_: None)
         )
         with pytest.raises(Killed):
-            await bench.tierer.rotation.rotate(no_report)
+            await harness.tierer.rotation.rotate(no_report)
         installation.store.before = installation.store.after = lambda *_: None
 
-    async def finished(bench: TiererHarness, view: PartitionView) -> None:
-        assert (await bench.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
-        assert fetch_faults(installation.store, KEYS, bench.catalog.segments(view.id)) == {}
+    async def finished(harness: TiererHarness, view: PartitionView) -> None:
+        assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
+        assert fetch_faults(installation.store, KEYS, harness.catalog.segments(view.id)) == {}
 
     for number, dies_at in enumerate((1, count // 2, count)):
         target = BOTH[(number + 1) % 2]
@@ -230,13 +230,13 @@ def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, 
 def test_already_rotated_manifests_only_update_the_catalog(installation: Installation) -> None:
     """The manifests are ahead of the catalog after a crash between the two writes."""
 
-    async def work(bench: TiererHarness, view: PartitionView) -> None:
-        rows = bench.catalog.segments(view.id)
-        await bench.tierer.rotation.rotate(no_report)
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
+        rows = harness.catalog.segments(view.id)
+        await harness.tierer.rotation.rotate(no_report)
         for row in rows:
-            bench.catalog.record_rewrap(row, "old", row.manifest_bytes)
+            harness.catalog.record_rewrap(row, "old", row.manifest_bytes)
         before = installation.objects(".rsm-manifest")
-        result = await bench.tierer.rotation.rotate(no_report)
+        result = await harness.tierer.rotation.rotate(no_report)
         assert (result.outcome, result.segments) == (Outcome.DONE, len(rows))
         assert installation.objects(".rsm-manifest") == before
 
@@ -244,19 +244,19 @@ def test_already_rotated_manifests_only_update_the_catalog(installation: Install
 
 
 def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(installation: Installation) -> None:
-    async def work(bench: TiererHarness, view: PartitionView) -> None:
-        rows = bench.catalog.segments(view.id)
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
+        rows = harness.catalog.segments(view.id)
         installation.store.delete([rows[0].remote.manifest_key])
         broken = rows[1].remote.manifest_key
         raw = installation.store.get(broken).replace(b'"dataKey":"old:', b'"dataKey":"old:AAAA')
         installation.store.put(broken, raw, crc32c=crc32c(raw))
-        result = await bench.tierer.rotation.rotate(no_report)
+        result = await harness.tierer.rotation.rotate(no_report)
         assert result.outcome is Outcome.FAILED
         assert result.detail.startswith("the old key remains on 2 segments: ")
         assert result.segments == len(rows) - 2
         assert installation.store.get(broken) == raw
-        bench.catalog.mark_delete_started(rows[0])
-        result = await bench.tierer.rotation.rotate(no_report)
+        harness.catalog.mark_delete_started(rows[0])
+        result = await harness.tierer.rotation.rotate(no_report)
         assert result.detail.startswith("the old key remains on 1 segment: ")
         assert broken in result.detail
 
@@ -264,9 +264,9 @@ def test_missing_and_corrupt_manifests_fail_the_rotation_but_not_other_segments(
 
 
 def test_missing_manifest_fails_rotation_until_it_is_restored(installation: Installation) -> None:
-    async def work(bench: TiererHarness, view: PartitionView) -> None:
-        rotation = bench.tierer.rotation
-        missing = bench.catalog.segments(view.id)[1].remote.manifest_key
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
+        rotation = harness.tierer.rotation
+        missing = harness.catalog.segments(view.id)[1].remote.manifest_key
         backup = installation.store.get(missing)
         installation.store.delete([missing])
         for result in (await rotation.plan(), await rotation.rotate(no_report)):
@@ -284,14 +284,14 @@ def test_missing_manifest_fails_rotation_until_it_is_restored(installation: Inst
 def test_without_an_active_key_or_the_claim_nothing_is_written(installation: Installation) -> None:
     before = installation.objects(".rsm-manifest")
 
-    async def idle(bench: TiererHarness, view: PartitionView) -> None:
-        for result in (await bench.tierer.rotation.plan(), await bench.tierer.rotation.rotate(no_report)):
+    async def idle(harness: TiererHarness, view: PartitionView) -> None:
+        for result in (await harness.tierer.rotation.plan(), await harness.tierer.rotation.rotate(no_report)):
             assert result.outcome is Outcome.FAILED
             assert "remote.encryption.key.active" in result.detail
 
-    async def lost(bench: TiererHarness, view: PartitionView) -> None:
-        bench.tierer.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
-        rotation: KeyRotation = bench.tierer.rotation
+    async def lost(harness: TiererHarness, view: PartitionView) -> None:
+        harness.tierer.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=9, detail="taken"))
+        rotation: KeyRotation = harness.tierer.rotation
         assert (await rotation.rotate(no_report)).outcome is Outcome.LOST
 
     installation.run(ring(*BOTH), idle)
@@ -300,7 +300,7 @@ def test_without_an_active_key_or_the_claim_nothing_is_written(installation: Ins
 
 
 def test_different_key_under_an_id_in_use_is_refused(installation: Installation) -> None:
-    async def nothing(bench: TiererHarness, view: PartitionView) -> None:
+    async def nothing(harness: TiererHarness, view: PartitionView) -> None:
         pytest.fail("it has started")
 
     before = installation.objects("")

@@ -67,47 +67,47 @@ def test_hung_upload_is_distinguished_from_a_slow_one() -> None:
 
 
 def test_explains_why_a_remote_segment_is_not_deleted(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        part = bench.adopt("codec-none-0").id
+    async def work(harness: TiererHarness) -> None:
+        part = harness.adopt("codec-none-0").id
 
         def remote() -> tuple[str, str]:
-            found = explain_partition(bench.tierer, part)[2]
+            found = explain_partition(harness.tierer, part)[2]
             return ("", "") if found is None else (found.reason, found.detail)
 
-        bench.local.set(part, settings=replace(SETTINGS, remote_log_copy_disable=True))
-        await bench.open(run_identity())
-        await bench.copy()
+        harness.local.set(part, settings=replace(SETTINGS, remote_log_copy_disable=True))
+        await harness.open(run_identity())
+        await harness.copy()
         assert remote() == ("", "")
-        bench.local.set(part, settings=SETTINGS)
-        await bench.copy()
+        harness.local.set(part, settings=SETTINGS)
+        await harness.copy()
         assert remote() == ("within limits", "retention is unlimited: retention.ms=-1, retention.bytes=-1")
-        bench.local.set(part, settings=replace(SETTINGS, retention_ms=10 * 365 * DAY_MS))
+        harness.local.set(part, settings=replace(SETTINGS, retention_ms=10 * 365 * DAY_MS))
         assert remote()[0] == "within limits"
         assert remote()[1].startswith("retention.ms (3650d) keeps it until 20")
-        bench.local.set(part, settings=replace(SETTINGS, retention_bytes=0))
+        harness.local.set(part, settings=replace(SETTINGS, retention_bytes=0))
         assert remote() == ("due", "the segment has exceeded retention.bytes")
-        await bench.tierer.retention.tick()
+        await harness.tierer.retention.tick()
         assert remote()[0] == "delayed"
         assert "tierd.delete.delay.ms (1d) keeps it until" in remote()[1]
-        bench.clock.advance(DAY_MS)
+        harness.clock.advance(DAY_MS)
         assert remote()[0] == "due"
-        bench.clock.step_wall(DAY_MS)
+        harness.clock.step_wall(DAY_MS)
         assert remote()[0] == "clock"
 
     run_with_tierer(tmp_path, work)
 
 
 def test_failing_upload_is_explained_with_the_bucket_error(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        part = bench.adopt("codec-none-0").id
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        part = harness.adopt("codec-none-0").id
+        await harness.open(run_identity())
 
         def fail_request(operation: str, key: str) -> None:
             raise RemoteUnavailable("S3 503 SlowDown")
 
-        bench.store.before = fail_request
-        await bench.copy()
-        copy, on_disk, _ = explain_partition(bench.tierer, part)
+        harness.store.before = fail_request
+        await harness.copy()
+        copy, on_disk, _ = explain_partition(harness.tierer, part)
         assert copy is not None
         assert on_disk is not None
         assert copy.reason in ("retrying", "copying")
@@ -115,8 +115,8 @@ def test_failing_upload_is_explained_with_the_bucket_error(tmp_path: Path) -> No
             assert "failed: S3 503 SlowDown; retrying in 0 s" in copy.detail
         assert on_disk.reason == copy.reason
         with pytest.raises(UsageError):
-            explain_partition(bench.tierer, PartitionId(Uuid(bytes(16)), 0))
-        bench.store.before = lambda operation, key: None
+            explain_partition(harness.tierer, PartitionId(Uuid(bytes(16)), 0))
+        harness.store.before = lambda operation, key: None
 
     run_with_tierer(tmp_path, work)
 

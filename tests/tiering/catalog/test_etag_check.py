@@ -41,17 +41,17 @@ def with_other_records(log):
     return bytes(changed)
 
 
-async def archive_partition(bench):
-    view = bench.adopt("codec-none-0")
-    await bench.open(run_identity())
-    await bench.copy()
-    return view, [row.remote for row in bench.catalog.segments(view.id)]
+async def archive_partition(harness):
+    view = harness.adopt("codec-none-0")
+    await harness.open(run_identity())
+    await harness.copy()
+    return view, [row.remote for row in harness.catalog.segments(view.id)]
 
 
-async def read_segment(bench, catalog, segment):
+async def read_segment(harness, catalog, segment):
     """Read all of *segment* with a new reader and an empty cache."""
     options = ReaderOptions(read_ahead=0)
-    reader = RemoteReader(bench.store, catalog, bench.root / f"cache{next(VERSIONS)}", FakeClock(), options)
+    reader = RemoteReader(harness.store, catalog, harness.root / f"cache{next(VERSIONS)}", FakeClock(), options)
     try:
         assert await reader.by_time(segment.part, 0, start=segment.base, stop=segment.next_base) is not None
         stop = segment.next_base
@@ -67,18 +67,18 @@ def record_requests(store):
 
 
 def test_new_etag_is_checked_once_and_recorded(tmp_path):
-    async def work(bench):
-        view, segments = await archive_partition(bench)
+    async def work(harness):
+        view, segments = await archive_partition(harness)
         segment = segments[1]
         for key in (segment.log_key, segment.indexes_key):
-            upload_again(bench.store, key)
-        assert await read_segment(bench, bench.catalog, segment) == bench.store.get(segment.log_key)
-        now = bench.catalog.covering(view.id, segment.base)
+            upload_again(harness.store, key)
+        assert await read_segment(harness, harness.catalog, segment) == harness.store.get(segment.log_key)
+        now = harness.catalog.covering(view.id, segment.base)
         assert (now.log_etag, now.indexes_etag) == tuple(
-            bench.store.head(key).etag for key in (segment.log_key, segment.indexes_key)
+            harness.store.head(key).etag for key in (segment.log_key, segment.indexes_key)
         )
-        requests = record_requests(bench.store)
-        await read_segment(bench, bench.catalog, segment)
+        requests = record_requests(harness.store)
+        await read_segment(harness, harness.catalog, segment)
         assert requests == ["get", "get"]
 
     run_with_tierer(tmp_path, work)
@@ -86,74 +86,76 @@ def test_new_etag_is_checked_once_and_recorded(tmp_path):
 
 @pytest.mark.parametrize("server", ["reports etags", "omits etags", "rejects every if-match"])
 def test_empty_etag_in_the_catalog_is_not_sent(tmp_path, server):
-    async def work(bench):
-        view, segments = await archive_partition(bench)
-        row = bench.catalog.segments(view.id)[1]
-        bench.catalog.mark_copy_finished(replace(row, remote=replace(row.remote, log_etag="")))
-        upload_again(bench.store, row.remote.log_key, etag="" if server == "omits etags" else None)
-        get = bench.store.get
+    async def work(harness):
+        view, segments = await archive_partition(harness)
+        row = harness.catalog.segments(view.id)[1]
+        harness.catalog.mark_copy_finished(replace(row, remote=replace(row.remote, log_etag="")))
+        upload_again(harness.store, row.remote.log_key, etag="" if server == "omits etags" else None)
+        get = harness.store.get
 
         def strict_get(key, start=None, stop=None, *, if_match=None):
             if if_match == "" or (if_match is not None and server == "rejects every if-match"):
                 raise PreconditionFailed(key, "412")
             return get(key, start, stop, if_match=if_match)
 
-        bench.store.get = strict_get
-        assert await read_segment(bench, bench.catalog, segments[1]) == get(row.remote.log_key)
+        harness.store.get = strict_get
+        assert await read_segment(harness, harness.catalog, segments[1]) == get(row.remote.log_key)
 
     run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("recorded", ["outdated", "empty"])
 def test_other_valid_batches_of_the_same_size_are_rejected(tmp_path, recorded):
-    async def work(bench):
-        view, segments = await archive_partition(bench)
-        segment, row = segments[1], bench.catalog.segments(view.id)[1]
+    async def work(harness):
+        view, segments = await archive_partition(harness)
+        segment, row = segments[1], harness.catalog.segments(view.id)[1]
         if recorded == "empty":
-            bench.catalog.mark_copy_finished(replace(row, remote=replace(segment, log_etag="")))
-        original = bench.store.get(segment.log_key)
-        upload_again(bench.store, segment.log_key, with_other_records(original))
+            harness.catalog.mark_copy_finished(replace(row, remote=replace(segment, log_etag="")))
+        original = harness.store.get(segment.log_key)
+        upload_again(harness.store, segment.log_key, with_other_records(original))
         with pytest.raises(CorruptFile, match="the object has been replaced: it has CRC-32C"):
-            await read_segment(bench, bench.catalog, segment)
-        upload_again(bench.store, segment.log_key, original)
-        assert await read_segment(bench, bench.catalog, segment) == original
+            await read_segment(harness, harness.catalog, segment)
+        upload_again(harness.store, segment.log_key, original)
+        assert await read_segment(harness, harness.catalog, segment) == original
 
     run_with_tierer(tmp_path, work)
 
 
 def test_copy_requests_an_etag_that_the_upload_response_omits(tmp_path):
-    async def work(bench):
-        put = bench.store.put
+    async def work(harness):
+        put = harness.store.put
 
         def put_without_etag(key, data, **options):
             info = put(key, data, **options)
             return info if "/tierd/" in key else replace(info, etag="")
 
-        bench.store.put = put_without_etag
-        _, segments = await archive_partition(bench)
-        assert segments[0].log_etag == bench.store.head(segments[0].log_key).etag
-        assert segments[0].indexes_etag == bench.store.head(segments[0].indexes_key).etag
+        harness.store.put = put_without_etag
+        _, segments = await archive_partition(harness)
+        assert segments[0].log_etag == harness.store.head(segments[0].log_key).etag
+        assert segments[0].indexes_etag == harness.store.head(segments[0].indexes_key).etag
 
     run_with_tierer(tmp_path, work)
 
 
 def test_rebuild_reports_new_etags_and_does_not_trust_them(tmp_path):
-    async def work(bench):
-        _, segments = await archive_partition(bench)
+    async def work(harness):
+        _, segments = await archive_partition(harness)
         intact, replaced = segments[1:3]
-        upload_again(bench.store, intact.log_key)
-        upload_again(bench.store, replaced.log_key, with_other_records(bench.store.get(replaced.log_key)))
+        upload_again(harness.store, intact.log_key)
+        upload_again(harness.store, replaced.log_key, with_other_records(harness.store.get(replaced.log_key)))
         old, new = tmp_path / "state" / "catalog.sqlite", tmp_path / "new.sqlite"
-        result = rebuild_catalog(Bucket(bench.store, KEYS, "memory:"), bench.clock, old=old, new=new, archive_id=None)
+        result = rebuild_catalog(
+            Bucket(harness.store, KEYS, "memory:"), harness.clock, old=old, new=new, archive_id=None
+        )
         assert [(difference.start, difference.what[:8]) for difference in result.differences] == [
             (intact.base, "new ETag"),
             (replaced.base, "new ETag"),
         ]
         catalog = Catalog.open(new)
         try:
-            assert await read_segment(bench, catalog, intact) == bench.store.get(intact.log_key)
+            assert await read_segment(harness, catalog, intact) == harness.store.get(intact.log_key)
             with pytest.raises(CorruptFile, match="has been replaced"):
-                await read_segment(bench, catalog, replaced)
+                await read_segment(harness, catalog, replaced)
         finally:
             catalog.close()
 
@@ -161,19 +163,19 @@ def test_rebuild_reports_new_etags_and_does_not_trust_them(tmp_path):
 
 
 def test_archive_mode_checks_the_content_of_a_rewritten_object(tmp_path):
-    async def work(bench):
-        _, segments = await archive_partition(bench)
+    async def work(harness):
+        _, segments = await archive_partition(harness)
         intact, replaced = segments[1:3]
         catalog = Catalog.open(tmp_path / "archive.sqlite")
         try:
-            survey = BucketInventory(Bucket(ReadOnlyStore(bench.store), KEYS, "memory:"), catalog)
-            survey.scan()
-            upload_again(bench.store, intact.log_key)
-            upload_again(bench.store, replaced.log_key, with_other_records(bench.store.get(replaced.log_key)))
-            survey.scan()
-            assert await read_segment(bench, catalog, intact) == bench.store.get(intact.log_key)
+            inventory = BucketInventory(Bucket(ReadOnlyStore(harness.store), KEYS, "memory:"), catalog)
+            inventory.scan()
+            upload_again(harness.store, intact.log_key)
+            upload_again(harness.store, replaced.log_key, with_other_records(harness.store.get(replaced.log_key)))
+            inventory.scan()
+            assert await read_segment(harness, catalog, intact) == harness.store.get(intact.log_key)
             with pytest.raises(CorruptFile, match="has been replaced"):
-                await read_segment(bench, catalog, replaced)
+                await read_segment(harness, catalog, replaced)
         finally:
             catalog.close()
 
@@ -181,17 +183,17 @@ def test_archive_mode_checks_the_content_of_a_rewritten_object(tmp_path):
 
 
 def test_archive_mode_rereads_a_head_without_an_etag(tmp_path):
-    async def work(bench):
-        view, segments = await archive_partition(bench)
+    async def work(harness):
+        view, segments = await archive_partition(harness)
         head = KEYS.head(view.name.topic, view.id.topic_id, 0)
         catalog = Catalog.open(tmp_path / "archive.sqlite")
         try:
-            survey = BucketInventory(Bucket(ReadOnlyStore(bench.store), KEYS, "memory:"), catalog)
-            upload_again(bench.store, head, etag="")
-            survey.scan()
-            moved = bench.store.get(head).replace(b'"log_start":0', b'"log_start":%d' % segments[1].base)
-            upload_again(bench.store, head, moved, etag="")
-            assert survey.scan()[view.id.topic_id].partitions[0].log_start == segments[1].base
+            inventory = BucketInventory(Bucket(ReadOnlyStore(harness.store), KEYS, "memory:"), catalog)
+            upload_again(harness.store, head, etag="")
+            inventory.scan()
+            moved = harness.store.get(head).replace(b'"log_start":0', b'"log_start":%d' % segments[1].base)
+            upload_again(harness.store, head, moved, etag="")
+            assert inventory.scan()[view.id.topic_id].partitions[0].log_start == segments[1].base
         finally:
             catalog.close()
 
@@ -199,16 +201,16 @@ def test_archive_mode_rereads_a_head_without_an_etag(tmp_path):
 
 
 def test_eviction_keeps_the_local_copy_of_a_replaced_object(tmp_path):
-    async def work(bench):
-        view, segments = await archive_partition(bench)
+    async def work(harness):
+        view, segments = await archive_partition(harness)
         intact, replaced = segments[1:3]
-        original = bench.store.get(replaced.log_key)
-        upload_again(bench.store, intact.log_key)
-        upload_again(bench.store, replaced.log_key, with_other_records(original))
-        await bench.tierer.commands.evict(no_report)
-        assert bench.local.views[view.id].local_start == replaced.base
-        assert bench.catalog.covering(view.id, intact.base).log_etag == bench.store.head(intact.log_key).etag
-        await bench.local.until(lambda: not bench.local.remotes[view.id].lost)
-        assert await read_segment(bench, bench.catalog, replaced) == original
+        original = harness.store.get(replaced.log_key)
+        upload_again(harness.store, intact.log_key)
+        upload_again(harness.store, replaced.log_key, with_other_records(original))
+        await harness.tierer.commands.evict(no_report)
+        assert harness.local.views[view.id].local_start == replaced.base
+        assert harness.catalog.covering(view.id, intact.base).log_etag == harness.store.head(intact.log_key).etag
+        await harness.local.until(lambda: not harness.local.remotes[view.id].lost)
+        assert await read_segment(harness, harness.catalog, replaced) == original
 
     run_with_tierer(tmp_path, work)

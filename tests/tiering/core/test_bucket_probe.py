@@ -17,7 +17,7 @@ HARMLESS = replace(RULE, expires=False)
 
 
 def test_lifecycle_rule_added_later_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: TiererHarness) -> None:
+    async def work(harness: TiererHarness) -> None:
         rules, checks, loop, checked = [HARMLESS], [], asyncio.get_running_loop(), asyncio.Event()
 
         def facts() -> BucketConfig:
@@ -31,12 +31,12 @@ def test_lifecycle_rule_added_later_is_reported_once(tmp_path: Path, caplog: pyt
             while len(checks) < wanted:
                 checked.clear()
                 await checked.wait()
-            return any("'tidy'" in line for line in bench.tierer.notes())
+            return any("'tidy'" in line for line in harness.tierer.notes())
 
-        bench.store.facts = facts  # type: ignore[attr-defined]  # only the S3 store has this method
-        await bench.open(run_identity())
-        bench.tierer.context.options = replace(bench.options, bucket_config_poll_ms=100)
-        bench.tierer.schedule()
+        harness.store.facts = facts  # type: ignore[attr-defined]  # only the S3 store has this method
+        await harness.open(run_identity())
+        harness.tierer.context.options = replace(harness.options, bucket_config_poll_ms=100)
+        harness.tierer.schedule()
         assert not await warned()
         rules[:] = [RULE]
         assert await warned()

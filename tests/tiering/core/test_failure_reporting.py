@@ -19,26 +19,26 @@ from tierd.tiering.model.options import TopicState
 REFUSAL = RequestRefused("key", "XServerCode", "the server's reason")
 
 
-def fail(bench, request, fragment, error=REFUSAL):
+def fail(harness, request, fragment, error=REFUSAL):
     def hook(operation, key):
         if operation == request and fragment in key:
             raise error
 
-    bench.store.before = hook
+    harness.store.before = hook
 
 
-def recover(bench):
-    bench.store.before = lambda operation, key: None
+def recover(harness):
+    harness.store.before = lambda operation, key: None
 
 
-def reported(bench):
-    return [(failure.operation, failure.where, failure.error) for failure in bench.tierer.context.failures.current()]
+def reported(harness):
+    return [(failure.operation, failure.where, failure.error) for failure in harness.tierer.context.failures.current()]
 
 
-async def opened(bench):
-    view = bench.adopt("codec-none-0", replace(SETTINGS, tierd_delete_delay_ms=0))
+async def opened(harness):
+    view = harness.adopt("codec-none-0", replace(SETTINGS, tierd_delete_delay_ms=0))
     topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
-    await bench.open(run_identity(), topics=(topic,))
+    await harness.open(run_identity(), topics=(topic,))
     return view
 
 
@@ -60,61 +60,61 @@ async def opened(bench):
     ],
 )
 def test_copy_fails_and_reports_a_failing_write(tmp_path, fragment, operation, where, error, outcome):
-    async def work(bench):
-        fail(bench, "put", fragment, error)
-        await opened(bench)
-        result = await bench.copy()
+    async def work(harness):
+        fail(harness, "put", fragment, error)
+        await opened(harness)
+        result = await harness.copy()
         assert result.outcome is outcome
         assert str(error) in result.detail
-        assert reported(bench) == [(operation, where, str(error))]
-        recover(bench)
-        bench.clock.advance(DAY_MS)  # an upload with an unknown result is resolved only after a delay
-        assert (await bench.copy()).outcome is Outcome.DONE
-        assert reported(bench) == []
+        assert reported(harness) == [(operation, where, str(error))]
+        recover(harness)
+        harness.clock.advance(DAY_MS)  # an upload with an unknown result is resolved only after a delay
+        assert (await harness.copy()).outcome is Outcome.DONE
+        assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)
 
 
 def test_failing_delete_is_reported_but_does_not_fail_copy(tmp_path):
-    async def work(bench):
-        view = await opened(bench)
-        await bench.copy()
-        bench.tierer.retention.record_log_start(view.id, view.closed[1].base)
-        fail(bench, "delete", "")
-        await bench.tierer.retention.deleter.tick()
-        assert reported(bench) == [(Operation.DELETE, "codec-none-0", str(REFUSAL))]
-        assert (await bench.copy()).outcome is Outcome.DONE
-        recover(bench)
-        await bench.tierer.retention.deleter.tick()
-        assert reported(bench) == []
+    async def work(harness):
+        view = await opened(harness)
+        await harness.copy()
+        harness.tierer.retention.record_log_start(view.id, view.closed[1].base)
+        fail(harness, "delete", "")
+        await harness.tierer.retention.deleter.tick()
+        assert reported(harness) == [(Operation.DELETE, "codec-none-0", str(REFUSAL))]
+        assert (await harness.copy()).outcome is Outcome.DONE
+        recover(harness)
+        await harness.tierer.retention.deleter.tick()
+        assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)
 
 
 def test_locked_object_is_reported_but_does_not_fail_copy(tmp_path):
-    async def work(bench):
-        view = await opened(bench)
-        await bench.copy()
-        bench.tierer.retention.record_log_start(view.id, view.closed[1].base)
-        bench.store.delete = lambda keys: tuple(DeleteOutcome(key, "WORM protected") for key in keys)
-        await bench.tierer.retention.deleter.tick()
-        assert reported(bench) == [(Operation.REFUSED_DELETE, "codec-none-0", "1 segment: WORM protected")]
-        assert (await bench.copy()).outcome is Outcome.DONE
+    async def work(harness):
+        view = await opened(harness)
+        await harness.copy()
+        harness.tierer.retention.record_log_start(view.id, view.closed[1].base)
+        harness.store.delete = lambda keys: tuple(DeleteOutcome(key, "WORM protected") for key in keys)
+        await harness.tierer.retention.deleter.tick()
+        assert reported(harness) == [(Operation.REFUSED_DELETE, "codec-none-0", "1 segment: WORM protected")]
+        assert (await harness.copy()).outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)
 
 
 @pytest.mark.parametrize("error", [REFUSAL, NotFound("key")])
 def test_sweep_survives_a_bucket_error(tmp_path, error):
-    async def work(bench):
-        await opened(bench)
-        await bench.copy()
-        fail(bench, "list_uploads", "", error)
-        await bench.tierer.sweeper.tick()
-        assert reported(bench) == [(Operation.SWEEP, "bucket", str(error))]
-        recover(bench)
-        await bench.tierer.sweeper.tick()
-        assert reported(bench) == []
+    async def work(harness):
+        await opened(harness)
+        await harness.copy()
+        fail(harness, "list_uploads", "", error)
+        await harness.tierer.sweeper.tick()
+        assert reported(harness) == [(Operation.SWEEP, "bucket", str(error))]
+        recover(harness)
+        await harness.tierer.sweeper.tick()
+        assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)
 
@@ -123,49 +123,49 @@ def test_sweep_survives_a_bucket_error(tmp_path, error):
     ("series", "operation"), [(Series.GROUPS, Operation.GROUP_FILE), (Series.ACCESS, Operation.ACCESS_FILE)]
 )
 def test_group_and_access_files_recover_from_a_lost_response(tmp_path, series, operation):
-    async def work(bench):
-        await opened(bench)
-        await bench.copy()
+    async def work(harness):
+        await opened(harness)
+        await harness.copy()
 
         def lose_response(request, key):
             raise REFUSAL
 
-        bench.store.after = lose_response
+        harness.store.after = lose_response
         with pytest.raises(RequestRefused):
-            await bench.tierer.write_backup(series, b"first")
-        assert reported(bench) == [(operation, "bucket", str(REFUSAL))]
-        bench.store.after = lambda request, key: None
-        await bench.tierer.write_backup(series, b"second")
-        assert reported(bench) == []
+            await harness.tierer.write_backup(series, b"first")
+        assert reported(harness) == [(operation, "bucket", str(REFUSAL))]
+        harness.store.after = lambda request, key: None
+        await harness.tierer.write_backup(series, b"second")
+        assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)
 
 
 def test_failing_ownership_check_is_reported_and_keeps_the_claim(tmp_path):
-    async def work(bench):
-        await opened(bench)
-        await bench.copy()
-        fail(bench, "list", KEYS.owner_folder)
-        assert not await bench.tierer.context.ownership.verify()
-        assert reported(bench) == [(Operation.CLAIM, "bucket", str(REFUSAL))]
-        assert bench.tierer.context.claim.state is ClaimState.HELD
-        recover(bench)
-        assert await bench.tierer.context.ownership.verify()
-        assert reported(bench) == []
+    async def work(harness):
+        await opened(harness)
+        await harness.copy()
+        fail(harness, "list", KEYS.owner_folder)
+        assert not await harness.tierer.context.ownership.verify()
+        assert reported(harness) == [(Operation.CLAIM, "bucket", str(REFUSAL))]
+        assert harness.tierer.context.claim.state is ClaimState.HELD
+        recover(harness)
+        assert await harness.tierer.context.ownership.verify()
+        assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)
 
 
 def test_deletes_suspended_by_a_clock_jump_are_reported(tmp_path):
-    async def work(bench):
-        await opened(bench)
-        await bench.copy()
-        bench.clock.step_wall(DAY_MS)
-        ((operation, _, error),) = reported(bench)
+    async def work(harness):
+        await opened(harness)
+        await harness.copy()
+        harness.clock.step_wall(DAY_MS)
+        ((operation, _, error),) = reported(harness)
         assert operation is Operation.RETENTION
         assert "jumped" in error
-        bench.clock.step_wall(-DAY_MS)
-        assert reported(bench) == []
+        harness.clock.step_wall(-DAY_MS)
+        assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)
 

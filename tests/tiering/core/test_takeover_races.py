@@ -64,9 +64,9 @@ async def race(root: Path, rng: Random, bucket: Bucket | None = None) -> None:
     for name in ("old", "new"):
         (root / name / "data").mkdir(parents=True)
     old, new = (TiererHarness(root / name, store, clock, keys=keys) for name in ("old", "new"))
-    for bench in (old, new):
-        bench.tierer.context.options = replace(
-            bench.options, startup_timeout_ms=DAY_MS
+    for harness in (old, new):
+        harness.tierer.context.options = replace(
+            harness.options, startup_timeout_ms=DAY_MS
         )  # the other tierer advances the shared clock
     view = old.adopt("codec-none-0", replace(SETTINGS, retention_ms=None))
     shutil.copytree(view.directory, root / "new" / "data" / view.directory.name)
@@ -146,7 +146,7 @@ def test_every_race_leaves_one_history(tmp_path: Path, seed: int, races: int) ->
 
 @pytest.mark.full
 @pytest.mark.timeout(1800)
-def test_every_race_leaves_one_history_on_a_real_store(tmp_path: Path, remotely: BucketFixture) -> None:
+def test_every_race_leaves_one_history_on_a_real_store(tmp_path: Path, remote_bucket: BucketFixture) -> None:
     rng = Random(2)
     for name in map(str, range(100)):
-        asyncio.run(race(tmp_path / name, rng, remotely.below(name).bucket))
+        asyncio.run(race(tmp_path / name, rng, remote_bucket.with_prefix(name).bucket))

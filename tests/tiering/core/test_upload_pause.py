@@ -21,15 +21,15 @@ PAUSE = Pause(since_ms=1_700_000_000_000, why="the line is needed")
 
 
 def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        found = await bench.tierer.pause(PAUSE, dry=False)
-        await bench.open(run_identity("d", bytes(16)))
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        found = await harness.tierer.pause(PAUSE, dry=False)
+        await harness.open(run_identity("d", bytes(16)))
         assert (found.before, found.after) == (None, PAUSE)
-        assert (await bench.tierer.pause(PAUSE, dry=True)).segments == len(view.closed)
-        again = TiererHarness(tmp_path, bench.store, bench.clock)
+        assert (await harness.tierer.pause(PAUSE, dry=True)).segments == len(view.closed)
+        again = TiererHarness(tmp_path, harness.store, harness.clock)
         again.local.views[view.id] = view
-        await bench.close()
+        await harness.close()
         await again.open(run_identity("d", bytes(16)))
         result = await again.copy()
         assert (result.outcome, result.segments) == (Outcome.PINNED, 0)
@@ -50,28 +50,28 @@ def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path) -> None:
 
 
 def test_dry_run_changes_nothing_and_a_second_pause_keeps_the_first(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        await harness.open(run_identity())
         for dry, before, after in ((True, None, PAUSE), (False, None, PAUSE)):
-            found = await bench.tierer.pause(PAUSE, dry=dry)
+            found = await harness.tierer.pause(PAUSE, dry=dry)
             assert (found.before, found.after) == (before, after)
-            assert (bench.tierer.context.paused is None) is dry
+            assert (harness.tierer.context.paused is None) is dry
         later = Pause(since_ms=PAUSE.since_ms + 1, why="")
-        assert (await bench.tierer.pause(later, dry=False)).after == PAUSE
-        assert (await bench.tierer.pause(None, dry=True)).after is None
+        assert (await harness.tierer.pause(later, dry=False)).after == PAUSE
+        assert (await harness.tierer.pause(None, dry=True)).after is None
         assert read_pause(tmp_path / "state" / PAUSED) == PAUSE
 
     run_with_tierer(tmp_path, work)
 
 
 def test_concurrent_pauses_and_resumes_keep_file_and_memory_consistent(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        await harness.open(run_identity())
         for last in (PAUSE, None):
             requests = [None if number % 3 else replace(PAUSE, since_ms=number) for number in range(30)]
-            await asyncio.gather(*(bench.tierer.pause(pause, dry=False) for pause in [*requests, last]))
-            assert bench.tierer.context.paused == read_pause(tmp_path / "state" / PAUSED)
-            assert (bench.tierer.context.paused is None) is (last is None)
+            await asyncio.gather(*(harness.tierer.pause(pause, dry=False) for pause in [*requests, last]))
+            assert harness.tierer.context.paused == read_pause(tmp_path / "state" / PAUSED)
+            assert (harness.tierer.context.paused is None) is (last is None)
 
     run_with_tierer(tmp_path, work)
 
@@ -79,11 +79,11 @@ def test_concurrent_pauses_and_resumes_keep_file_and_memory_consistent(tmp_path:
 class _Interrupted(MemoryStore):
     """Pauses uploads while a `.log` is in flight."""
 
-    bench: TiererHarness | None = None
+    harness: TiererHarness | None = None
 
     def put(self, key: str, *args: Any, **how: Any) -> ObjectInfo:
-        if key.endswith(".log") and self.bench is not None:
-            self.bench.tierer.context.paused, self.bench = PAUSE, None
+        if key.endswith(".log") and self.harness is not None:
+            self.harness.tierer.context.paused, self.harness = PAUSE, None
         return super().put(key, *args, **how)
 
 
@@ -91,19 +91,19 @@ def test_pause_cancels_an_upload_and_resume_restarts_it(tmp_path: Path) -> None:
     async def work(_: TiererHarness) -> None:
         clock = FakeClock()
         store = _Interrupted(clock)
-        bench = TiererHarness(tmp_path, store, clock, "other")
-        view = bench.adopt("codec-none-0")
-        store.bench = bench
-        await bench.open(run_identity())
-        result = await bench.copy()
+        harness = TiererHarness(tmp_path, store, clock, "other")
+        view = harness.adopt("codec-none-0")
+        store.harness = harness
+        await harness.open(run_identity())
+        result = await harness.copy()
         assert (result.outcome, result.segments) == (Outcome.PINNED, 0)
-        assert not any(key.endswith(".rsm-manifest") for key in bench.objects())
-        await bench.tierer.pause(None, dry=False)
-        assert (await bench.copy()).outcome is Outcome.DONE
-        assert bench.catalog.remote_partition(view.id).copied_to == view.active_base
-        manifests = [key for key in bench.objects() if key.endswith(".rsm-manifest")]
+        assert not any(key.endswith(".rsm-manifest") for key in harness.objects())
+        await harness.tierer.pause(None, dry=False)
+        assert (await harness.copy()).outcome is Outcome.DONE
+        assert harness.catalog.remote_partition(view.id).copied_to == view.active_base
+        manifests = [key for key in harness.objects() if key.endswith(".rsm-manifest")]
         assert len(manifests) == len(view.closed)
-        await bench.close()
+        await harness.close()
 
     run_with_tierer(tmp_path, work)
 

@@ -20,17 +20,17 @@ from tierd.tiering.model.options import TopicState
 def test_shutdown_abandons_a_job_blocked_on_the_bucket_without_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def work(bench: TiererHarness) -> None:
-        bench.tierer.context.options = replace(bench.options, owner_interval_ms=20)
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        harness.tierer.context.options = replace(harness.options, owner_interval_ms=20)
+        await harness.open(run_identity())
         loop, hangs, release = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
 
         def hang(operation: str, key: str) -> None:
             loop.call_soon_threadsafe(hangs.set)
             assert release.wait(60)
 
-        bench.store.before = hang
-        bench.tierer.schedule()
+        harness.store.before = hang
+        harness.tierer.schedule()
         await asyncio.wait_for(hangs.wait(), 60)
         loop.call_later(0.1, release.set)  # the scheduler has cancelled the job long before
 
@@ -44,13 +44,13 @@ def test_shutdown_writes_pending_heads_and_topic_files(tmp_path: Path) -> None:
     store = MemoryStore(clock)
 
     async def run() -> PartitionId:
-        bench = TiererHarness(tmp_path, store, clock)
-        view = bench.adopt("codec-none-0")
+        harness = TiererHarness(tmp_path, store, clock)
+        view = harness.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
-        await bench.open(run_identity(), topics=(topic,))
-        await bench.copy_only()
+        await harness.open(run_identity(), topics=(topic,))
+        await harness.copy_only()
         assert not heads(store)
-        await bench.close()
+        await harness.close()
         return view.id
 
     part = asyncio.run(run())

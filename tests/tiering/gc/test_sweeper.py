@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
-from kit.harnesses.bucket import BucketFixture, in_folder, in_weed
+from kit.harnesses.bucket import BucketFixture, in_folder, in_s3
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
 from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.clock import SystemClock
@@ -27,11 +27,11 @@ from tierd.tiering.model.options import TopicState
 LOG, INDEXES, MANIFEST = (kind.value for kind in ObjectKind)
 
 
-async def _copied(bench: TiererHarness) -> PartitionView:
-    view = bench.adopt("codec-none-0")
-    await bench.open(run_identity())
-    await bench.copy()
-    await bench.tierer.publish_head(view.id)
+async def _copied(harness: TiererHarness) -> PartitionView:
+    view = harness.adopt("codec-none-0")
+    await harness.open(run_identity())
+    await harness.copy()
+    await harness.tierer.publish_head(view.id)
     return view
 
 
@@ -45,66 +45,66 @@ def _stem(view: PartitionView, base: int, last: str = "A") -> str:
     return f"{folder}{base:020d}-{'B' * 21}{last}"
 
 
-def _advance_a_day(bench: TiererHarness) -> None:
+def _advance_a_day(harness: TiererHarness) -> None:
     """Advance both the local and the bucket's clock by a day."""
-    bench.clock.advance(DAY_MS)
+    harness.clock.advance(DAY_MS)
 
 
-async def _sweep(bench: TiererHarness, *, dry: bool = False) -> SweepResult:
-    return await bench.tierer.sweeper.run(dry=dry)
+async def _sweep(harness: TiererHarness, *, dry: bool = False) -> SweepResult:
+    return await harness.tierer.sweeper.run(dry=dry)
 
 
 def test_deletes_only_orphans_and_abandoned_uploads(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = await _copied(bench)
-        before = {info.key for info in bench.store.list("p/")}
+    async def work(harness: TiererHarness) -> None:
+        view = await _copied(harness)
+        before = {info.key for info in harness.store.list("p/")}
         stem = _stem(view, view.closed[1].base)
-        orphan = {_put(bench.store, stem + LOG), _put(bench.store, stem + INDEXES)}
-        bench.store.begin_upload(_stem(view, view.closed[2].base, "Q") + LOG)
-        foreign = _put(bench.store, "p/readme.txt")
-        young = await _sweep(bench)
+        orphan = {_put(harness.store, stem + LOG), _put(harness.store, stem + INDEXES)}
+        harness.store.begin_upload(_stem(view, view.closed[2].base, "Q") + LOG)
+        foreign = _put(harness.store, "p/readme.txt")
+        young = await _sweep(harness)
         assert (young.outcome, young.gone, young.found) == (Outcome.DONE, 0, 3)
         assert [row.kind for row in young.rows] == [LeftoverKind.UNEXPLAINED, LeftoverKind.YOUNG, LeftoverKind.YOUNG]
-        _advance_a_day(bench)
-        dry = await _sweep(bench, dry=True)
+        _advance_a_day(harness)
+        dry = await _sweep(harness, dry=True)
         assert (dry.gone, dry.unexplained) == (2, 1)
-        assert {info.key for info in bench.store.list("p/")} == before | orphan | {foreign}
-        assert len(bench.store.uploads) == 1
-        done = await _sweep(bench)
+        assert {info.key for info in harness.store.list("p/")} == before | orphan | {foreign}
+        assert len(harness.store.uploads) == 1
+        done = await _sweep(harness)
         assert (done.gone, done.bytes, done.unexplained) == (2, 8, 1)
-        assert {info.key for info in bench.store.list("p/")} == before | {foreign}
-        assert bench.store.uploads == {}
-        assert (await _sweep(bench)).gone == 0
+        assert {info.key for info in harness.store.list("p/")} == before | {foreign}
+        assert harness.store.uploads == {}
+        assert (await _sweep(harness)).gone == 0
 
     run_with_tierer(tmp_path, work)
 
 
 def test_manifests_are_deleted_before_their_data(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        await _copied(bench)
+    async def work(harness: TiererHarness) -> None:
+        await _copied(harness)
         gone_id = Uuid(bytes(16))
         folder = KEYS.partition_folder("gone", gone_id, 0)
         stem = f"{folder}{0:020d}-{'B' * 21}A"
         for kind in (LOG, INDEXES, MANIFEST):
-            _put(bench.store, stem + kind)
+            _put(harness.store, stem + kind)
         raw = (
             f'{{"version":1,"topic":"gone","topic_id":"{gone_id}","partitions":1,"config":{{}},"created_ms":1,'
             '"deleted_ms":2,"epoch":0}'
         ).encode()
-        bench.store.put(KEYS.topic_file("gone", gone_id), raw, crc32c=crc.crc32c(raw))
-        head = _put(bench.store, KEYS.head("gone", gone_id, 0))
-        _advance_a_day(bench)
-        assert [row.kind for row in (await _sweep(bench, dry=True)).rows] == [LeftoverKind.UNEXPLAINED], (
+        harness.store.put(KEYS.topic_file("gone", gone_id), raw, crc32c=crc.crc32c(raw))
+        head = _put(harness.store, KEYS.head("gone", gone_id, 0))
+        _advance_a_day(harness)
+        assert [row.kind for row in (await _sweep(harness, dry=True)).rows] == [LeftoverKind.UNEXPLAINED], (
             "no tombstone is known"
         )
-        bench.catalog.load_topic_file(_deleted("gone", gone_id))
+        harness.catalog.load_topic_file(_deleted("gone", gone_id))
         deleted: list[str] = []
-        bench.store.before = lambda operation, key: deleted.append(key) if operation == "delete" else None
-        result = await _sweep(bench)
+        harness.store.before = lambda operation, key: deleted.append(key) if operation == "delete" else None
+        result = await _sweep(harness)
         assert (result.gone, result.unexplained) == (2, 0)
         assert deleted[0] == stem + MANIFEST
         assert set(deleted) == {stem + LOG, stem + INDEXES, stem + MANIFEST, head}
-        assert KEYS.topic_file("gone", gone_id) in {info.key for info in bench.store.list("p/")}, "tombstones stay"
+        assert KEYS.topic_file("gone", gone_id) in {info.key for info in harness.store.list("p/")}, "tombstones stay"
 
     run_with_tierer(tmp_path, work)
 
@@ -116,20 +116,20 @@ def _deleted(name: str, topic_id: Uuid) -> TopicState:
 def test_segment_with_a_lost_manifest_is_never_an_orphan(tmp_path: Path) -> None:
     """This holds even without a catalog row: the head lists it, or it is the only copy of its offsets."""
 
-    async def work(bench: TiererHarness) -> None:
-        view = await _copied(bench)
-        row = bench.catalog.segments(view.id)[1]
-        bench.store.delete([row.remote.manifest_key])
-        bench.catalog.mark_delete_started(row)
-        bench.catalog.mark_delete_finished(row)
-        bench.local.views[view.id] = view = replace(view, local_start=view.active_base, closed=())
-        bench.tierer.partition_changed(view)
-        _advance_a_day(bench)
-        (found,) = (await _sweep(bench)).rows
+    async def work(harness: TiererHarness) -> None:
+        view = await _copied(harness)
+        row = harness.catalog.segments(view.id)[1]
+        harness.store.delete([row.remote.manifest_key])
+        harness.catalog.mark_delete_started(row)
+        harness.catalog.mark_delete_finished(row)
+        harness.local.views[view.id] = view = replace(view, local_start=view.active_base, closed=())
+        harness.tierer.partition_changed(view)
+        _advance_a_day(harness)
+        (found,) = (await _sweep(harness)).rows
         assert (found.kind, found.gone) == (LeftoverKind.UNEXPLAINED, False)
         assert "listed in the head" in found.why
-        bench.store.delete([KEYS.head(view.name.topic, view.id.topic_id, 0)])
-        (found,) = (await _sweep(bench)).rows
+        harness.store.delete([KEYS.head(view.name.topic, view.id.topic_id, 0)])
+        (found,) = (await _sweep(harness)).rows
         assert (found.kind, found.gone) == (LeftoverKind.UNEXPLAINED, False)
         assert "possibly the only copy of its offsets" in found.why
 
@@ -137,86 +137,86 @@ def test_segment_with_a_lost_manifest_is_never_an_orphan(tmp_path: Path) -> None
 
 
 def test_sweep_requires_ownership_and_a_trusted_clock(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        bench.adopt("codec-none-0")
-        assert (await _sweep(bench)).outcome is Outcome.UNAVAILABLE, "nothing is claimed yet"
-        await bench.open(run_identity())
-        bench.clock.step_wall(DAY_MS)
-        result = await _sweep(bench)
+    async def work(harness: TiererHarness) -> None:
+        harness.adopt("codec-none-0")
+        assert (await _sweep(harness)).outcome is Outcome.UNAVAILABLE, "nothing is claimed yet"
+        await harness.open(run_identity())
+        harness.clock.step_wall(DAY_MS)
+        result = await _sweep(harness)
         assert (result.outcome, bool(result.detail)) == (Outcome.FAILED, True)
-        bench.clock.step_wall(-DAY_MS)
-        assert (await _sweep(bench)).outcome is Outcome.DONE
-        raw = bench.store.get(KEYS.owner(bench.tierer.context.claim.epoch))
-        bench.store.put(KEYS.owner(bench.tierer.context.claim.epoch + 1), raw, crc32c=crc.crc32c(raw))
-        assert (await _sweep(bench)).outcome is Outcome.LOST
+        harness.clock.step_wall(-DAY_MS)
+        assert (await _sweep(harness)).outcome is Outcome.DONE
+        raw = harness.store.get(KEYS.owner(harness.tierer.context.claim.epoch))
+        harness.store.put(KEYS.owner(harness.tierer.context.claim.epoch + 1), raw, crc32c=crc.crc32c(raw))
+        assert (await _sweep(harness)).outcome is Outcome.LOST
 
     run_with_tierer(tmp_path, work)
 
 
 def test_reports_an_unreachable_bucket_and_refused_deletes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = await _copied(bench)
-        key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        _advance_a_day(bench)
+    async def work(harness: TiererHarness) -> None:
+        view = await _copied(harness)
+        key = _put(harness.store, _stem(view, view.closed[1].base) + LOG)
+        _advance_a_day(harness)
 
         def unavailable(operation: str, key: str) -> None:
             if operation == "list_uploads":
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = unavailable
-        result = await _sweep(bench)
+        harness.store.before = unavailable
+        result = await _sweep(harness)
         assert (result.outcome, result.gone) == (Outcome.UNAVAILABLE, 0)
-        bench.store.before = lambda operation, key: None
-        plain = bench.store.delete
-        bench.store.delete = lambda keys: tuple(DeleteOutcome(key, "AccessDenied: locked") for key in keys)  # type: ignore[method-assign]
-        result = await _sweep(bench)
+        harness.store.before = lambda operation, key: None
+        plain = harness.store.delete
+        harness.store.delete = lambda keys: tuple(DeleteOutcome(key, "AccessDenied: locked") for key in keys)  # type: ignore[method-assign]
+        result = await _sweep(harness)
         assert (result.outcome, result.gone) == (Outcome.FAILED, 0)
         assert [row.refused for row in result.rows] == ["AccessDenied: locked"]
         assert key in caplog.text or "refused a delete" in caplog.text
-        bench.store.delete = plain  # type: ignore[method-assign]
-        assert (await _sweep(bench)).gone == 1
+        harness.store.delete = plain  # type: ignore[method-assign]
+        assert (await _sweep(harness)).gone == 1
 
     run_with_tierer(tmp_path, work)
 
 
 def test_scheduled_sweep_runs_once_a_day(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = await _copied(bench)
-        key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        await bench.tierer.sweeper.tick()
-        bench.clock.advance(DAY_MS // 2)
+    async def work(harness: TiererHarness) -> None:
+        view = await _copied(harness)
+        key = _put(harness.store, _stem(view, view.closed[1].base) + LOG)
+        await harness.tierer.sweeper.tick()
+        harness.clock.advance(DAY_MS // 2)
         lists: list[str] = []
-        bench.store.before = lambda operation, key: lists.append(key) if operation == "list" else None
-        await bench.tierer.sweeper.tick()
+        harness.store.before = lambda operation, key: lists.append(key) if operation == "list" else None
+        await harness.tierer.sweeper.tick()
         assert lists == [], "it is not due"
-        bench.clock.advance(DAY_MS // 2)
-        await bench.tierer.sweeper.tick()
-        assert key not in {info.key for info in bench.store.list("p/")}
+        harness.clock.advance(DAY_MS // 2)
+        await harness.tierer.sweeper.tick()
+        assert key not in {info.key for info in harness.store.list("p/")}
 
     run_with_tierer(tmp_path, work)
 
 
 def test_scheduled_sweep_can_be_disabled(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = await _copied(bench)
-        key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        _advance_a_day(bench)
-        remote = bench.options.remote.model_copy(update={"sweep_interval_ms": 0})
-        bench.tierer.context.options = replace(bench.options, remote=remote)
-        await bench.tierer.sweeper.tick()
-        assert bench.store.head(key).size
-        assert (await _sweep(bench)).gone == 1
+    async def work(harness: TiererHarness) -> None:
+        view = await _copied(harness)
+        key = _put(harness.store, _stem(view, view.closed[1].base) + LOG)
+        _advance_a_day(harness)
+        remote = harness.options.remote.model_copy(update={"sweep_interval_ms": 0})
+        harness.tierer.context.options = replace(harness.options, remote=remote)
+        await harness.tierer.sweeper.tick()
+        assert harness.store.head(key).size
+        assert (await _sweep(harness)).gone == 1
 
     run_with_tierer(tmp_path, work)
 
 
 def test_sweep_is_a_scheduled_job(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = await _copied(bench)
-        _advance_a_day(bench)
-        key = _put(bench.store, _stem(view, view.closed[1].base) + LOG)
-        _advance_a_day(bench)
-        bench.tierer.context.options = replace(bench.options, sweep_poll_ms=20)
+    async def work(harness: TiererHarness) -> None:
+        view = await _copied(harness)
+        _advance_a_day(harness)
+        key = _put(harness.store, _stem(view, view.closed[1].base) + LOG)
+        _advance_a_day(harness)
+        harness.tierer.context.options = replace(harness.options, sweep_poll_ms=20)
         gone = asyncio.Event()
         loop = asyncio.get_running_loop()
 
@@ -224,8 +224,8 @@ def test_sweep_is_a_scheduled_job(tmp_path: Path) -> None:
             if (operation, at) == ("delete", key):
                 loop.call_soon_threadsafe(gone.set)
 
-        bench.store.after = deleted
-        bench.tierer.schedule()
+        harness.store.after = deleted
+        harness.tierer.schedule()
         async with asyncio.timeout(60):
             await gone.wait()
 
@@ -239,29 +239,29 @@ def test_sweeps_a_real_store(tmp_path: Path, where: str, request: pytest.Fixture
         target: BucketFixture = in_folder(tmp_path / "bucket")
     else:
         server: SeaweedServer = request.getfixturevalue("weed_server")
-        target = in_weed(server, "sweep")
+        target = in_s3(server, "sweep")
 
     async def work() -> None:
         clock = FakeClock(SystemClock().now_ms())
-        bench = TiererHarness(tmp_path, MemoryStore(clock), clock)
+        harness = TiererHarness(tmp_path, MemoryStore(clock), clock)
         store, keys = target.bucket.store, target.bucket.keys
-        bench.tierer.context.bucket = target.bucket
-        view = bench.adopt("codec-none-0")
+        harness.tierer.context.bucket = target.bucket
+        view = harness.adopt("codec-none-0")
         try:
-            await bench.open(run_identity())
-            await bench.copy()
+            await harness.open(run_identity())
+            await harness.copy()
             before = {info.key for info in store.list(keys.prefix)}
             stem = keys.prefix + _stem(view, view.closed[1].base).removeprefix("p/")
             _put(store, stem + LOG)
             store.begin_upload(stem[:-1] + "Q" + LOG).put_part(1, b"x", crc32c=crc.crc32c(b"x"))
-            assert (await _sweep(bench)).gone == 0
-            bench.tierer.context.options = replace(bench.options, age_guard_ms=0)
-            result = await _sweep(bench)
+            assert (await _sweep(harness)).gone == 0
+            harness.tierer.context.options = replace(harness.options, age_guard_ms=0)
+            result = await _sweep(harness)
             assert (result.outcome, result.gone) == (Outcome.DONE, 2), result
             assert {info.key for info in store.list(keys.prefix)} == before
             assert list(store.list_uploads(keys.prefix)) == []
         finally:
-            await bench.close()
+            await harness.close()
 
     asyncio.run(work())
 
@@ -269,15 +269,15 @@ def test_sweeps_a_real_store(tmp_path: Path, where: str, request: pytest.Fixture
 def test_page_is_deleted_once_its_head_omits_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 2)
 
-    async def work(bench: TiererHarness) -> None:
-        view = await _copied(bench)
+    async def work(harness: TiererHarness) -> None:
+        view = await _copied(harness)
         where = (view.name.topic, view.id.topic_id, 0)
-        named = list(bench.store.list(KEYS.pages_folder(*where)))
+        named = list(harness.store.list(KEYS.pages_folder(*where)))
         assert len(named) == len(view.closed) // 2 > 0
-        _put(bench.store, KEYS.page(*where, 0, 9, view.id.topic_id))
-        assert (await _sweep(bench)).gone == 0
-        _advance_a_day(bench)
-        assert (await _sweep(bench)).gone == 1
-        assert list(bench.store.list(KEYS.pages_folder(*where))) == named
+        _put(harness.store, KEYS.page(*where, 0, 9, view.id.topic_id))
+        assert (await _sweep(harness)).gone == 0
+        _advance_a_day(harness)
+        assert (await _sweep(harness)).gone == 1
+        assert list(harness.store.list(KEYS.pages_folder(*where))) == named
 
     run_with_tierer(tmp_path, work)

@@ -63,23 +63,23 @@ def test_only_complete_lost_ranges_can_be_selected() -> None:
 def with_lost(tmp_path: Path, work: Callable[[TiererHarness, PartitionView, RemoteSegment], Awaitable[None]]) -> None:
     """Upload and evict everything, then delete one segment's `.log` from the bucket."""
 
-    async def run(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        await bench.tierer.publish_head(view.id)
-        await bench.tierer.commands.evict(no_report)
-        lost = bench.catalog.segments(view.id)[2].remote
-        bench.store.delete([lost.log_key])
-        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
-        await work(bench, bench.local.views[view.id], lost)
+    async def run(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        await harness.tierer.commands.evict(no_report)
+        lost = harness.catalog.segments(view.id)[2].remote
+        harness.store.delete([lost.log_key])
+        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
+        await work(harness, harness.local.views[view.id], lost)
 
     run_with_tierer(tmp_path, run)
 
 
-def verified(bench: TiererHarness) -> VerifyReport:
+def verified(harness: TiererHarness) -> VerifyReport:
     return Verifier(
-        Bucket(bench.store, KEYS, "memory:"),
+        Bucket(harness.store, KEYS, "memory:"),
         FakeClock(),
         VerifyCheckpoint(url="memory:", deep=True, percent=100.0),
         budget=Budget(),
@@ -89,14 +89,14 @@ def verified(bench: TiererHarness) -> VerifyReport:
     ).run()
 
 
-def not_ok(bench: TiererHarness) -> list[tuple[Verdict, int, int]]:
-    return [found for found in verdicts(verified(bench)) if found[0] is not Verdict.OK]
+def not_ok(harness: TiererHarness) -> list[tuple[Verdict, int, int]]:
+    return [found for found in verdicts(verified(harness)) if found[0] is not Verdict.OK]
 
 
 def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
-        gaps, name = bench.tierer.gaps, view.name
-        assert verified(bench).verdict is Verdict.FAILURE
+    async def work(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+        gaps, name = harness.tierer.gaps, view.name
+        assert verified(harness).verdict is Verdict.FAILURE
         (row,) = await gaps.list_gaps()
         assert (row.topic, row.start, row.stop, row.accepted) == (name.topic, lost.base, lost.next_base, False)
         assert lost.log_key in row.why
@@ -109,27 +109,31 @@ def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path
         assert [row.accepted for row in await gaps.list_gaps()] == [False]
         await accept(dry=False)
         (row,) = await gaps.list_gaps()
-        assert (row.accepted, row.who, row.why, row.accepted_ms) == (True, "ada@h", "burnt", bench.clock.now_ms())
-        assert bench.local.remotes[view.id].lost == ()
-        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
-        assert bench.catalog.covering(view.id, lost.base) is None
-        assert bench.store.head(lost.indexes_key).size, "the remaining objects are kept"
+        assert (row.accepted, row.who, row.why, row.accepted_ms) == (True, "ada@h", "burnt", harness.clock.now_ms())
+        assert harness.local.remotes[view.id].lost == ()
+        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert harness.catalog.covering(view.id, lost.base) is None
+        assert harness.store.head(lost.indexes_key).size, "the remaining objects are kept"
         warned = [(Verdict.WARNING, lost.base, lost.next_base)]
-        assert not_ok(bench) == warned
-        await bench.tierer.publish_head(view.id)
-        stored = read_head(bench.store, KEYS, name.topic, view.id.topic_id, name.partition)
+        assert not_ok(harness) == warned
+        await harness.tierer.publish_head(view.id)
+        stored = read_head(harness.store, KEYS, name.topic, view.id.topic_id, name.partition)
         assert stored is not None
         assert not stored.head.names(lost.segment_id)
         assert [(gap.start, gap.stop, gap.who) for gap in stored.head.gaps] == [(lost.base, lost.next_base, "ada@h")]
-        assert not_ok(bench) == warned, "also without a head entry"
+        assert not_ok(harness) == warned, "also without a head entry"
 
     with_lost(tmp_path, work)
 
 
 def test_readers_skip_only_accepted_gaps(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         reader = RemoteReader(
-            bench.store, bench.catalog, tmp_path / "cache", bench.clock, is_skippable_gap=bench.catalog.gaps.covers
+            harness.store,
+            harness.catalog,
+            tmp_path / "cache",
+            harness.clock,
+            is_skippable_gap=harness.catalog.gaps.covers,
         )
 
         async def read(offset: int) -> LogSlice:
@@ -138,14 +142,14 @@ def test_readers_skip_only_accepted_gaps(tmp_path: Path) -> None:
         try:
             with pytest.raises(SegmentGone):
                 await read(lost.base)
-            await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
+            await harness.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
             for offset in (lost.base, lost.next_base - 1):
                 found = await read(offset)
                 assert found.stop is not None
                 assert found.stop > lost.next_base
                 found.release()
-            other = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)[0]
-            bench.catalog.mark_delete_started(other)
+            other = harness.catalog.segments(view.id, CopyState.COPY_FINISHED)[0]
+            harness.catalog.mark_delete_started(other)
             with pytest.raises(CorruptFile, match="before this segment are missing from the bucket"):
                 await read(other.remote.base)
         finally:
@@ -156,16 +160,16 @@ def test_readers_skip_only_accepted_gaps(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("whole", [False, True], ids=["an object is gone", "all objects are there"])
 def test_accepted_gap_survives_a_restart_and_a_lost_catalog(tmp_path: Path, whole: bool) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
-        await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
-        await bench.tierer.publish_head(view.id)
+    async def work(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+        await harness.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
+        await harness.tierer.publish_head(view.id)
         if whole:  # the right size, but corrupt
             raw = bytes(lost.size_bytes)
-            bench.store.put(lost.log_key, raw, crc32c=crc32c(raw))
-        again = AcceptedGaps(bench.catalog.get("accepted_gaps"), lambda _: None)
+            harness.store.put(lost.log_key, raw, crc32c=crc32c(raw))
+        again = AcceptedGaps(harness.catalog.get("accepted_gaps"), lambda _: None)
         assert again.covers(view.id, lost.base, lost.next_base)
         assert not again.covers(view.id, lost.base - 1, lost.next_base)
-        fresh = TiererHarness(tmp_path, bench.store, bench.clock, state="fresh")
+        fresh = TiererHarness(tmp_path, harness.store, harness.clock, state="fresh")
         fresh.local.views[view.id] = view
         try:
             await fresh.open(run_identity(), recover=True)
@@ -174,8 +178,8 @@ def test_accepted_gap_survives_a_restart_and_a_lost_catalog(tmp_path: Path, whol
             assert fresh.catalog.covering(view.id, lost.base) is None, "the remaining objects are not loaded again"
         finally:
             await fresh.close()
-        bench.catalog.drop_partition(view.id)
-        assert not bench.catalog.gaps.covers(view.id, lost.base, lost.next_base)
+        harness.catalog.drop_partition(view.id)
+        assert not harness.catalog.gaps.covers(view.id, lost.base, lost.next_base)
 
     with_lost(tmp_path, work)
 
@@ -191,9 +195,9 @@ def crash_after(folder: Path, writes: int) -> bool:
     """Crash after *writes* durable writes. Return whether the gap is accepted after a restart."""
     accepted = []
 
-    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         left = [writes]
-        commit = bench.catalog._commit
+        commit = harness.catalog._commit
 
         def count_write(operation: str = "put", key: str = "") -> None:
             if operation in ("put", "delete"):
@@ -205,12 +209,12 @@ def crash_after(folder: Path, writes: int) -> bool:
             count_write()
             return commit()
 
-        bench.store.before, bench.catalog._commit = count_write, dying_commit  # type: ignore[method-assign]
+        harness.store.before, harness.catalog._commit = count_write, dying_commit  # type: ignore[method-assign]
         with suppress(RemoteUnavailable):
-            await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
+            await harness.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
         shutil.copytree(folder / "state", folder / "after")
-        bench.store.before, bench.catalog._commit = lambda operation, key: None, commit  # type: ignore[method-assign]
-        again = TiererHarness(folder, bench.store, bench.clock, state="after")
+        harness.store.before, harness.catalog._commit = lambda operation, key: None, commit  # type: ignore[method-assign]
+        again = TiererHarness(folder, harness.store, harness.clock, state="after")
         again.local.views[view.id] = view
         try:
             await again.open(run_identity())
@@ -234,49 +238,49 @@ def crash_after(folder: Path, writes: int) -> bool:
 
 
 def test_accepting_is_idempotent_and_does_not_cover_later_losses(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
-        gaps, name = bench.tierer.gaps, view.name
+    async def work(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+        gaps, name = harness.tierer.gaps, view.name
         for _ in range(2):
             await gaps.accept(name.topic, name.partition, None, None, who="a", why="w", dry=False)
             assert len(await gaps.list_gaps()) == 1
-        other = bench.catalog.segments(view.id, CopyState.COPY_FINISHED)[0].remote
-        bench.store.delete([other.indexes_key])
-        await bench.tierer.commands.evict(no_report)
+        other = harness.catalog.segments(view.id, CopyState.COPY_FINISHED)[0].remote
+        harness.store.delete([other.indexes_key])
+        await harness.tierer.commands.evict(no_report)
         assert [row.accepted for row in await gaps.list_gaps()] == [True, False]
-        assert verified(bench).verdict is Verdict.FAILURE
+        assert verified(harness).verdict is Verdict.FAILURE
 
     with_lost(tmp_path, work)
 
 
 def test_repairable_range_cannot_be_accepted(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        lost = bench.catalog.segments(view.id)[2].remote
-        bench.store.delete([lost.log_key])
-        bench.tierer.scheduler.wake = lambda part: None  # type: ignore[method-assign]
-        await bench.tierer.commands.evict(no_report)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        lost = harness.catalog.segments(view.id)[2].remote
+        harness.store.delete([lost.log_key])
+        harness.tierer.scheduler.wake = lambda part: None  # type: ignore[method-assign]
+        await harness.tierer.commands.evict(no_report)
         with pytest.raises(UsageError, match="uploaded again"):
-            await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
+            await harness.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
 
     run_with_tierer(tmp_path, work)
 
 
 def test_gap_is_not_accepted_if_the_head_write_fails(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         def unavailable(operation: str, key: str) -> None:
             if operation == "put":
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = unavailable
+        harness.store.before = unavailable
         with pytest.raises(RemoteUnavailable):
-            await bench.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
-        bench.store.before = lambda operation, key: None
-        assert [row.accepted for row in await bench.tierer.gaps.list_gaps()] == [False]
-        assert bench.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
-        await bench.tierer.publish_head(view.id)
-        assert [row.accepted for row in await bench.tierer.gaps.list_gaps()] == [False], (
+            await harness.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
+        harness.store.before = lambda operation, key: None
+        assert [row.accepted for row in await harness.tierer.gaps.list_gaps()] == [False]
+        assert harness.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
+        await harness.tierer.publish_head(view.id)
+        assert [row.accepted for row in await harness.tierer.gaps.list_gaps()] == [False], (
             "a later head write must not accept it"
         )
 
@@ -284,9 +288,9 @@ def test_gap_is_not_accepted_if_the_head_write_fails(tmp_path: Path) -> None:
 
 
 def test_unknown_partition_is_rejected(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         for topic, partition in (("nope", 0), (view.name.topic, 7)):
             with pytest.raises(UsageError, match="no such partition"):
-                await bench.tierer.gaps.accept(topic, partition, None, None, who="a", why="w", dry=False)
+                await harness.tierer.gaps.accept(topic, partition, None, None, who="a", why="w", dry=False)
 
     with_lost(tmp_path, work)

@@ -17,35 +17,35 @@ from tierd.tiering.integrity.checker import lacks_only_manifest
 from tierd.tiering.model.command_results import Outcome
 
 
-async def _lose_manifest(bench: TiererHarness) -> tuple[PartitionView, CatalogSegment, bytes]:
+async def _lose_manifest(harness: TiererHarness) -> tuple[PartitionView, CatalogSegment, bytes]:
     """Upload and evict everything, then delete one manifest. Return its row and its content."""
-    view = bench.adopt("txn-0")
-    await bench.open(run_identity())
-    await bench.copy()
-    await bench.tierer.commands.evict(no_report)
-    await bench.tierer.publisher.tick()
-    row = bench.catalog.segments(view.id)[1]
-    raw = bench.store.get(row.remote.manifest_key)
-    bench.store.delete([row.remote.manifest_key])
-    return bench.local.views[view.id], row, raw
+    view = harness.adopt("txn-0")
+    await harness.open(run_identity())
+    await harness.copy()
+    await harness.tierer.commands.evict(no_report)
+    await harness.tierer.publisher.tick()
+    row = harness.catalog.segments(view.id)[1]
+    raw = harness.store.get(row.remote.manifest_key)
+    harness.store.delete([row.remote.manifest_key])
+    return harness.local.views[view.id], row, raw
 
 
-def _assert_manifest_restored(bench: TiererHarness, row: CatalogSegment, raw: bytes) -> None:
+def _assert_manifest_restored(harness: TiererHarness, row: CatalogSegment, raw: bytes) -> None:
     key = row.remote.manifest_key
-    before, now = parse_manifest(raw, key), parse_manifest(bench.store.get(key), key)
+    before, now = parse_manifest(raw, key), parse_manifest(harness.store.get(key), key)
     assert replace(now, written_ms=before.written_ms) == before
 
 
 def test_manifest_is_rewritten_and_no_loss_is_recorded(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view, row, raw = await _lose_manifest(bench)
-        objects = bench.objects()
-        bench.tierer.integrity.suspect_object(view.id, row.remote.log_key)
-        await bench.tierer.retention.tick()
-        assert bench.objects() == {*objects, row.remote.manifest_key}
-        _assert_manifest_restored(bench, row, raw)
-        assert bench.local.remotes[view.id].lost == ()
-        assert await bench.tierer.retention.verify_remote_range(view.id, view.log_start, view.local_start)
+    async def work(harness: TiererHarness) -> None:
+        view, row, raw = await _lose_manifest(harness)
+        objects = harness.objects()
+        harness.tierer.integrity.suspect_object(view.id, row.remote.log_key)
+        await harness.tierer.retention.tick()
+        assert harness.objects() == {*objects, row.remote.manifest_key}
+        _assert_manifest_restored(harness, row, raw)
+        assert harness.local.remotes[view.id].lost == ()
+        assert await harness.tierer.retention.verify_remote_range(view.id, view.log_start, view.local_start)
 
     run_with_tierer(tmp_path, work)
 
@@ -75,11 +75,11 @@ def test_full_load_rewrites_the_manifest_before_reporting_a_loss(tmp_path: Path)
 
 
 def test_rewrite_requires_a_plain_segment_without_a_local_copy(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("txn-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        row = bench.catalog.segments(view.id)[1]
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("txn-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        row = harness.catalog.segments(view.id)[1]
         why, evicted = describe_missing(row.remote.manifest_key), replace(view, closed=())
         assert lacks_only_manifest(row, why, evicted)
         assert not lacks_only_manifest(row, why, view)
@@ -93,31 +93,31 @@ def test_rewrite_requires_a_plain_segment_without_a_local_copy(tmp_path: Path) -
 
 
 def test_fenced_owner_does_not_rewrite(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view, row, _ = await _lose_manifest(bench)
+    async def work(harness: TiererHarness) -> None:
+        view, row, _ = await _lose_manifest(harness)
         other = run_identity("other")
         later = OwnerClaim(epoch=99, incarnation=other.incarnation, holder=other.holder, host="b", claimed_ms=1)
-        bench.store.keep(KEYS.owner(99), CLAIM.encode(later), None)
-        bench.tierer.context.ownership.verified_ms = None
-        assert not await bench.tierer.integrity.repair_manifest(view, row, describe_missing(row.remote.manifest_key))
-        assert bench.tierer.context.claim.state is ClaimState.LOST
-        assert row.remote.manifest_key not in bench.objects()
+        harness.store.keep(KEYS.owner(99), CLAIM.encode(later), None)
+        harness.tierer.context.ownership.verified_ms = None
+        assert not await harness.tierer.integrity.repair_manifest(view, row, describe_missing(row.remote.manifest_key))
+        assert harness.tierer.context.claim.state is ClaimState.LOST
+        assert row.remote.manifest_key not in harness.objects()
 
     run_with_tierer(tmp_path, work)
 
 
 def test_truncated_local_segment_is_evicted_after_the_rewrite(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("txn-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        row = bench.catalog.segments(view.id)[1]
-        bench.store.delete([row.remote.manifest_key])
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("txn-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        row = harness.catalog.segments(view.id)[1]
+        harness.store.delete([row.remote.manifest_key])
         torn = [
             replace(segment, size_bytes=1) if segment.base == row.remote.base else segment for segment in view.closed
         ]
-        bench.local.set(view.id, closed=tuple(torn))
-        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
-        assert bench.local.views[view.id].local_start == view.active_base
+        harness.local.set(view.id, closed=tuple(torn))
+        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert harness.local.views[view.id].local_start == view.active_base
 
     run_with_tierer(tmp_path, work)

@@ -26,62 +26,62 @@ def with_verification(
 ) -> None:
     """Run *work* on an uploaded partition, with a list that collects the keys read from then on."""
 
-    async def run(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        await bench.tierer.publish_head(view.id)
-        bench.tierer.context.options = replace(
-            bench.options, remote=bench.options.remote.model_copy(update={"verify": settings})
+    async def run(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        harness.tierer.context.options = replace(
+            harness.options, remote=harness.options.remote.model_copy(update={"verify": settings})
         )
         read: list[str] = []
-        bench.store.before = lambda operation, key: read.append(key) if operation in ("get", "head") else None
-        bench.clock.advance(-bench.clock.now_ms() % DAY_MS + NOON_MS)
-        await work(bench, view, read)
+        harness.store.before = lambda operation, key: read.append(key) if operation in ("get", "head") else None
+        harness.clock.advance(-harness.clock.now_ms() % DAY_MS + NOON_MS)
+        await work(harness, view, read)
 
     run_with_tierer(tmp_path, run)
 
 
-def _segment_id_at(bench: TiererHarness, view: PartitionView, offset: int) -> Uuid | None:
-    found = bench.catalog.covering(view.id, offset)
+def _segment_id_at(harness: TiererHarness, view: PartitionView, offset: int) -> Uuid | None:
+    found = harness.catalog.covering(view.id, offset)
     return None if found is None else found.segment_id
 
 
 def test_runs_only_in_its_window_and_when_due(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
-        await bench.tierer.verifier.tick()
+    async def work(harness: TiererHarness, view: PartitionView, read: list[str]) -> None:
+        await harness.tierer.verifier.tick()
         assert not read, "the window is closed at noon"
-        bench.clock.advance(NOON_MS)
-        await bench.tierer.verifier.tick()
+        harness.clock.advance(NOON_MS)
+        await harness.tierer.verifier.tick()
         assert read
-        assert bench.tierer.verifier.status_note() is None
+        assert harness.tierer.verifier.status_note() is None
         read.clear()
-        bench.clock.advance(WEEK - DAY_MS)
-        await bench.tierer.verifier.tick()
+        harness.clock.advance(WEEK - DAY_MS)
+        await harness.tierer.verifier.tick()
         assert not read, "the interval has not elapsed"
-        bench.clock.advance(DAY_MS)
-        await bench.tierer.verifier.tick()
+        harness.clock.advance(DAY_MS)
+        await harness.tierer.verifier.tick()
         assert read
 
     with_verification(tmp_path, VerifySchedule(window=MIDNIGHT, deep=True), work)
 
 
 def test_disabled_by_default(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
-        await bench.tierer.verifier.tick()
+    async def work(harness: TiererHarness, view: PartitionView, read: list[str]) -> None:
+        await harness.tierer.verifier.tick()
         assert not read
 
     with_verification(tmp_path, VerifySchedule(), work)
 
 
 def test_budget_spreads_a_run_over_several_windows(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
-        file = bench.options.state_dir / VERIFY_BY_CLOCK
+    async def work(harness: TiererHarness, view: PartitionView, read: list[str]) -> None:
+        file = harness.options.state_dir / VERIFY_BY_CLOCK
         runs = 0
         while not runs or checkpoint.load_checkpoint(file).cursor is not None:  # type: ignore[union-attr]
-            await bench.tierer.verifier.tick()
+            await harness.tierer.verifier.tick()
             runs += 1
-            bench.clock.advance(DAY_MS)
+            harness.clock.advance(DAY_MS)
         saved = checkpoint.load_checkpoint(file)
         assert saved is not None
         assert runs > 1
@@ -91,33 +91,33 @@ def test_budget_spreads_a_run_over_several_windows(tmp_path: Path) -> None:
 
 
 def test_corrupt_segment_is_reported_and_uploaded_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
-        row = bench.catalog.segments(view.id)[1]
-        raw = bytearray(bench.store.get(row.remote.log_key, 0, row.remote.log_bytes))
+    async def work(harness: TiererHarness, view: PartitionView, read: list[str]) -> None:
+        row = harness.catalog.segments(view.id)[1]
+        raw = bytearray(harness.store.get(row.remote.log_key, 0, row.remote.log_bytes))
         raw[-1] ^= 1
-        bench.store.put(row.remote.log_key, bytes(raw), crc32c=crc.crc32c(raw))
-        await bench.tierer.verifier.tick()
+        harness.store.put(row.remote.log_key, bytes(raw), crc32c=crc.crc32c(raw))
+        await harness.tierer.verifier.tick()
         assert "are corrupt in the bucket" in caplog.text
-        note = bench.tierer.verifier.status_note()
+        note = harness.tierer.verifier.status_note()
         assert note is not None
         assert "corrupt" in note
-        await bench.local.until(lambda: _segment_id_at(bench, view, row.remote.base) != row.remote.segment_id)
-        bench.clock.advance(WEEK)
-        await bench.tierer.publish_head(view.id)
-        await bench.tierer.verifier.tick()
-        assert bench.tierer.verifier.status_note() is None
+        await harness.local.until(lambda: _segment_id_at(harness, view, row.remote.base) != row.remote.segment_id)
+        harness.clock.advance(WEEK)
+        await harness.tierer.publish_head(view.id)
+        await harness.tierer.verifier.tick()
+        assert harness.tierer.verifier.status_note() is None
 
     with caplog.at_level(logging.INFO):
         with_verification(tmp_path, VerifySchedule(window=ALWAYS, deep=True), work)
 
 
 def test_corrupt_checkpoint_is_renamed_and_replaced(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, read: list[str]) -> None:
-        file = bench.options.state_dir / VERIFY_BY_CLOCK
+    async def work(harness: TiererHarness, view: PartitionView, read: list[str]) -> None:
+        file = harness.options.state_dir / VERIFY_BY_CLOCK
         file.write_bytes(b"nonsense")
-        await bench.tierer.verifier.tick()
+        await harness.tierer.verifier.tick()
         assert file.with_suffix(".corrupt").read_bytes() == b"nonsense"
-        await bench.tierer.verifier.tick()
+        await harness.tierer.verifier.tick()
         assert checkpoint.load_checkpoint(file) is not None
 
     with_verification(tmp_path, VerifySchedule(window=ALWAYS), work)

@@ -21,7 +21,7 @@ from tierd.tiering.reader import RemoteReader
 
 
 @pytest.fixture
-def looking(tmp_path: Path) -> Iterator[InventoryHarness]:
+def harness(tmp_path: Path) -> Iterator[InventoryHarness]:
     made = InventoryHarness(tmp_path)
     with closing(made.catalog):
         yield made
@@ -46,43 +46,43 @@ def test_open_transactions_are_rebuilt_from_batches_if_snapshots_are_corrupt(tmp
 
 @pytest.mark.parametrize(("times", "lost"), [(1, ()), (3, ((60, 120),))])
 def test_manifest_corrupted_in_transit_is_retried_by_the_next_scan(
-    looking: InventoryHarness, monkeypatch: pytest.MonkeyPatch, times: int, lost: object
+    harness: InventoryHarness, monkeypatch: pytest.MonkeyPatch, times: int, lost: object
 ) -> None:
-    real_get, manifest, left = looking.store.get_with_info, looking.keys(60)[-1], iter(range(times))
+    real_get, manifest, left = harness.store.get_with_info, harness.keys(60)[-1], iter(range(times))
 
     def corrupt_in_transit(key: str) -> Any:
         info, raw = real_get(key)
         return info, flipped(raw, 0) if key == manifest and next(left, None) is not None else raw
 
-    monkeypatch.setattr(looking.store, "get_with_info", corrupt_in_transit)
-    assert looking.part().remote.lost == lost
-    assert looking.part().remote.lost == ()
+    monkeypatch.setattr(harness.store, "get_with_info", corrupt_in_transit)
+    assert harness.partition().remote.lost == lost
+    assert harness.partition().remote.lost == ()
 
 
-def test_corrupt_head_keeps_the_last_log_start_and_is_reported(looking: InventoryHarness) -> None:
-    looking.look()
+def test_corrupt_head_keeps_the_last_log_start_and_is_reported(harness: InventoryHarness) -> None:
+    harness.scan()
     key = KEYS.head("plain", PLAIN, 0)
-    HEAD.put(looking.store, key, replace(head_of(looking), log_start=70))
-    looking.look()
-    looking.put(key, b"{")
-    assert looking.part().log_start == 70
-    assert key in str(looking.survey.error)
+    HEAD.put(harness.store, key, replace(head_of(harness), log_start=70))
+    harness.scan()
+    harness.put(key, b"{")
+    assert harness.partition().log_start == 70
+    assert key in str(harness.inventory.error)
 
 
 @pytest.mark.parametrize("with_crc", [True, False])
 def test_transaction_index_corrupted_in_transit_hides_no_abort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_crc: bool
 ) -> None:
-    looking = InventoryHarness(tmp_path, "txn")
-    part, real_get, corrupted = looking.part().remote.id, looking.store.get, set[str]()
-    rows = looking.catalog.segments(part)
+    harness = InventoryHarness(tmp_path, "txn")
+    part, real_get, corrupted = harness.partition().remote.id, harness.store.get, set[str]()
+    rows = harness.catalog.segments(part)
     if not with_crc:
-        looking.catalog.mark_copy_finished(
+        harness.catalog.mark_copy_finished(
             *(replace(row, remote=replace(row.remote, indexes_crc=None)) for row in rows)
         )
     else:
         crcs = [replace(row.remote, indexes_crc=crc32c(real_get(row.remote.indexes_key))) for row in rows]
-        looking.catalog.mark_copy_finished(
+        harness.catalog.mark_copy_finished(
             *(replace(row, remote=remote) for row, remote in zip(rows, crcs, strict=True))
         )
 
@@ -94,14 +94,14 @@ def test_transaction_index_corrupted_in_transit_hides_no_abort(
         return flipped(raw, len(raw) - 25)  # in the producer id of the last abort
 
     async def aborted(cache: str) -> tuple[AbortedTxn, ...]:
-        reader = RemoteReader(looking.store, looking.catalog, tmp_path / cache, FakeClock())
+        reader = RemoteReader(harness.store, harness.catalog, tmp_path / cache, FakeClock())
         found = await reader.read(part, 0, max_bytes=1 << 20, stop=1 << 20, committed=True)
         found.release()
         await reader.close()
         return found.aborted
 
-    with closing(looking.catalog):
+    with closing(harness.catalog):
         expected = asyncio.run(aborted("sound"))
-        monkeypatch.setattr(looking.store, "get", corrupt_in_transit)
+        monkeypatch.setattr(harness.store, "get", corrupt_in_transit)
         assert expected
         assert asyncio.run(aborted("spoilt")) == expected

@@ -38,14 +38,14 @@ def _rewrite(change: Callable[[bytes], bytes]) -> Callable[[MemoryStore, str], N
 def test_producer_state_is_replayed_if_the_last_indexes_are_lost(
     tmp_path: Path, corrupt: Callable[[MemoryStore, str], None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("idempotent-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        intact = await bench.tierer.seed(view.id)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("idempotent-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        intact = await harness.tierer.seed(view.id)
         assert parse_snapshot(intact.snapshot)
-        corrupt(bench.store, bench.catalog.segments(view.id)[-1].remote.indexes_key)
-        seed = await bench.tierer.seed(view.id)
+        corrupt(harness.store, harness.catalog.segments(view.id)[-1].remote.indexes_key)
+        seed = await harness.tierer.seed(view.id)
         assert parse_snapshot(seed.snapshot) == parse_snapshot(intact.snapshot)
         assert parse_epochs(seed.leader_epochs) == parse_epochs(intact.leader_epochs)
         assert "cannot restore producer state" in caplog.text

@@ -18,18 +18,18 @@ from tierd.storage.view import PartitionView
 _CORRUPT = b'{"version":1,"topic":"codec-no'
 
 
-def _head(bench: TiererHarness, view: PartitionView) -> Head:
-    stored = read_head(bench.store, KEYS, view.name.topic, view.id.topic_id, view.name.partition)
+def _head(harness: TiererHarness, view: PartitionView) -> Head:
+    stored = read_head(harness.store, KEYS, view.name.topic, view.id.topic_id, view.name.partition)
     assert stored is not None
     return stored.head
 
 
-def _corrupt_head(bench: TiererHarness, view: PartitionView, raw: bytes = _CORRUPT) -> None:
-    bench.store.keep(KEYS.head(view.name.topic, view.id.topic_id, view.name.partition), raw, None)
+def _corrupt_head(harness: TiererHarness, view: PartitionView, raw: bytes = _CORRUPT) -> None:
+    harness.store.keep(KEYS.head(view.name.topic, view.id.topic_id, view.name.partition), raw, None)
 
 
-def _quarantined(bench: TiererHarness) -> list[bytes]:
-    return [path.read_bytes() for path in bench.options.state_dir.glob("set-aside/codec-none-0/*")]
+def _quarantined(harness: TiererHarness) -> list[bytes]:
+    return [path.read_bytes() for path in harness.options.state_dir.glob("set-aside/codec-none-0/*")]
 
 
 def _restart_with_corrupt_head(
@@ -65,68 +65,70 @@ def _restart_with_corrupt_head(
     asyncio.run(run())
 
 
-async def _run_retention(bench: TiererHarness) -> None:
-    await bench.tierer.retention.tick()
-    await bench.tierer.retention.deleter.tick()
+async def _run_retention(harness: TiererHarness) -> None:
+    await harness.tierer.retention.tick()
+    await harness.tierer.retention.deleter.tick()
 
 
 @pytest.mark.parametrize("remembered", [True, False])
 def test_full_load_proceeds_without_a_corrupt_head(tmp_path: Path, remembered: bool) -> None:
-    async def work(bench: TiererHarness, view: PartitionView) -> None:
-        objects = bench.objects()
-        report = await bench.open(run_identity())
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
+        objects = harness.objects()
+        report = await harness.open(run_identity())
         assert report.claim.state is ClaimState.HELD
         remote = report.remotes[view.id]
         assert remote.rotten_head is not None
         assert (remote.copied_to, remote.lost) == (view.closed[-1].next_base, ())
         assert remote.log_start == (view.closed[0].next_base if remembered else None)
-        assert len(bench.catalog.segments(view.id)) == len(view.closed)
-        assert (await bench.copy()).segments == 0
-        await _run_retention(bench)
-        assert bench.objects() == objects
-        await bench.tierer.publisher.tick()
-        head = _head(bench, view)
+        assert len(harness.catalog.segments(view.id)) == len(view.closed)
+        assert (await harness.copy()).segments == 0
+        await _run_retention(harness)
+        assert harness.objects() == objects
+        await harness.tierer.publisher.tick()
+        head = _head(harness, view)
         assert (head.log_start, head.copied_to) == (view.log_start, remote.copied_to)
         assert [entry.base for entry in head.entries] == [segment.base for segment in view.closed]
-        assert bench.local.remotes[view.id].rotten_head is None
-        assert _quarantined(bench) == [_CORRUPT]
-        bench.clock.advance(DAY_MS)
-        await _run_retention(bench)
-        assert len(objects - bench.objects()) == (3 if remembered else 0), "only data below the local log start offset"
+        assert harness.local.remotes[view.id].rotten_head is None
+        assert _quarantined(harness) == [_CORRUPT]
+        harness.clock.advance(DAY_MS)
+        await _run_retention(harness)
+        assert len(objects - harness.objects()) == (3 if remembered else 0), (
+            "only data below the local log start offset"
+        )
 
     _restart_with_corrupt_head(tmp_path, work, remembered=remembered)
 
 
 def test_head_in_a_newer_format_prevents_startup(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView) -> None:
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
         with pytest.raises(StartRefused, match="format version 2"):
-            await bench.open(run_identity())
+            await harness.open(run_identity())
 
     _restart_with_corrupt_head(tmp_path, work, raw=b'{"version":2}')
 
 
 def test_corrupt_head_is_quarantined_once_and_rewritten(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy_only()
-        bench.catalog.gaps.add(view.id, [(3, 5)])
-        _corrupt_head(bench, view)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy_only()
+        harness.catalog.gaps.add(view.id, [(3, 5)])
+        _corrupt_head(harness, view)
         refuse = [True]
 
         def unavailable(operation: str, key: str) -> None:
             if operation == "put" and refuse[0]:
                 raise RemoteUnavailable("away")
 
-        bench.store.before = unavailable
+        harness.store.before = unavailable
         for _ in range(3):
-            await bench.tierer.publisher.tick()
-        assert bench.tierer.context.remote(view.id).rotten_head is not None
+            await harness.tierer.publisher.tick()
+        assert harness.tierer.context.remote(view.id).rotten_head is not None
         refuse[0] = False
-        await bench.tierer.publisher.tick()
-        head = _head(bench, view)
+        await harness.tierer.publisher.tick()
+        head = _head(harness, view)
         assert (head.log_start, [(gap.start, gap.stop) for gap in head.gaps]) == (view.log_start, [(3, 5)])
-        assert bench.local.remotes[view.id].rotten_head is None
-        assert _quarantined(bench) == [_CORRUPT]
+        assert harness.local.remotes[view.id].rotten_head is None
+        assert _quarantined(harness) == [_CORRUPT]
 
     run_with_tierer(tmp_path, work)

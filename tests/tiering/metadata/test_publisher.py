@@ -20,93 +20,93 @@ from tierd.tiering.model.options import TopicState
 
 
 def test_deleted_topic_is_removed_after_its_tombstone_and_delay(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
-        await bench.open(run_identity(), topics=(topic,))
-        await bench.copy()
-        await bench.tierer.publisher.tick()
-        stored = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
+        await harness.open(run_identity(), topics=(topic,))
+        await harness.copy()
+        await harness.tierer.publisher.tick()
+        stored = read_topic(harness.store, KEYS, "codec-none", view.id.topic_id)
         assert stored is not None
         assert (dict(stored.config), stored.epoch) == ({"a": "b"}, 5)
-        head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
+        head = read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0)
         assert head is not None
         assert [entry.base for entry in head.head.entries] == [segment.base for segment in view.closed]
-        assert bench.catalog.dirty_heads() == []
+        assert harness.catalog.dirty_heads() == []
 
-        del bench.local.views[view.id]
-        bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
-        await bench.tierer.retention.deleter.tick()
-        assert bench.local.tombstones == []
-        assert len(bench.objects()) == 3 * len(view.closed)
-        await bench.tierer.publisher.tick()
-        assert bench.local.tombstones == [view.id.topic_id]
-        await bench.tierer.retention.deleter.tick()
-        assert len(bench.objects()) == 3 * len(view.closed)
-        bench.clock.advance(DAY_MS)
-        await bench.tierer.retention.deleter.tick()
-        await bench.tierer.retention.deleter.tick()
-        assert bench.objects() == set()
-        assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
-        stored = read_topic(bench.store, KEYS, "codec-none", view.id.topic_id)
+        del harness.local.views[view.id]
+        harness.tierer.topic_changed(replace(topic, deleted_ms=harness.clock.now_ms()))
+        await harness.tierer.retention.deleter.tick()
+        assert harness.local.tombstones == []
+        assert len(harness.objects()) == 3 * len(view.closed)
+        await harness.tierer.publisher.tick()
+        assert harness.local.tombstones == [view.id.topic_id]
+        await harness.tierer.retention.deleter.tick()
+        assert len(harness.objects()) == 3 * len(view.closed)
+        harness.clock.advance(DAY_MS)
+        await harness.tierer.retention.deleter.tick()
+        await harness.tierer.retention.deleter.tick()
+        assert harness.objects() == set()
+        assert read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0) is None
+        stored = read_topic(harness.store, KEYS, "codec-none", view.id.topic_id)
         assert stored is not None
         assert stored.deleted_ms is not None
-        bench.tierer.topic_changed(replace(topic, deleted_ms=1))  # resent by a broker that missed the confirmation
-        assert bench.local.tombstones == [view.id.topic_id] * 2
+        harness.tierer.topic_changed(replace(topic, deleted_ms=1))  # resent by a broker that missed the confirmation
+        assert harness.local.tombstones == [view.id.topic_id] * 2
 
     run_with_tierer(tmp_path, work)
 
 
 def test_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
-        bench.local.views[view.id] = replace(view, closed=())
-        await bench.open(run_identity(), topics=(topic,))
-        await bench.tierer.publisher.tick()
-        assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is not None
-        del bench.local.views[view.id]
-        bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
-        await bench.tierer.retention.deleter.tick()
-        assert bench.catalog.partition(view.id) is not None  # not before the tombstone is there
-        await bench.tierer.publisher.tick()
-        await bench.tierer.retention.deleter.tick()
-        assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
-        assert bench.catalog.partitions() == []
+        harness.local.views[view.id] = replace(view, closed=())
+        await harness.open(run_identity(), topics=(topic,))
+        await harness.tierer.publisher.tick()
+        assert read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0) is not None
+        del harness.local.views[view.id]
+        harness.tierer.topic_changed(replace(topic, deleted_ms=harness.clock.now_ms()))
+        await harness.tierer.retention.deleter.tick()
+        assert harness.catalog.partition(view.id) is not None  # not before the tombstone is there
+        await harness.tierer.publisher.tick()
+        await harness.tierer.retention.deleter.tick()
+        assert read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0) is None
+        assert harness.catalog.partitions() == []
 
     run_with_tierer(tmp_path, work)
 
 
 def test_head_write_in_flight_does_not_recreate_a_deleted_head(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
-        bench.local.views[view.id] = replace(view, closed=())
-        await bench.open(run_identity(), topics=(topic,))
-        del bench.local.views[view.id]
-        bench.tierer.topic_changed(replace(topic, deleted_ms=bench.clock.now_ms()))
-        await bench.tierer.publisher.tick()
-        bench.catalog.mark_head_dirty(view.id)
-        await asyncio.gather(bench.tierer.publisher.tick(), bench.tierer.retention.deleter.tick())
-        assert read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0) is None
+        harness.local.views[view.id] = replace(view, closed=())
+        await harness.open(run_identity(), topics=(topic,))
+        del harness.local.views[view.id]
+        harness.tierer.topic_changed(replace(topic, deleted_ms=harness.clock.now_ms()))
+        await harness.tierer.publisher.tick()
+        harness.catalog.mark_head_dirty(view.id)
+        await asyncio.gather(harness.tierer.publisher.tick(), harness.tierer.retention.deleter.tick())
+        assert read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0) is None
 
     run_with_tierer(tmp_path, work)
 
 
 def test_head_update_needs_no_read_unless_another_writer_changed_it(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy_only()
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy_only()
         key = KEYS.head("codec-none", view.id.topic_id, 0)
         requests: list[str] = []
-        bench.store.before = lambda operation, about: requests.append(operation) if about == key else None
+        harness.store.before = lambda operation, about: requests.append(operation) if about == key else None
 
         async def moved(log_start: int) -> list[str]:
             requests.clear()
-            bench.local.set(view.id, log_start=log_start)
-            await bench.tierer.publisher.tick()
-            head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0)
+            harness.local.set(view.id, log_start=log_start)
+            await harness.tierer.publisher.tick()
+            head = read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0)
             assert head is not None
             assert head.head.log_start == log_start
             assert len(head.head.entries) == len(view.closed)
@@ -114,7 +114,7 @@ def test_head_update_needs_no_read_unless_another_writer_changed_it(tmp_path: Pa
 
         assert await moved(10) == ["get_with_info", "put"]
         assert await moved(20) == ["put"]
-        bench.store.keep(key, bench.store.get(key) + b"\n", None)
+        harness.store.keep(key, harness.store.get(key) + b"\n", None)
         assert await moved(30) == ["put", "get_with_info", "put"]
         assert await moved(40) == ["put"]
 
@@ -122,17 +122,22 @@ def test_head_update_needs_no_read_unless_another_writer_changed_it(tmp_path: Pa
 
 
 def test_startup_confirms_a_tombstone_from_an_earlier_run(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
+    async def work(harness: TiererHarness) -> None:
         gone = TopicState(
-            topic="t", topic_id=Uuid(b"t" * 16), partitions=1, config={}, created_ms=1, deleted_ms=bench.clock.now_ms()
+            topic="t",
+            topic_id=Uuid(b"t" * 16),
+            partitions=1,
+            config={},
+            created_ms=1,
+            deleted_ms=harness.clock.now_ms(),
         )
-        bench.adopt("codec-none-0")
+        harness.adopt("codec-none-0")
         identity = run_identity()
-        report = await bench.open(identity, topics=(gone,))
-        await bench.tierer.publisher.tick()
-        assert bench.local.tombstones == [gone.topic_id]
-        await bench.open(identity, topics=(gone,), claimed=report.claim)  # the broker missed the confirmation
-        assert bench.local.tombstones == [gone.topic_id] * 2
+        report = await harness.open(identity, topics=(gone,))
+        await harness.tierer.publisher.tick()
+        assert harness.local.tombstones == [gone.topic_id]
+        await harness.open(identity, topics=(gone,), claimed=report.claim)  # the broker missed the confirmation
+        assert harness.local.tombstones == [gone.topic_id] * 2
 
     run_with_tierer(tmp_path, work)
 
@@ -162,48 +167,48 @@ def test_topic_in_a_restored_registry_stays_deleted(tmp_path: Path) -> None:
 
 
 def test_corrupt_topic_file_is_quarantined_and_rewritten(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={"a": "b"}, created_ms=1)
         key, identity = KEYS.topic_file("codec-none", view.id.topic_id), run_identity()
 
         def quarantined() -> list[bytes]:
-            return [path.read_bytes() for path in bench.options.state_dir.glob("set-aside/codec-none-0/topic.json*")]
+            return [path.read_bytes() for path in harness.options.state_dir.glob("set-aside/codec-none-0/topic.json*")]
 
-        await bench.open(identity, topics=(topic,))
-        await bench.tierer.publisher.tick()
-        intact = bench.store.get(key)
+        await harness.open(identity, topics=(topic,))
+        await harness.tierer.publisher.tick()
+        intact = harness.store.get(key)
 
-        bench.store.keep(key, intact[:-9], None)
-        report = await bench.open(identity, topics=(topic,))  # only the file has changed
-        await bench.tierer.publisher.tick()
-        assert (bench.store.get(key), quarantined()) == (intact.replace(b'"epoch":5', b'"epoch":6'), [intact[:-9]])
+        harness.store.keep(key, intact[:-9], None)
+        report = await harness.open(identity, topics=(topic,))  # only the file has changed
+        await harness.tierer.publisher.tick()
+        assert (harness.store.get(key), quarantined()) == (intact.replace(b'"epoch":5', b'"epoch":6'), [intact[:-9]])
         assert key in caplog.text
 
-        bench.store.keep(key, b"while it runs", None)
-        bench.tierer.topic_changed(replace(topic, config={}, deleted_ms=1))
-        await bench.tierer.publisher.tick()
-        assert bench.local.tombstones == [view.id.topic_id]
+        harness.store.keep(key, b"while it runs", None)
+        harness.tierer.topic_changed(replace(topic, config={}, deleted_ms=1))
+        await harness.tierer.publisher.tick()
+        assert harness.local.tombstones == [view.id.topic_id]
         assert sorted(quarantined()) == sorted([intact[:-9], b"while it runs"])
 
         newer = b'{"version":99}'
-        bench.store.keep(key, newer, None)
-        await bench.open(identity, topics=(topic,), claimed=report.claim)
-        await bench.tierer.publisher.tick()
-        assert bench.store.get(key) == newer, "a file in a newer format is not corrupt"
+        harness.store.keep(key, newer, None)
+        await harness.open(identity, topics=(topic,), claimed=report.claim)
+        await harness.tierer.publisher.tick()
+        assert harness.store.get(key) == newer, "a file in a newer format is not corrupt"
 
     with caplog.at_level(logging.ERROR):
         run_with_tierer(tmp_path, work)
 
 
 def test_corrupt_topic_file_does_not_prevent_startup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         key = KEYS.topic_file("corrupt", Uuid(b"r" * 16))
-        bench.store.put(key, b"garbage", crc32c=crc32c(b"garbage"))
-        assert (await bench.open(run_identity())).claim.state is ClaimState.HELD
+        harness.store.put(key, b"garbage", crc32c=crc32c(b"garbage"))
+        assert (await harness.open(run_identity())).claim.state is ClaimState.HELD
         assert key in caplog.text
-        assert (await bench.copy()).segments == len(view.closed)
+        assert (await harness.copy()).segments == len(view.closed)
 
     with caplog.at_level(logging.ERROR):
         run_with_tierer(tmp_path, work)

@@ -70,11 +70,11 @@ def test_distant_marker_is_found_without_repeating_catalog_lookups(tmp_path: Pat
                 slice = await reader.read(PART, offset, max_bytes=1, stop=FAR, committed=True)
                 assert [(txn.producer_id, txn.first_offset) for txn in slice.aborted] == [(7, 3)]
                 content(slice)
-            before = log.rows.asked
+            before = log.rows.lookups
             slice = await reader.read(PART, 100, max_bytes=1, stop=FAR, committed=True)
             assert [(txn.producer_id, txn.first_offset) for txn in slice.aborted] == [(7, 3)]
             content(slice)
-            assert log.rows.asked - before < 10
+            assert log.rows.lookups - before < 10
             add_plain_segment(log, 3000, abort=AbortedEntry(8, 2900, 3005, 3006))
             slice = await reader.read(PART, 2900, max_bytes=1, stop=FAR, committed=True)
             assert [(txn.producer_id, txn.first_offset) for txn in slice.aborted] == [(8, 2900)]

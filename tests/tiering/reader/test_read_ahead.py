@@ -21,10 +21,10 @@ SHARE = ReaderOptions().read_ahead * LARGEST
 
 def reads(count: int, size_bytes: int, thought_ms: int) -> ReadHistory:
     """Return the history of a reader that reads *size_bytes* per request and pauses between requests."""
-    habit = ReadHistory().after_response(size_bytes)
+    history = ReadHistory().after_response(size_bytes)
     for _ in range(count - 1):
-        habit = habit.after_request(thought_ms).after_response(size_bytes)
-    return habit
+        history = history.after_request(thought_ms).after_response(size_bytes)
+    return history
 
 
 def test_default_ranges_are_4_to_16_mib() -> None:
@@ -50,13 +50,13 @@ def test_slow_reader_gets_a_few_seconds_of_data_in_small_ranges() -> None:
 
 
 def test_window_adapts_quickly_when_the_speed_changes() -> None:
-    habit = reads(1000, 8 * MIB, 5)
+    history = reads(1000, 8 * MIB, 5)
     for _ in range(30):
-        habit = habit.after_request(2000).after_response(100_000)
-    assert size_read_ahead(habit, SHARE, LARGEST).window_bytes < MIB
+        history = history.after_request(2000).after_response(100_000)
+    assert size_read_ahead(history, SHARE, LARGEST).window_bytes < MIB
     for _ in range(30):
-        habit = habit.after_request(10).after_response(8 * MIB)
-    assert size_read_ahead(habit, SHARE, LARGEST).window_bytes == 112 * MIB
+        history = history.after_request(10).after_response(8 * MIB)
+    assert size_read_ahead(history, SHARE, LARGEST).window_bytes == 112 * MIB
 
 
 @given(st.integers(0, 1 << 40), st.integers(0, 1 << 40), st.integers(0, 1 << 40), st.integers(0, 1 << 36))

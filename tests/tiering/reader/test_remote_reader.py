@@ -320,4 +320,4 @@ def test_catalog_lookups_are_bounded_with_many_small_segments(tmp_path: Path) ->
             assert await read_all(reader, 0, 1) == bodies(log.batches)
 
     run(work)
-    assert log.rows.asked < 300 * 3 * MAX_PLANNED_SEGMENTS
+    assert log.rows.lookups < 300 * 3 * MAX_PLANNED_SEGMENTS

@@ -17,10 +17,10 @@ RANGE = SMALL.first_bytes
 
 @pytest.mark.parametrize("at_once", [1, 3])
 def test_downloads_share_one_memory_budget(tmp_path: Path, at_once: int) -> None:
-    log, go = synthetic(8, 10), threading.Event()
+    log, gate = synthetic(8, 10), threading.Event()
 
     def before(operation: str, key: str) -> None:
-        assert not key.endswith(".log") or go.wait(60)
+        assert not key.endswith(".log") or gate.wait(60)
 
     log.store.before = before
     options = replace(SMALL, memory_bytes=at_once * 2 * RANGE - 1, first_bytes=2 * RANGE - 1)
@@ -37,7 +37,7 @@ def test_downloads_share_one_memory_budget(tmp_path: Path, at_once: int) -> None
                     await asyncio.sleep(0)
                 assert sum(ticket.granted.done() for ticket in tickets) == at_once
             finally:
-                go.set()
+                gate.set()
             for slice in await asyncio.gather(*tasks):
                 content(slice)
 

@@ -78,14 +78,14 @@ def check_folder(folder: Path, cut: int) -> None:
 @contextmanager
 def opened(restoring: RestoreHarness, name: str) -> Iterator[Log]:
     """Open the restored partition with tierd's storage engine, which needs no recovery."""
-    place = DataDirectory(restoring.root / "opened")
-    shutil.copytree(restoring.to, place.data)
-    directory = place.open()
+    data_dir = DataDirectory(restoring.root / "opened")
+    shutil.copytree(restoring.target, data_dir.data)
+    directory = data_dir.open()
     try:
         yield directory.logs[TopicPartition(name[:-2], 0)]
     finally:
         directory.close(clean=True)
-        shutil.rmtree(place.root)
+        shutil.rmtree(data_dir.root)
 
 
 @pytest.mark.parametrize("variant", ["txn", "txn-enc"])
@@ -99,11 +99,11 @@ def test_cut_at_any_offset_leaves_no_open_transaction(tmp_path: Path, variant: s
         (restored,) = restoring(ends={str(plan.name): offset})
         batch_start = max((header.base_offset for header, _ in log if header.base_offset <= offset), default=0)
         expected = stable_cut(log, batch_start if offset < plan.log_end else offset)
-        folder = restoring.to / str(plan.name)
+        folder = restoring.target / str(plan.name)
         assert (restored.log_end, restored.lost) == (expected, ()), offset
         assert logs_of(folder) == b"".join(raw for header, raw in log if header.next_offset <= expected)
         check_folder(folder, expected)
-        end = parse_checkpoint((restoring.to / file_names.RECOVERY_POINT_CHECKPOINT).read_bytes())
+        end = parse_checkpoint((restoring.target / file_names.RECOVERY_POINT_CHECKPOINT).read_bytes())
         assert end == {plan.name: expected}
 
 
@@ -221,7 +221,7 @@ def test_overlapping_segments_are_restored_as_one_log(tmp_path: Path) -> None:
     bucket = bucket_of([(part, [(0, 14), (8, 14), (10, 23), (19, 31), (31, part.end)])])
     restoring = RestoreHarness(bucket, tmp_path)
     (restored,) = restoring()
-    folder = restoring.to / "t-0"
+    folder = restoring.target / "t-0"
     assert (restored.log_start, restored.log_end, restored.lost) == (0, part.end, ())
     assert logs_of(folder) == part.log()
     assert sorted(int(path.stem) for path in folder.glob("*.log")) == [0, 10, 19, 31]

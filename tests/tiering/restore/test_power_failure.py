@@ -25,7 +25,7 @@ COMMIT = encode_batch([Record(0, 1, b"key", b"value")])
 
 def work(restoring: RestoreHarness, disk: Disk, plan: RestorePlan) -> None:
     restoring.disk = disk
-    end = make_partition(disk, restoring.to, GROUPS, Uuid(b"\1" * 16), [COMMIT])
+    end = make_partition(disk, restoring.target, GROUPS, Uuid(b"\1" * 16), [COMMIT])
     restoring.run(plan, {GROUPS: end})
 
 
@@ -36,24 +36,24 @@ def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool, 
     restoring = RestoreHarness(Bucket(store, KEYS, "memory:"), tmp_path)
     plan = restoring.plan(ends={"txn-0": 104})
     work(restoring, PosixDisk(), plan)
-    whole = files(restoring.to)
+    whole = files(restoring.target)
     rng, steps = Random(7), 0
     while True:
-        shutil.rmtree(restoring.to)
-        restoring.to.mkdir()
+        shutil.rmtree(restoring.target)
+        restoring.target.mkdir()
         steps += rng.randint(1, stride)
-        disk = PowerCutDisk(restoring.to, dies_at=steps)
+        disk = PowerCutDisk(restoring.target, dies_at=steps)
         try:
             work(restoring, disk, plan)
             break
         except PowerCut:
             if power:
                 disk.lose_unsynced(rng if rng.random() < 0.7 else None)
-        for folder in restoring.to.iterdir():
+        for folder in restoring.target.iterdir():
             if folder.is_dir() and file_names.parse_marked_directory(folder.name) is None:
                 prefix = f"{folder.name}/"
                 expected = {name: raw for name, raw in whole.items() if name.startswith(prefix)}
                 assert {f"{prefix}{name}": raw for name, raw in files(folder).items()} == expected
         work(restoring, PosixDisk(), plan)
-        assert files(restoring.to) == whole
+        assert files(restoring.target) == whole
     assert steps > 50

@@ -55,7 +55,7 @@ def test_restored_files_equal_the_brokers_files(tmp_path: Path, variant: str) ->
     before = {info.key: info.etag for info in store.list("")}
     (restored,) = restoring()
     (plan,) = restoring.plan().partitions
-    folder = restoring.to / f"{plan.name}"
+    folder = restoring.target / f"{plan.name}"
     source = golden("aiven") / f"local-{variant}" / f"{plan.name}"
     created = {name for name in files(folder) if file_names.parse_segment_file(name)}
     for name in created:
@@ -75,13 +75,13 @@ def test_restored_files_equal_the_brokers_files(tmp_path: Path, variant: str) ->
     assert (restored.log_start, restored.log_end, restored.lost) == (0, plan.log_end, ())
     topic_id = parse_partition_metadata((folder / file_names.PARTITION_METADATA).read_bytes())
     assert topic_id == restored.topic_id != plan.source.topic_id
-    assert {path.name for path in restoring.to.iterdir()} == CHECKPOINTS | {folder.name}
+    assert {path.name for path in restoring.target.iterdir()} == CHECKPOINTS | {folder.name}
     assert {info.key: info.etag for info in store.list("")} == before
     assert (restoring.seen[-1].bytes_done, restoring.seen[-1].segments_done) == (restoring.seen[-1].bytes, len(bases))
 
 
 def checkpoint(restoring: RestoreHarness, name: str) -> dict[TopicPartition, int]:
-    return parse_checkpoint((restoring.to / name).read_bytes())
+    return parse_checkpoint((restoring.target / name).read_bytes())
 
 
 def test_missing_object_is_reported_and_other_segments_are_restored(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_missing_object_is_reported_and_other_segments_are_restored(tmp_path: Pa
     (restored,) = restoring()
     (lost,) = restored.lost
     assert (lost.start, lost.stop, lost.accepted) == (60, 120, False)
-    assert sorted(item for item in files(restoring.to / "plain-0") if item.endswith(".log")) == [
+    assert sorted(item for item in files(restoring.target / "plain-0") if item.endswith(".log")) == [
         f"{base:020d}.log" for base in (0, 120, 180)
     ]
 
@@ -106,7 +106,7 @@ def test_corrupt_segment_is_reported_after_a_second_download(tmp_path: Path) -> 
     assert (lost.start, lost.stop) == (60, 120)
     assert "CRC" in lost.reason
     assert gets.count(key) == 2
-    assert not [item for item in files(restoring.to) if item.endswith(".tmp")]
+    assert not [item for item in files(restoring.target) if item.endswith(".tmp")]
 
 
 def test_offsets_of_a_lost_last_segment_are_not_reused(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_offsets_of_a_lost_last_segment_are_not_reused(tmp_path: Path) -> None:
     (restored,) = restoring()
     assert restored.log_end == 240
     assert restored.lost == (LostRange(180, 240, "no segment has these offsets"),)
-    assert (restoring.to / "plain-0" / file_names.log_file(240)).read_bytes() == b""
+    assert (restoring.target / "plain-0" / file_names.log_file(240)).read_bytes() == b""
     assert checkpoint(restoring, file_names.RECOVERY_POINT_CHECKPOINT) == {PLAIN: 240}
 
 
@@ -131,7 +131,7 @@ def test_resumed_restore_skips_finished_segments(tmp_path: Path) -> None:
     store.before = cut
     with pytest.raises(RemoteUnavailable):
         restoring()
-    (half,) = (path.name for path in restoring.to.iterdir())
+    (half,) = (path.name for path in restoring.target.iterdir())
     marked = file_names.parse_marked_directory(half)
     assert marked is not None
     assert marked.mark is file_names.DirectoryMark.DELETE, "no broker serves it"
@@ -139,19 +139,19 @@ def test_resumed_restore_skips_finished_segments(tmp_path: Path) -> None:
     (restored,) = restoring()
     assert gets == [last]
     assert (restored.log_end, restored.lost) == (240, ())
-    whole = files(restoring.to / "plain-0")
+    whole = files(restoring.target / "plain-0")
     assert restoring()[0].topic_id == restored.topic_id
-    assert (gets, files(restoring.to / "plain-0")) == ([last], whole)
+    assert (gets, files(restoring.target / "plain-0")) == ([last], whole)
 
 
 def test_restore_resumes_after_a_full_disk(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring.disk = disk = FailingDisk()
-    disk.fail(errno.ENOSPC, "pwrite", below=restoring.to)
+    disk.fail(errno.ENOSPC, "pwrite", below=restoring.target)
     with pytest.raises(DiskFull):
         restoring()
-    assert not (restoring.to / "plain-0").exists()
-    disk.heal()
+    assert not (restoring.target / "plain-0").exists()
+    disk.clear_faults()
     (restored,) = restoring()
     assert restored.lost == ()
 
@@ -164,11 +164,11 @@ class NearlyFullDisk(FailingDisk):
 def test_restore_resumes_after_an_io_error_at_any_step(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring()
-    whole = files(restoring.to)
+    whole = files(restoring.target)
     ended = 0
     for steps in itertools.count(1, 13):
-        shutil.rmtree(restoring.to)
-        restoring.to.mkdir()
+        shutil.rmtree(restoring.target)
+        restoring.target.mkdir()
         restoring.disk = disk = DyingDisk(steps)
         try:
             restoring()
@@ -176,7 +176,7 @@ def test_restore_resumes_after_an_io_error_at_any_step(tmp_path: Path) -> None:
             ended += 1
         restoring.disk = PosixDisk()
         restoring()
-        assert files(restoring.to) == whole
+        assert files(restoring.target) == whole
         if disk.left >= 0:
             break
     assert ended > 5
@@ -195,14 +195,14 @@ def test_restore_is_refused_without_enough_free_space(tmp_path: Path) -> None:
     restoring.disk = NearlyFullDisk()
     with pytest.raises(DiskFull, match=r"bytes are needed and 20000 are free"):
         restoring()
-    assert list(restoring.to.iterdir()) == []
+    assert list(restoring.target.iterdir()) == []
 
 
 def test_missing_encryption_key_is_an_error_and_not_a_loss(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path, "enc", ring=NO_KEYS)
     with pytest.raises(KeyMissing, match="key1"):
         restoring()
-    assert not (restoring.to / "enc-0").exists()
+    assert not (restoring.target / "enc-0").exists()
 
 
 def test_topic_selection_and_its_errors(tmp_path: Path) -> None:
@@ -217,27 +217,27 @@ def test_topic_selection_and_its_errors(tmp_path: Path) -> None:
 def test_restore_applies_the_log_start_and_accepted_gaps_of_the_head(tmp_path: Path) -> None:
     """The log start offset is inside a segment, and the segments before it are not restored."""
 
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         source = files(view.directory)
-        await bench.open(run_identity())
-        await bench.copy()
-        await bench.tierer.publish_head(view.id)
-        rows = [row.remote for row in bench.catalog.segments(view.id)]
+        await harness.open(run_identity())
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        rows = [row.remote for row in harness.catalog.segments(view.id)]
         gone, start = rows[2], rows[1].base + 1
         key = OURS.head(view.name.topic, view.id.topic_id, 0)
-        head = json.loads(bench.store.get(key))
+        head = json.loads(harness.store.get(key))
         gap = {"start": gone.base, "stop": gone.next_base, "reason": "a flood", "who": "me", "accepted_ms": 1}
         head |= {"log_start": start, "gaps": [gap]}
-        replaced(bench.store, key, lambda _: json.dumps(head).encode())
-        bench.store.delete([gone.log_key])
-        restoring = RestoreHarness(Bucket(bench.store, OURS, "memory:"), tmp_path)
+        replaced(harness.store, key, lambda _: json.dumps(head).encode())
+        harness.store.delete([gone.log_key])
+        restoring = RestoreHarness(Bucket(harness.store, OURS, "memory:"), tmp_path)
         (restored,) = restoring()
         name = view.name
         assert (restored.plan.name, restored.log_start, restored.log_end) == (name, start, rows[-1].next_base)
         (lost,) = restored.lost
         assert (lost.start, lost.stop, lost.accepted) == (gone.base, gone.next_base, True)
-        created = files(restoring.to / str(name))
+        created = files(restoring.target / str(name))
         assert {item for item in created if item.endswith(".log")} == {
             file_names.log_file(item.base) for item in rows if item not in (rows[0], gone)
         }

@@ -86,118 +86,122 @@ LIMIT = 8000
 def in_an_outage(tmp_path: Path, work: Work, after: Callable[[str, str], None] | None = None) -> None:
     """Upload one of five segments, then fail the next upload. *after* can discard the responses instead."""
 
-    async def run(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def run(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         first = view.closed[0].next_base
-        bench.local.views[view.id] = replace(view, recovery_point=first)
+        harness.local.views[view.id] = replace(view, recovery_point=first)
         disk = FakeDisk(free=10**9)
-        bench.tierer.dropper = create_dropper(bench, disk)
-        await bench.open(run_identity())
-        await bench.local.until(
-            lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == first
+        harness.tierer.dropper = create_dropper(harness, disk)
+        await harness.open(run_identity())
+        await harness.local.until(
+            lambda: (row := harness.local.remotes.get(view.id)) is not None and row.copied_to == first
         )
-        await bench.tierer.publish_head(view.id)
+        await harness.tierer.publish_head(view.id)
         if after is None:
-            bench.store.before = _unavailable
+            harness.store.before = _unavailable
         else:
-            bench.store.after = after
-        bench.local.set(view.id, recovery_point=view.active_base)
-        while bench.tierer.scheduler.error(view.id) is None:
+            harness.store.after = after
+        harness.local.set(view.id, recovery_point=view.active_base)
+        while harness.tierer.scheduler.error(view.id) is None:
             await asyncio.sleep(0)
-        bench.store.before = _unavailable
-        await work(bench, bench.local.views[view.id], disk)
+        harness.store.before = _unavailable
+        await work(harness, harness.local.views[view.id], disk)
 
     run_with_tierer(tmp_path, run)
 
 
-def create_dropper(bench: TiererHarness, disk: FakeDisk) -> EmergencyDropper:
-    dropping = EmergencyDropper(bench.tierer.context, bench.tierer.scheduler, bench.tierer.retention, disk)
+def create_dropper(harness: TiererHarness, disk: FakeDisk) -> EmergencyDropper:
+    dropping = EmergencyDropper(harness.tierer.context, harness.tierer.scheduler, harness.tierer.retention, disk)
     dropping.limit_bytes = LIMIT
     return dropping
 
 
-async def drop(bench: TiererHarness, part: PartitionId) -> tuple[int, int]:
+async def drop(harness: TiererHarness, part: PartitionId) -> tuple[int, int]:
     """Tick until something is dropped, because an upload attempt may be in progress."""
-    while not bench.catalog.dropped.of(part):
-        await bench.tierer.dropper.tick()
+    while not harness.catalog.dropped.of(part):
+        await harness.tierer.dropper.tick()
         await asyncio.sleep(0)
-    (gap,) = bench.catalog.dropped.of(part)
+    (gap,) = harness.catalog.dropped.of(part)
     return gap.start, gap.stop
 
 
-def restore_bucket(bench: TiererHarness) -> None:
-    bench.store.before = bench.store.after = lambda operation, key: None
+def restore_bucket(harness: TiererHarness) -> None:
+    harness.store.before = harness.store.after = lambda operation, key: None
 
 
-def gaps_in_the_bucket(bench: TiererHarness, view: PartitionView) -> list[tuple[int, int, str]]:
-    stored = read_head(bench.store, KEYS, view.name.topic, view.id.topic_id, view.name.partition)
+def gaps_in_the_bucket(harness: TiererHarness, view: PartitionView) -> list[tuple[int, int, str]]:
+    stored = read_head(harness.store, KEYS, view.name.topic, view.id.topic_id, view.name.partition)
     assert stored is not None
     return [(gap.start, gap.stop, gap.who) for gap in stored.head.gaps]
 
 
 def test_nothing_is_dropped_with_free_space_no_limit_or_a_clock_jump(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
-        dropping = bench.tierer.dropper
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+        dropping = harness.tierer.dropper
         for free, limit in ((LIMIT, LIMIT), (0, None)):
             disk.free, dropping.limit_bytes = free, limit
             await dropping.tick()
         disk.free, dropping.limit_bytes = 0, LIMIT
-        bench.clock.step_wall(3_600_000)
+        harness.clock.step_wall(3_600_000)
         await dropping.tick()
-        assert bench.local.views[view.id].local_start == 0, "nothing is dropped after a clock jump"
+        assert harness.local.views[view.id].local_start == 0, "nothing is dropped after a clock jump"
 
     in_an_outage(tmp_path, work)
 
 
 def test_uploaded_segments_are_evicted_first_during_an_outage(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = LIMIT - 1
         for _ in range(3):  # files awaiting deletion count as free space
-            await bench.tierer.dropper.tick()
-        assert bench.local.views[view.id].local_start == view.closed[0].next_base
-        assert bench.catalog.dropped.of(view.id) == ()
+            await harness.tierer.dropper.tick()
+        assert harness.local.views[view.id].local_start == view.closed[0].next_base
+        assert harness.catalog.dropped.of(view.id) == ()
 
     in_an_outage(tmp_path, work)
 
 
 def test_nothing_is_dropped_while_uploads_are_paused(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
-        await bench.tierer.pause(Pause(since_ms=0, why="w"), dry=False)
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+        await harness.tierer.pause(Pause(since_ms=0, why="w"), dry=False)
         disk.free = 0
         for _ in range(3):
-            await bench.tierer.dropper.tick()
-        assert bench.catalog.dropped.of(view.id) == ()
+            await harness.tierer.dropper.tick()
+        assert harness.catalog.dropped.of(view.id) == ()
 
     in_an_outage(tmp_path, work)
 
 
 def test_drop_records_a_gap_that_readers_skip(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         second = view.closed[1]
-        assert await drop(bench, view.id) == (second.base, second.next_base)
-        assert bench.local.views[view.id].local_start == second.next_base
-        (row,) = await bench.tierer.gaps.list_gaps()
+        assert await drop(harness, view.id) == (second.base, second.next_base)
+        assert harness.local.views[view.id].local_start == second.next_base
+        (row,) = await harness.tierer.gaps.list_gaps()
         assert (row.start, row.stop, row.accepted, row.who) == (second.base, second.next_base, True, DROP_SETTING)
         assert "S3 503" in row.why
         span = f"offsets {second.base} to {second.next_base - 1} were dropped"
         assert any(
             span in line
-            for line in status_notes(bench.tierer.context, bench.tierer.scheduler, bench.tierer.disk_space, None)
+            for line in status_notes(harness.tierer.context, harness.tierer.scheduler, harness.tierer.disk_space, None)
         )
-        copy, _, _ = explain_partition(bench.tierer, view.id)
+        copy, _, _ = explain_partition(harness.tierer, view.id)
         assert copy is not None
         assert span in copy.detail
 
-        restore_bucket(bench)
-        await bench.copy()
-        await bench.tierer.publish_head(view.id)
-        assert gaps_in_the_bucket(bench, view) == [(second.base, second.next_base, DROP_SETTING)]
-        assert not_ok(bench) == [(Verdict.WARNING, second.base, second.next_base)]
-        bases = [row.remote.base for row in bench.catalog.segments(view.id, CopyState.COPY_FINISHED)]
+        restore_bucket(harness)
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        assert gaps_in_the_bucket(harness, view) == [(second.base, second.next_base, DROP_SETTING)]
+        assert not_ok(harness) == [(Verdict.WARNING, second.base, second.next_base)]
+        bases = [row.remote.base for row in harness.catalog.segments(view.id, CopyState.COPY_FINISHED)]
         assert bases == [segment.base for segment in view.closed if segment != second]
         reader = RemoteReader(
-            bench.store, bench.catalog, tmp_path / "cache", bench.clock, is_skippable_gap=bench.catalog.is_known_gap
+            harness.store,
+            harness.catalog,
+            tmp_path / "cache",
+            harness.clock,
+            is_skippable_gap=harness.catalog.is_known_gap,
         )
         try:
             found = await reader.read(view.id, second.base, max_bytes=1000, stop=1 << 60, committed=False)
@@ -211,16 +215,16 @@ def test_drop_records_a_gap_that_readers_skip(tmp_path: Path) -> None:
 
 
 def test_longer_outage_extends_the_gap(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
-        start, stop = await drop(bench, view.id)
-        bench.clock.advance(120_000)  # the files are gone by now, and the disk is as full as before
-        while bench.catalog.dropped.of(view.id)[0].stop == stop:
-            await bench.tierer.dropper.tick()
+        start, stop = await drop(harness, view.id)
+        harness.clock.advance(120_000)  # the files are gone by now, and the disk is as full as before
+        while harness.catalog.dropped.of(view.id)[0].stop == stop:
+            await harness.tierer.dropper.tick()
             await asyncio.sleep(0)
-        restore_bucket(bench)
-        await bench.tierer.publish_head(view.id)
-        ((first, last, _),) = gaps_in_the_bucket(bench, view)
+        restore_bucket(harness)
+        await harness.tierer.publish_head(view.id)
+        ((first, last, _),) = gaps_in_the_bucket(harness, view)
         assert (first, last > stop) == (start, True)
 
     in_an_outage(tmp_path, work)
@@ -230,9 +234,9 @@ def test_longer_outage_extends_the_gap(tmp_path: Path) -> None:
     "cut", ["before the gap is recorded", "before the files are deleted", "before the head is written"]
 )
 def test_crash_during_a_drop_leaves_no_unrecorded_gap(tmp_path: Path, cut: str) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free, second = 0, view.closed[1]
-        evict, record_drop = bench.local.evict, bench.catalog.drop_uncopied
+        evict, record_drop = harness.local.evict, harness.catalog.drop_uncopied
 
         async def failing_evict(part: PartitionId, local_start: int) -> int:
             if local_start > second.base:
@@ -243,22 +247,22 @@ def test_crash_during_a_drop_leaves_no_unrecorded_gap(tmp_path: Path, cut: str) 
             raise DiskFull("cut")
 
         if cut == "before the gap is recorded":
-            bench.catalog.drop_uncopied = failing_record  # type: ignore[method-assign]
+            harness.catalog.drop_uncopied = failing_record  # type: ignore[method-assign]
             with pytest.raises(DiskFull):
-                await drop(bench, view.id)
+                await drop(harness, view.id)
         elif cut == "before the files are deleted":
-            bench.local.evict = failing_evict  # type: ignore[method-assign]
-            await drop(bench, view.id)
+            harness.local.evict = failing_evict  # type: ignore[method-assign]
+            await drop(harness, view.id)
         else:
-            await drop(bench, view.id)
+            await drop(harness, view.id)
         recorded = cut != "before the gap is recorded"
-        now = bench.local.views[view.id]
+        now = harness.local.views[view.id]
         assert now.local_start == (second.next_base if cut == "before the head is written" else second.base)
-        await bench.close()
-        bench.catalog.drop_uncopied = record_drop  # type: ignore[method-assign]
+        await harness.close()
+        harness.catalog.drop_uncopied = record_drop  # type: ignore[method-assign]
 
-        restore_bucket(bench)
-        again = TiererHarness(tmp_path, bench.store, bench.clock)
+        restore_bucket(harness)
+        again = TiererHarness(tmp_path, harness.store, harness.clock)
         again.local.views[view.id] = now
         again.tierer.dropper = create_dropper(again, FakeDisk(free=10**9))
         try:
@@ -284,28 +288,28 @@ def test_upload_committed_despite_a_lost_response_is_not_a_gap(tmp_path: Path) -
         if operation == "put" and key.endswith(ObjectKind.MANIFEST):
             raise RemoteUnavailable("the answer is lost")
 
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
         second = view.closed[1]
-        assert await drop(bench, view.id) == (second.base, second.next_base)
-        restore_bucket(bench)
-        await bench.tierer.publish_head(view.id)
-        assert gaps_in_the_bucket(bench, view) == []
-        assert bench.catalog.covering(view.id, second.base) is not None
-        assert not_ok(bench) == []
+        assert await drop(harness, view.id) == (second.base, second.next_base)
+        restore_bucket(harness)
+        await harness.tierer.publish_head(view.id)
+        assert gaps_in_the_bucket(harness, view) == []
+        assert harness.catalog.covering(view.id, second.base) is not None
+        assert not_ok(harness) == []
 
     in_an_outage(tmp_path, work, lose_response)
 
 
 def test_gap_is_kept_until_the_partition_is_deleted(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         disk.free = 0
-        start, stop = await drop(bench, view.id)
-        assert bench.catalog.is_known_gap(view.id, start, stop)
-        assert not bench.catalog.is_known_gap(view.id, start - 1, stop)
-        bench.local.set(view.id, log_start=stop)
-        assert describe_dropped(bench.tierer.context, view.id) is None, "the gap is below the log start offset"
-        bench.catalog.drop_partition(view.id)
-        assert not bench.catalog.is_known_gap(view.id, start, stop)
+        start, stop = await drop(harness, view.id)
+        assert harness.catalog.is_known_gap(view.id, start, stop)
+        assert not harness.catalog.is_known_gap(view.id, start - 1, stop)
+        harness.local.set(view.id, log_start=stop)
+        assert describe_dropped(harness.tierer.context, view.id) is None, "the gap is below the log start offset"
+        harness.catalog.drop_partition(view.id)
+        assert not harness.catalog.is_known_gap(view.id, start, stop)
 
     in_an_outage(tmp_path, work)

@@ -77,27 +77,27 @@ def test_status_note_names_the_largest_backlog() -> None:
 
 
 def test_only_uploaded_segments_are_evicted_early(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
         middle = view.closed[2].next_base
-        bench.local.views[view.id] = replace(view, recovery_point=middle)
+        harness.local.views[view.id] = replace(view, recovery_point=middle)
         free = {view.directory.parent: LIMIT}
-        bench.tierer.disk_space = monitor = DiskSpaceMonitor(LIMIT, bench.clock, free.__getitem__)
-        bench.tierer.retention._is_low_on_space = monitor.is_low
-        await bench.open(run_identity())
-        await bench.local.until(
-            lambda: (row := bench.local.remotes.get(view.id)) is not None and row.copied_to == middle
+        harness.tierer.disk_space = monitor = DiskSpaceMonitor(LIMIT, harness.clock, free.__getitem__)
+        harness.tierer.retention._is_low_on_space = monitor.is_low
+        await harness.open(run_identity())
+        await harness.local.until(
+            lambda: (row := harness.local.remotes.get(view.id)) is not None and row.copied_to == middle
         )
-        await bench.tierer.retention.tick_if_low_on_space()
-        assert bench.local.views[view.id].local_start == 0
+        await harness.tierer.retention.tick_if_low_on_space()
+        assert harness.local.views[view.id].local_start == 0
         free[view.directory.parent] -= 1
-        bench.clock.advance(1000)
-        await bench.tierer.retention.tick_if_low_on_space()
-        assert bench.local.views[view.id].local_start == middle
-        tierer = bench.tierer
+        harness.clock.advance(1000)
+        await harness.tierer.retention.tick_if_low_on_space()
+        assert harness.local.views[view.id].local_start == middle
+        tierer = harness.tierer
         (text,) = status_notes(tierer.context, tierer.scheduler, tierer.disk_space, None)
         assert "await upload, the most in codec-none-0" in text
-        bench.local.set(view.id, recovery_point=view.active_base)  # the rest is evicted right after upload
-        await bench.local.until(lambda: bench.local.views[view.id].local_start == view.active_base)
+        harness.local.set(view.id, recovery_point=view.active_base)  # the rest is evicted right after upload
+        await harness.local.until(lambda: harness.local.views[view.id].local_start == view.active_base)
 
     run_with_tierer(tmp_path, work)

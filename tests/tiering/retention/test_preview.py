@@ -34,56 +34,56 @@ LIMITS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", LIMITS)
 @pytest.mark.parametrize("copied", [True, False])
 def test_retention_matches_the_preview(tmp_path: Path, name: str, copied: bool) -> None:
-    async def work(bench: TiererHarness) -> None:
+    async def work(harness: TiererHarness) -> None:
         topic_settings = SETTINGS if copied else replace(SETTINGS, remote_log_copy_disable=True)
-        before = bench.adopt("codec-none-0", topic_settings)
-        await bench.open(run_identity())
-        await bench.copy()
-        bench.clock.advance(DAY_MS)
-        before = bench.local.set(before.id, settings=replace(topic_settings, **LIMITS[name]))
-        objects = bench.objects()
-        found = {preview.part: preview for preview in await bench.tierer.retention.preview(0)}.get(before.id)
-        assert bench.local.views[before.id] == before, "a dry run changes nothing"
-        assert bench.objects() == objects
+        before = harness.adopt("codec-none-0", topic_settings)
+        await harness.open(run_identity())
+        await harness.copy()
+        harness.clock.advance(DAY_MS)
+        before = harness.local.set(before.id, settings=replace(topic_settings, **LIMITS[name]))
+        objects = harness.objects()
+        found = {preview.part: preview for preview in await harness.tierer.retention.preview(0)}.get(before.id)
+        assert harness.local.views[before.id] == before, "a dry run changes nothing"
+        assert harness.objects() == objects
 
-        await bench.tierer.retention.tick()
-        after = bench.local.views[before.id]
+        await harness.tierer.retention.tick()
+        after = harness.local.views[before.id]
         gone = [segment for segment in before.closed if segment not in after.closed]
         predicted = [] if found is None else rows(found, LOCAL)
         assert [(row.start, row.stop, row.bytes) for row in predicted] == [
             (item.base, item.next_base, item.size_bytes) for item in gone
         ]
         assert after.log_start == (before.log_start if found is None else found.log_start_then)
-        assert found is None or all(row.at_ms == bench.clock.now_ms() for row in predicted)
+        assert found is None or all(row.at_ms == harness.clock.now_ms() for row in predicted)
         assert bool(gone) is (name != "no limit" and (copied or "total" in name))
 
-        released = bench.catalog.released_before(before.id, bench.clock.now_ms())
+        released = harness.catalog.released_before(before.id, harness.clock.now_ms())
         predicted = [] if found is None else rows(found, REMOTE)
         assert [(row.start, row.stop) for row in predicted] == [
             (row.remote.base, row.remote.next_base) for row in released
         ]
-        bench.clock.advance(DAY_MS)  # the deletion time that the rows predict
-        assert all(row.at_ms == bench.clock.now_ms() for row in predicted)
-        await bench.tierer.retention.deleter.tick()
-        assert len(bench.objects()) == len(objects) - 3 * len(predicted)
+        harness.clock.advance(DAY_MS)  # the deletion time that the rows predict
+        assert all(row.at_ms == harness.clock.now_ms() for row in predicted)
+        await harness.tierer.retention.deleter.tick()
+        assert len(harness.objects()) == len(objects) - 3 * len(predicted)
 
     run_with_tierer(tmp_path, work)
 
 
 def test_released_segments_show_their_deletion_time(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        bench.local.set(view.id, settings=replace(SETTINGS, retention_bytes=10_000))
-        await bench.tierer.retention.tick()
-        (found,) = await bench.tierer.retention.preview(0)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        harness.local.set(view.id, settings=replace(SETTINGS, retention_bytes=10_000))
+        await harness.tierer.retention.tick()
+        (found,) = await harness.tierer.retention.preview(0)
         assert {row.rule for row in found.rows} == {RetentionRule.LOG_START}
-        assert all(row.at_ms == bench.clock.now_ms() + DAY_MS for row in found.rows)
+        assert all(row.at_ms == harness.clock.now_ms() + DAY_MS for row in found.rows)
         assert found.remote_bytes == sum(row.bytes for row in found.rows) > 0
         assert (found.local_bytes, found.log_bytes) == (0, 0)
 
-        assert await bench.tierer.retention.preview(0, "another") == ()
+        assert await harness.tierer.retention.preview(0, "another") == ()
 
     run_with_tierer(tmp_path, work)
 

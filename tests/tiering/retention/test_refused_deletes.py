@@ -40,14 +40,14 @@ class LockingStore(MemoryStore):
 
 async def _released(root: Path, store: LockingStore, clock: FakeClock) -> tuple[TiererHarness, PartitionId]:
     """Upload everything, release it, and let the delete delay elapse."""
-    bench = TiererHarness(root, store, clock)
-    view = bench.adopt("codec-none-0")
-    await bench.open(run_identity())
-    await bench.copy()
-    bench.local.set(view.id, settings=replace(SETTINGS, retention_bytes=0))
-    await bench.tierer.retention.tick()
+    harness = TiererHarness(root, store, clock)
+    view = harness.adopt("codec-none-0")
+    await harness.open(run_identity())
+    await harness.copy()
+    harness.local.set(view.id, settings=replace(SETTINGS, retention_bytes=0))
+    await harness.tierer.retention.tick()
     clock.advance(DAY_MS)
-    return bench, view.id
+    return harness, view.id
 
 
 def test_locked_segment_is_reported_and_retried_after_a_day(tmp_path: Path) -> None:
@@ -55,12 +55,12 @@ def test_locked_segment_is_reported_and_retried_after_a_day(tmp_path: Path) -> N
         clock = FakeClock()
         store = LockingStore(clock)
         store.locked = (".log",)
-        bench, part = await _released(tmp_path, store, clock)
-        await bench.tierer.retention.deleter.tick()
-        stuck = bench.catalog.in_state(CopyState.DELETE_STARTED)
+        harness, part = await _released(tmp_path, store, clock)
+        await harness.tierer.retention.deleter.tick()
+        stuck = harness.catalog.in_state(CopyState.DELETE_STARTED)
         assert stuck
-        assert {key.rpartition(".")[2] for key in bench.objects()} == {"log"}, "manifests went first, then indexes"
-        (refusal,) = bench.tierer.context.refusals.current()
+        assert {key.rpartition(".")[2] for key in harness.objects()} == {"log"}, "manifests went first, then indexes"
+        (refusal,) = harness.tierer.context.refusals.current()
         assert (refusal.where, refusal.objects) == ("codec-none-0", f"{len(stuck)} segments")
         assert (refusal.why, refusal.until_ms) == ("AccessDenied: locked", UNTIL_MS)
         assert refusal.again_ms == clock.now_ms() + DAY_MS
@@ -68,16 +68,16 @@ def test_locked_segment_is_reported_and_retried_after_a_day(tmp_path: Path) -> N
         latest = store.deletes
         for _ in range(50):
             clock.advance(60_000)
-            await bench.tierer.retention.deleter.tick()
+            await harness.tierer.retention.deleter.tick()
         assert store.deletes == latest, "refused deletes are not retried every minute"
-        assert RefusedDeletes(bench.catalog).current() == [refusal], "the refusal survives a restart"
+        assert RefusedDeletes(harness.catalog).current() == [refusal], "the refusal survives a restart"
         store.locked = ()
         clock.advance(DAY_MS)
-        await bench.tierer.retention.deleter.tick()
-        assert bench.objects() == set()
-        assert bench.catalog.segments(part) == []
-        assert bench.tierer.context.refusals.current() == RefusedDeletes(bench.catalog).current() == []
-        await bench.close()
+        await harness.tierer.retention.deleter.tick()
+        assert harness.objects() == set()
+        assert harness.catalog.segments(part) == []
+        assert harness.tierer.context.refusals.current() == RefusedDeletes(harness.catalog).current() == []
+        await harness.close()
 
     asyncio.run(work())
 
@@ -87,29 +87,29 @@ def test_sweep_reports_refusals_and_retries_them_on_request(tmp_path: Path) -> N
         clock = FakeClock()
         store = LockingStore(clock)
         store.locked = (".log", "probe-1")
-        bench, _ = await _released(tmp_path, store, clock)
-        await bench.tierer.retention.deleter.tick()
+        harness, _ = await _released(tmp_path, store, clock)
+        await harness.tierer.retention.deleter.tick()
         store.put("p/tierd/probe-1", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(DAY_MS // 2)
         before = store.deletes
-        scheduled = await bench.tierer.sweeper.run(dry=False)
+        scheduled = await harness.tierer.sweeper.run(dry=False)
         assert store.deletes == before, "a scheduled sweep skips refused segments, and the probe is too young"
         assert [refused.where for refused in scheduled.refused] == ["codec-none-0"]
         clock.advance(DAY_MS // 2 - 1)
         store.put("p/tierd/probe-2", b"x", crc32c=crc.crc32c(b"x"))
         clock.advance(1)
-        swept = await bench.tierer.sweeper.run(dry=False)
+        swept = await harness.tierer.sweeper.run(dry=False)
         assert swept.outcome is Outcome.FAILED
         assert [(row.keys, row.refused, row.until_ms) for row in swept.rows if row.refused] == [
             (("p/tierd/probe-1",), "AccessDenied: locked", UNTIL_MS)
         ]
         assert {refused.where for refused in swept.refused} == {"codec-none-0", "the sweep"}
         store.locked = ()
-        latest = await bench.tierer.sweeper.run(dry=False, retry=True)
+        latest = await harness.tierer.sweeper.run(dry=False, retry=True)
         assert (latest.outcome, latest.gone) == (Outcome.DONE, 1)
         assert latest.refused == (), "the refused segments are due now"
-        await bench.tierer.retention.deleter.tick()
-        assert bench.objects() == set()
-        await bench.close()
+        await harness.tierer.retention.deleter.tick()
+        assert harness.objects() == set()
+        await harness.close()
 
     asyncio.run(work())

@@ -258,27 +258,27 @@ def test_claim_is_retried_until_the_disk_has_space(tmp_path: Path, step: str, mo
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        bench = TiererHarness(tmp_path, store, clock)
-        view = bench.adopt("codec-none-0")
+        harness = TiererHarness(tmp_path, store, clock)
+        view = harness.adopt("codec-none-0")
 
         def unavailable(operation: str, key: str) -> None:
             clock.advance(100)
             raise RemoteUnavailable("away")
 
         store.before = unavailable
-        assert (await bench.open(run_identity())).claim.state is ClaimState.PENDING
+        assert (await harness.open(run_identity())).claim.state is ClaimState.PENDING
         attempts = iter(range(3))
-        original = getattr(bench.catalog, step)
+        original = getattr(harness.catalog, step)
 
         def full(*given: object) -> None:
             if next(attempts, None) is not None:
-                raise DiskFull("no room")
+                raise DiskFull("no space")
             original(*given)
 
-        monkeypatch.setattr(bench.catalog, step, full)
+        monkeypatch.setattr(harness.catalog, step, full)
         store.before = lambda operation, key: None
-        await bench.local.until(lambda: bench.tierer.context.held)
-        assert (await bench.copy()).segments == len(view.closed)
-        await bench.close()
+        await harness.local.until(lambda: harness.tierer.context.held)
+        assert (await harness.copy()).segments == len(view.closed)
+        await harness.close()
 
     asyncio.run(run())

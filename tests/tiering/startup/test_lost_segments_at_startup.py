@@ -55,27 +55,27 @@ def _restart_after_loss(
     asyncio.run(run())
 
 
-def _delete(bench: TiererHarness, lost: RemoteSegment) -> None:
-    bench.store.delete([lost.log_key])
+def _delete(harness: TiererHarness, lost: RemoteSegment) -> None:
+    harness.store.delete([lost.log_key])
 
 
-def _truncate(bench: TiererHarness, lost: RemoteSegment) -> None:
-    raw = bench.store.get(lost.log_key)[:-1]
-    bench.store.delete([lost.log_key])
-    bench.store.put(lost.log_key, raw, crc32c=crc32c(raw))
+def _truncate(harness: TiererHarness, lost: RemoteSegment) -> None:
+    raw = harness.store.get(lost.log_key)[:-1]
+    harness.store.delete([lost.log_key])
+    harness.store.put(lost.log_key, raw, crc32c=crc32c(raw))
 
 
-def _delete_all(bench: TiererHarness, lost: RemoteSegment) -> None:
-    bench.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
+def _delete_all(harness: TiererHarness, lost: RemoteSegment) -> None:
+    harness.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
 
 
 def test_lost_segment_is_uploaded_again_from_local_disk(tmp_path: Path) -> None:
-    async def check(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
-        assert (await bench.copy()).outcome is Outcome.DONE
-        (again,) = [row for row in bench.catalog.segments(view.id, CopyState.COPY_FINISHED) if not row.remote.base]
+    async def check(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+        assert (await harness.copy()).outcome is Outcome.DONE
+        (again,) = [row for row in harness.catalog.segments(view.id, CopyState.COPY_FINISHED) if not row.remote.base]
         assert again.remote.segment_id != lost.segment_id
-        assert bench.local.remotes[view.id].lost == ()
-        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert harness.local.remotes[view.id].lost == ()
+        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
 
     for number, lose in enumerate((_delete, _truncate, _delete_all)):
         (folder := tmp_path / str(number)).mkdir()
@@ -85,18 +85,18 @@ def test_lost_segment_is_uploaded_again_from_local_disk(tmp_path: Path) -> None:
 def test_loss_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
     saved: list[bytes] = []
 
-    def lose(bench: TiererHarness, lost: RemoteSegment) -> None:
-        saved.append(bench.store.get(lost.log_key))
-        _delete(bench, lost)
+    def lose(harness: TiererHarness, lost: RemoteSegment) -> None:
+        saved.append(harness.store.get(lost.log_key))
+        _delete(harness, lost)
 
-    async def check(bench: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
-        assert (await bench.copy()).outcome is Outcome.PINNED
-        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
-        bench.store.put(lost.log_key, saved[0], crc32c=crc32c(saved[0]))
-        assert (await bench.tierer.commands.evict(no_report)).outcome is Outcome.DONE
-        assert bench.local.remotes[view.id].lost == ()
-        await bench.tierer.retention.deleter.tick()
-        assert lost.log_key in bench.objects()
+    async def check(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
+        assert (await harness.copy()).outcome is Outcome.PINNED
+        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
+        harness.store.put(lost.log_key, saved[0], crc32c=crc32c(saved[0]))
+        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert harness.local.remotes[view.id].lost == ()
+        await harness.tierer.retention.deleter.tick()
+        assert lost.log_key in harness.objects()
 
     _restart_after_loss(tmp_path, lose, check, evict=True)
 

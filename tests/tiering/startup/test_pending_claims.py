@@ -20,12 +20,12 @@ from tierd.tiering.model.command_results import Outcome
 NO_DELAY = replace(SETTINGS, tierd_delete_delay_ms=0)
 
 
-def fail_all(bench, error):
+def fail_all(harness, error):
     def hook(operation, key):
-        bench.clock.advance(20)
+        harness.clock.advance(20)
         raise error
 
-    bench.store.before = hook
+    harness.store.before = hook
 
 
 def fill(store):
@@ -40,30 +40,30 @@ def recover(store):
     store.before = lambda operation, key: None
 
 
-def bases(bench):
-    return sorted(int(key.rpartition("/")[2][:20]) for key in bench.objects() if key.endswith(".log"))
+def bases(harness):
+    return sorted(int(key.rpartition("/")[2][:20]) for key in harness.objects() if key.endswith(".log"))
 
 
 @asynccontextmanager
 async def archived(root, *, restart, settings=NO_DELAY):
     """A tierer with five copied segments; with *restart*, a new one that has not been opened."""
     clock = FakeClock()
-    bench = TiererHarness(root, MemoryStore(clock), clock)
+    harness = TiererHarness(root, MemoryStore(clock), clock)
     try:
-        view = bench.adopt("codec-none-0", settings)
-        await bench.open(run_identity())
-        await bench.copy()
+        view = harness.adopt("codec-none-0", settings)
+        await harness.open(run_identity())
+        await harness.copy()
         if restart:
-            await bench.close()
-            bench = TiererHarness(root, bench.store, clock)
-            bench.local.views[view.id] = view
-        yield bench, view
+            await harness.close()
+            harness = TiererHarness(root, harness.store, clock)
+            harness.local.views[view.id] = view
+        yield harness, view
     finally:
-        await bench.close()
+        await harness.close()
 
 
-async def until_claim(bench, condition):
-    await bench.local.until(lambda: condition(bench.tierer.context.claim))
+async def until_claim(harness, condition):
+    await harness.local.until(lambda: condition(harness.tierer.context.claim))
 
 
 @pytest.mark.parametrize(
@@ -72,15 +72,15 @@ async def until_claim(bench, condition):
 )
 def test_pending_claim_shows_the_last_error(tmp_path, error):
     async def work():
-        async with archived(tmp_path, restart=True) as (bench, view):
-            fail_all(bench, error)
-            claim = (await bench.open(run_identity())).claim
+        async with archived(tmp_path, restart=True) as (harness, view):
+            fail_all(harness, error)
+            claim = (await harness.open(run_identity())).claim
             assert claim.state is ClaimState.PENDING
             assert str(error) in claim.detail
-            assert str(error) in (await bench.copy()).detail
-            assert str(error) in bench.tierer.scheduler.waiting(view.id).detail
-            fail_all(bench, RemoteUnavailable("a later error"))
-            await until_claim(bench, lambda claim: "a later error" in claim.detail)
+            assert str(error) in (await harness.copy()).detail
+            assert str(error) in harness.tierer.scheduler.waiting(view.id).detail
+            fail_all(harness, RemoteUnavailable("a later error"))
+            await until_claim(harness, lambda claim: "a later error" in claim.detail)
 
     asyncio.run(work())
 
@@ -90,19 +90,19 @@ def test_error_while_pending_does_not_lose_the_claim(tmp_path, error):
     """None: the archive has disappeared, as with a file system that is not mounted."""
 
     async def work():
-        async with archived(tmp_path, restart=True) as (bench, _):
-            raw = bench.store.get(KEYS.archive)
-            bench.store.delete([KEYS.archive])
-            fail_all(bench, RemoteUnavailable("down"))
-            await bench.open(run_identity())
-            recover(bench.store) if error is None else fail_all(bench, error)
-            await until_claim(bench, lambda claim: "down" not in claim.detail)
-            assert bench.tierer.context.claim.state is ClaimState.PENDING
-            bench.store.keep(KEYS.archive, raw, None)
-            recover(bench.store)
-            await until_claim(bench, lambda claim: claim.state is not ClaimState.PENDING)
-            assert bench.tierer.context.claim.state is ClaimState.HELD
-            assert bench.tierer.context.failures.current() == []
+        async with archived(tmp_path, restart=True) as (harness, _):
+            raw = harness.store.get(KEYS.archive)
+            harness.store.delete([KEYS.archive])
+            fail_all(harness, RemoteUnavailable("down"))
+            await harness.open(run_identity())
+            recover(harness.store) if error is None else fail_all(harness, error)
+            await until_claim(harness, lambda claim: "down" not in claim.detail)
+            assert harness.tierer.context.claim.state is ClaimState.PENDING
+            harness.store.keep(KEYS.archive, raw, None)
+            recover(harness.store)
+            await until_claim(harness, lambda claim: claim.state is not ClaimState.PENDING)
+            assert harness.tierer.context.claim.state is ClaimState.HELD
+            assert harness.tierer.context.failures.current() == []
 
     asyncio.run(work())
 
@@ -110,37 +110,37 @@ def test_error_while_pending_does_not_lose_the_claim(tmp_path, error):
 @pytest.mark.parametrize("restart", [False, True])
 def test_retention_frees_a_full_bucket(tmp_path, restart):
     async def work():
-        async with archived(tmp_path, restart=restart) as (bench, view):
-            fill(bench.store)
+        async with archived(tmp_path, restart=restart) as (harness, view):
+            fill(harness.store)
             if restart:
-                claim = (await bench.open(run_identity())).claim
+                claim = (await harness.open(run_identity())).claim
                 assert claim.state is ClaimState.PENDING
                 assert "QuotaExceeded; to free space" in claim.detail
             keep_bytes = sum(segment.size_bytes for segment in view.closed[2:]) + view.active_bytes
-            bench.local.set(view.id, settings=replace(NO_DELAY, retention_bytes=keep_bytes))
-            await bench.tierer.retention.tick()
-            await bench.tierer.delete_expired()
-            assert bases(bench) == [segment.base for segment in view.closed[2:]]
-            assert any("to free space" in failure.error for failure in bench.tierer.context.failures.current())
+            harness.local.set(view.id, settings=replace(NO_DELAY, retention_bytes=keep_bytes))
+            await harness.tierer.retention.tick()
+            await harness.tierer.delete_expired()
+            assert bases(harness) == [segment.base for segment in view.closed[2:]]
+            assert any("to free space" in failure.error for failure in harness.tierer.context.failures.current())
 
-            recover(bench.store)
-            await until_claim(bench, lambda claim: claim.state is ClaimState.HELD)
-            assert (await bench.copy()).outcome is Outcome.DONE
-            head = read_head(bench.store, KEYS, "codec-none", view.id.topic_id, 0).head
-            assert (head.log_start, [entry.base for entry in head.entries]) == (view.closed[2].base, bases(bench))
+            recover(harness.store)
+            await until_claim(harness, lambda claim: claim.state is ClaimState.HELD)
+            assert (await harness.copy()).outcome is Outcome.DONE
+            head = read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0).head
+            assert (head.log_start, [entry.base for entry in head.entries]) == (view.closed[2].base, bases(harness))
 
     asyncio.run(work())
 
 
 def test_full_bucket_keeps_the_only_record_of_the_end_offset(tmp_path):
     async def work():
-        async with archived(tmp_path, restart=False) as (bench, view):
-            last = bench.local.roll(view.id).closed[-1]
-            await bench.copy_only()
-            fill(bench.store)
-            await bench.local.move_log_start(view.id, last.next_base)
-            await bench.tierer.delete_expired()
-            assert bases(bench) == [last.base]
+        async with archived(tmp_path, restart=False) as (harness, view):
+            last = harness.local.roll(view.id).closed[-1]
+            await harness.copy_only()
+            fill(harness.store)
+            await harness.local.move_log_start(view.id, last.next_base)
+            await harness.tierer.delete_expired()
+            assert bases(harness) == [last.base]
 
     asyncio.run(work())
 
@@ -149,23 +149,23 @@ def test_full_bucket_keeps_the_only_record_of_the_end_offset(tmp_path):
 def test_full_bucket_is_not_freed_when_unsafe(tmp_path, obstacle):
     async def work():
         settings = SETTINGS if obstacle == "delete delay" else NO_DELAY
-        async with archived(tmp_path, restart=True, settings=settings) as (bench, view):
-            fill(bench.store)
-            epoch = (await bench.open(run_identity())).claim.epoch
+        async with archived(tmp_path, restart=True, settings=settings) as (harness, view):
+            fill(harness.store)
+            epoch = (await harness.open(run_identity())).claim.epoch
             if obstacle == "other owner":
                 other = replace(
-                    claims.read_newest_claim(bench.store, KEYS), epoch=epoch + 1, holder=run_identity("other").holder
+                    claims.read_newest_claim(harness.store, KEYS), epoch=epoch + 1, holder=run_identity("other").holder
                 )
-                scratch = MemoryStore(bench.clock)
+                scratch = MemoryStore(harness.clock)
                 claims.put_claim(scratch, KEYS, other)
                 raw = scratch.get(KEYS.owner(other.epoch))
-                bench.store.keep(KEYS.owner(other.epoch), raw, None)
+                harness.store.keep(KEYS.owner(other.epoch), raw, None)
             if obstacle == "clock jump":
-                bench.clock.step_wall(DAY_MS)
-            await bench.local.move_log_start(view.id, view.closed[2].base)
-            await bench.tierer.delete_expired()
-            assert bases(bench) == [segment.base for segment in view.closed]
+                harness.clock.step_wall(DAY_MS)
+            await harness.local.move_log_start(view.id, view.closed[2].base)
+            await harness.tierer.delete_expired()
+            assert bases(harness) == [segment.base for segment in view.closed]
             if obstacle == "other owner":
-                await until_claim(bench, lambda claim: claim.state is ClaimState.LOST)
+                await until_claim(harness, lambda claim: claim.state is ClaimState.LOST)
 
     asyncio.run(work())

@@ -26,23 +26,25 @@ def after_host_loss(tmp_path: Path, work: Work) -> None:
     async def run() -> None:
         clock = FakeClock()
         store = MemoryStore(clock)
-        bench, view = await copied(tmp_path, store, clock)
-        await bench.tierer.publisher.tick()
-        await bench.close()
+        harness, view = await copied(tmp_path, store, clock)
+        await harness.tierer.publisher.tick()
+        await harness.close()
         await work(tmp_path, store, clock, view)
 
     asyncio.run(run())
 
 
 async def recovered(
-    tmp_path: Path, store: MemoryStore, clock: FakeClock, *, recover: bool = True, if_silent: bool = False
+    tmp_path: Path, store: MemoryStore, clock: FakeClock, *, recover: bool = True, only_if_owner_idle: bool = False
 ) -> OpenReport:
-    bench = TiererHarness(tmp_path, store, clock, "other")
+    harness = TiererHarness(tmp_path, store, clock, "other")
     try:
         identity = run_identity("other")
-        return await bench.open(identity, recover=recover, local_epoch=-1, lost_host=True, if_silent=if_silent)
+        return await harness.open(
+            identity, recover=recover, local_epoch=-1, lost_host=True, only_if_owner_idle=only_if_owner_idle
+        )
     finally:
-        await bench.close()
+        await harness.close()
 
 
 def test_recovery_claims_a_higher_epoch_at_the_remote_end(tmp_path: Path) -> None:
@@ -89,10 +91,12 @@ def test_recently_active_owner_requires_a_takeover(tmp_path: Path) -> None:
     async def work(tmp_path: Path, store: MemoryStore, clock: FakeClock, view: PartitionView) -> None:
         clock.advance(ALIVE_MS - 1)
         with pytest.raises(StartRefused, match=r"written to 119 s ago.*host-a.*--recover --take-over"):
-            await recovered(tmp_path, store, clock, if_silent=True)
+            await recovered(tmp_path, store, clock, only_if_owner_idle=True)
         clock.advance(1)
         before = read_newest_claim(store, KEYS)
-        assert (await recovered(tmp_path, store, clock, if_silent=True)).claim.epoch > getattr(before, "epoch", -1)
+        assert (await recovered(tmp_path, store, clock, only_if_owner_idle=True)).claim.epoch > getattr(
+            before, "epoch", -1
+        )
         assert (await recovered(tmp_path, store, clock, recover=False)).remotes, (
             "the recovered host owns the bucket now"
         )
@@ -130,8 +134,8 @@ def test_recovery_fails_if_the_bucket_is_unreachable(tmp_path: Path) -> None:
     clock = FakeClock()
 
     async def run() -> None:
-        bench = TiererHarness(tmp_path, UnreachableStore(clock), clock)
-        opening = asyncio.ensure_future(bench.open(run_identity(), lost_host=True))
+        harness = TiererHarness(tmp_path, UnreachableStore(clock), clock)
+        opening = asyncio.ensure_future(harness.open(run_identity(), lost_host=True))
         while not opening.done():
             await asyncio.sleep(0)
             clock.advance(10)
@@ -139,6 +143,6 @@ def test_recovery_fails_if_the_bucket_is_unreachable(tmp_path: Path) -> None:
             with pytest.raises(RemoteUnavailable, match=r"cannot take over .* unreachable"):
                 opening.result()
         finally:
-            await bench.close()
+            await harness.close()
 
     asyncio.run(run())

@@ -40,16 +40,18 @@ OWNER = WriterIdentity(epoch=5, incarnation=None)
 OPTIONS = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=8192, read_ahead=3)
 
 
-def decoded(bench: TiererHarness, stem: str) -> aiven_decoder.Decoded:
-    store = bench.store
+def decoded(harness: TiererHarness, stem: str) -> aiven_decoder.Decoded:
+    store = harness.store
     return aiven_decoder.decode(
         store.get(stem + ".rsm-manifest"), store.get(stem + ".log"), store.get(stem + ".indexes"), {}
     )
 
 
-async def read_back(bench: TiererHarness, view: PartitionView, directory: Path) -> bytes:
+async def read_back(harness: TiererHarness, view: PartitionView, directory: Path) -> bytes:
     """Read all committed data through the remote reader."""
-    reader = RemoteReader(bench.store, bench.catalog, directory, FakeClock(), OPTIONS, bench.tierer.context.bucket.ring)
+    reader = RemoteReader(
+        harness.store, harness.catalog, directory, FakeClock(), OPTIONS, harness.tierer.context.bucket.ring
+    )
     data, offset = b"", view.closed[0].base
     try:
         while (slice := await reader.read(view.id, offset, max_bytes=20_000, stop=FAR, committed=True)).length:
@@ -79,29 +81,29 @@ def test_reference_decoder_reads_aivens_recordings(variant: str) -> None:
 
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "idempotent-0", "timestamps-0"])
 def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: str) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt(name)
-        await bench.open(run_identity())
-        await bench.copy()
-        rows = [row for row in bench.catalog.segments(view.id) if row.remote.size_bytes]
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt(name)
+        await harness.open(run_identity())
+        await harness.copy()
+        rows = [row for row in harness.catalog.segments(view.id) if row.remote.size_bytes]
         assert len(rows) == len(view.closed)
         for row, segment in zip(rows, view.closed, strict=True):
             remote, base = row.remote, segment.base
-            found = decoded(bench, remote.stem)
+            found = decoded(harness, remote.stem)
             assert found.manifest["compression"] is True
             assert found.log == (view.directory / file_names.log_file(base)).read_bytes()
             assert found.indexes["offset"] == (view.directory / file_names.index_file(base)).read_bytes()
             assert remote.size_bytes == segment.size_bytes
             assert remote.stored_bytes is not None
             assert remote.stored_bytes < remote.size_bytes
-            info = bench.store.head(remote.manifest_key)
-            assert from_metadata(info.metadata).log_crc == remote.log_crc == crc32c(bench.store.get(remote.log_key))
-        assert fetch_faults(bench.store, KEYS, rows) == {}
-        assert await read_back(bench, view, tmp_path / "cache") == b"".join(logs(view))
-        assert bench.catalog.remote_partition(view.id).size_bytes == sum(map(len, logs(view)))
-        listed = list_segments(bench.store, KEYS, "p/")
+            info = harness.store.head(remote.manifest_key)
+            assert from_metadata(info.metadata).log_crc == remote.log_crc == crc32c(harness.store.get(remote.log_key))
+        assert fetch_faults(harness.store, KEYS, rows) == {}
+        assert await read_back(harness, view, tmp_path / "cache") == b"".join(logs(view))
+        assert harness.catalog.remote_partition(view.id).size_bytes == sum(map(len, logs(view)))
+        listed = list_segments(harness.store, KEYS, "p/")
         for named in ({}, {row.remote.segment_id: to_head_entry(row) for row in rows}):
-            loaded = [load_row(bench.store, KEYS, found, named) for found in listed]
+            loaded = [load_row(harness.store, KEYS, found, named) for found in listed]
             assert [item.remote.stored_bytes for item in loaded if item] == [row.remote.stored_bytes for row in rows]
 
     run_with_tierer(tmp_path, work, ZSTD)
@@ -109,17 +111,17 @@ def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: st
 
 @pytest.mark.parametrize("name", ["codec-zstd-0", "codec-lz4-0", "codec-gzip-0", "codec-snappy-0"])
 def test_producer_compressed_segments_are_stored_unchanged(tmp_path: Path, name: str) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt(name)
-        await bench.open(run_identity())
-        await bench.copy()
-        for row in bench.catalog.segments(view.id):
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt(name)
+        await harness.open(run_identity())
+        await harness.copy()
+        for row in harness.catalog.segments(view.id):
             assert row.remote.stored_bytes is None
             assert (
-                bench.store.get(row.remote.log_key)
+                harness.store.get(row.remote.log_key)
                 == (view.directory / file_names.log_file(row.remote.base)).read_bytes()
             )
-            assert decoded(bench, row.remote.stem).manifest["compression"] is False
+            assert decoded(harness, row.remote.stem).manifest["compression"] is False
 
     run_with_tierer(tmp_path, work, ZSTD)
 
@@ -127,17 +129,17 @@ def test_producer_compressed_segments_are_stored_unchanged(tmp_path: Path, name:
 @pytest.mark.parametrize("remote", [REMOTE, ZSTD], ids=["plain", "compressed"])
 @pytest.mark.parametrize("name", ["txn-0", "codec-zstd-0"])
 def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, remote: RemoteSettings) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt(name)
-        await bench.open(run_identity())
-        await bench.copy()
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt(name)
+        await harness.open(run_identity())
+        await harness.copy()
         seen = []
-        for row in bench.catalog.segments(view.id):
+        for row in harness.catalog.segments(view.id):
             stem = row.remote.stem
             raw = (
-                bench.store.get(stem + ".rsm-manifest"),
-                bench.store.get(stem + ".log"),
-                bench.store.get(stem + ".indexes"),
+                harness.store.get(stem + ".rsm-manifest"),
+                harness.store.get(stem + ".log"),
+                harness.store.get(stem + ".indexes"),
             )
             found = aiven_decoder.decode(*raw, {"k": KEY})
             assert found.log == (view.directory / file_names.log_file(row.remote.base)).read_bytes()
@@ -145,22 +147,22 @@ def test_encrypted_segments_round_trip_with_the_key(tmp_path: Path, name: str, r
             snapshot = view.directory / file_names.snapshot_file(row.remote.next_base)
             assert found.indexes["producerSnapshot"] == snapshot.read_bytes()
             assert (row.remote.key_id, row.remote.stored_bytes) == ("k", len(raw[1]))
-            assert from_metadata(bench.store.head(row.remote.manifest_key).metadata).log_crc == crc32c(raw[1])
+            assert from_metadata(harness.store.head(row.remote.manifest_key).metadata).log_crc == crc32c(raw[1])
             seen.append((found.manifest["encryption"]["dataKey"], found.manifest["encryption"]["aad"], raw[1][:12]))
         assert all(len(set(column)) == len(view.closed) for column in zip(*seen, strict=True))
-        assert await read_back(bench, view, tmp_path / "cache") == b"".join(logs(view))
-        seed = await bench.tierer.seed(view.id)
+        assert await read_back(harness, view, tmp_path / "cache") == b"".join(logs(view))
+        seed = await harness.tierer.seed(view.id)
         assert seed.snapshot == (view.directory / file_names.snapshot_file(view.active_base)).read_bytes()
 
     run_with_tierer(tmp_path, work, remote, KeyRing({"k": KEY}, "k"))
 
 
 def test_compression_is_off_by_default(tmp_path: Path) -> None:
-    async def work(bench: TiererHarness) -> None:
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity())
-        await bench.copy()
-        assert [row.remote.stored_bytes for row in bench.catalog.segments(view.id)] == [None] * len(view.closed)
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        assert [row.remote.stored_bytes for row in harness.catalog.segments(view.id)] == [None] * len(view.closed)
 
     run_with_tierer(tmp_path, work)
 
@@ -205,11 +207,11 @@ def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
     """A multipart object of initially unknown size gets the CRC-32C of its whole content."""
     view, segment = create_partition(tmp_path / "t-0", [(30 * KIB, Codec.NONE)] * 40)
 
-    async def work(bench: TiererHarness) -> None:
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        await harness.open(run_identity())
         for part_bytes in (100_000, 64 * MIB):
             row = SegmentUploader(
-                replace(bench.tierer.scheduler.runner.resources(), buffers=PartBuffers(part_bytes)),
+                replace(harness.tierer.scheduler.runner.resources(), buffers=PartBuffers(part_bytes)),
                 OWNER,
                 view,
                 segment,
@@ -217,10 +219,10 @@ def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
             remote = row.remote
             assert remote.stored_bytes is not None
             assert 3 * 100_000 < remote.stored_bytes < segment.size_bytes
-            stored = bench.store.get(remote.log_key)
+            stored = harness.store.get(remote.log_key)
             assert (len(stored), crc32c(stored)) == (remote.stored_bytes, remote.log_crc)
-            assert decoded(bench, remote.stem).log == (view.directory / file_names.log_file(0)).read_bytes()
-            manifest = parse_manifest(bench.store.get(remote.manifest_key), "m")
+            assert decoded(harness, remote.stem).log == (view.directory / file_names.log_file(0)).read_bytes()
+            manifest = parse_manifest(harness.store.get(remote.manifest_key), "m")
             assert manifest.chunks.count == -(-segment.size_bytes // (64 * KIB))
 
     run_with_tierer(tmp_path, work, ZSTD)
@@ -233,10 +235,10 @@ def test_corrupt_segment_is_not_committed(tmp_path: Path) -> None:
     raw[-5] ^= 1
     path.write_bytes(raw)
 
-    async def work(bench: TiererHarness) -> None:
-        await bench.open(run_identity())
+    async def work(harness: TiererHarness) -> None:
+        await harness.open(run_identity())
         with pytest.raises(CorruptFile):
-            SegmentUploader(bench.tierer.scheduler.runner.resources(), OWNER, view, segment).run()
-        assert not [key for key in bench.objects() if key.endswith(".rsm-manifest")]
+            SegmentUploader(harness.tierer.scheduler.runner.resources(), OWNER, view, segment).run()
+        assert not [key for key in harness.objects() if key.endswith(".rsm-manifest")]
 
     run_with_tierer(tmp_path, work, ZSTD)

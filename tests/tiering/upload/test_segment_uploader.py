@@ -42,7 +42,7 @@ SETTINGS = TopicSettings(index_interval_bytes=512)
 OWNER = WriterIdentity(epoch=5, incarnation=Uuid(b"i" * 16))
 
 
-class Bench:
+class Harness:
     """A memory store, a catalog and the other resources of an upload."""
 
     def __init__(self, root: Path, part_bytes: int = 16 * 1024 * 1024) -> None:
@@ -77,8 +77,8 @@ class Bench:
 
 
 @pytest.fixture
-def bench(tmp_path: Path):
-    created = Bench(tmp_path)
+def harness(tmp_path: Path):
+    created = Harness(tmp_path)
     yield created
     created.close()
 
@@ -86,7 +86,7 @@ def bench(tmp_path: Path):
 @pytest.fixture
 def small_parts(tmp_path: Path):
     """Use parts so small that batches and their headers span part boundaries."""
-    created = Bench(tmp_path, part_bytes=1000)
+    created = Harness(tmp_path, part_bytes=1000)
     yield created
     created.close()
 
@@ -98,29 +98,29 @@ def copy_partition(tmp_path: Path, name: str) -> PartitionView:
 
 
 @pytest.mark.parametrize("name", ["codec-none-0", "txn-0", "codec-zstd-0", "timestamps-0", "logappend-0"])
-def test_uploaded_objects_equal_the_local_files(bench: Bench, name: str) -> None:
+def test_uploaded_objects_equal_the_local_files(harness: Harness, name: str) -> None:
     view = view_of(golden("kafka") / "clean" / name, SETTINGS)
     for segment in view.closed:
-        row = bench.copier(view, segment).run()
+        row = harness.copier(view, segment).run()
         remote, directory, base = row.remote, view.directory, segment.base
         log = (directory / file_names.log_file(base)).read_bytes()
-        assert bench.store.get(remote.log_key) == log
+        assert harness.store.get(remote.log_key) == log
         assert (remote.log_crc, remote.size_bytes) == (crc32c(log), len(log))
-        manifest = parse_manifest(bench.store.get(remote.manifest_key), "m")
+        manifest = parse_manifest(harness.store.get(remote.manifest_key), "m")
         assert (manifest.base, manifest.next_base) == (base, segment.next_base)
         assert manifest.epochs == remote.epochs
-        files = split_indexes(bench.store.get(remote.indexes_key), manifest.layout, "i")
+        files = split_indexes(harness.store.get(remote.indexes_key), manifest.layout, "i")
         assert files.offset == (directory / file_names.index_file(base)).read_bytes()
         assert files.timestamp == (directory / file_names.time_index_file(base)).read_bytes()
         assert files.producer_snapshot == (directory / file_names.snapshot_file(segment.next_base)).read_bytes()
         transactions = directory / file_names.txn_index_file(base)
         assert files.transaction == (transactions.read_bytes() if transactions.exists() else None)
-        assert bench.catalog.covering(view.id, base) == remote
-    assert bench.catalog.remote_partition(view.id).copied_to == view.active_base
-    assert len(bench.objects()) == 3 * len(view.closed)
+        assert harness.catalog.covering(view.id, base) == remote
+    assert harness.catalog.remote_partition(view.id).copied_to == view.active_base
+    assert len(harness.objects()) == 3 * len(view.closed)
 
 
-def test_multipart_upload_equals_a_single_put(small_parts: Bench) -> None:
+def test_multipart_upload_equals_a_single_put(small_parts: Harness) -> None:
     for directory in partitions("kafka", "clean"):
         if directory.name.startswith("__"):
             continue
@@ -133,19 +133,19 @@ def test_multipart_upload_equals_a_single_put(small_parts: Bench) -> None:
                 assert row.remote.log_crc == crc32c(log)
 
 
-def test_empty_segment_has_a_row_and_no_objects(bench: Bench) -> None:
+def test_empty_segment_has_a_row_and_no_objects(harness: Harness) -> None:
     view = view_of(golden("kafka") / "clean" / "compacted-0", SETTINGS)
     empty = view.closed[0]
     assert empty.size_bytes == 0
-    row = bench.copier(view, empty).run()
+    row = harness.copier(view, empty).run()
     assert row.state is CopyState.COPY_FINISHED
-    assert bench.objects() == set()
-    assert bench.catalog.remote_partition(view.id).copied_to == empty.next_base
+    assert harness.objects() == set()
+    assert harness.catalog.remote_partition(view.id).copied_to == empty.next_base
 
 
-def test_records_the_first_offset_with_the_largest_timestamp(bench: Bench) -> None:
+def test_records_the_first_offset_with_the_largest_timestamp(harness: Harness) -> None:
     view = view_of(golden("kafka") / "clean" / "timestamps-0", SETTINGS)
-    row = bench.copier(view, view.closed[0]).run()
+    row = harness.copier(view, view.closed[0]).run()
     raw = (view.directory / file_names.log_file(0)).read_bytes()
     records = [
         record
@@ -183,14 +183,14 @@ def test_missing_snapshot_is_rebuilt(tmp_path: Path, name: str) -> None:
         }.items()
 
 
-def test_corrupt_index_is_rebuilt(bench: Bench, tmp_path: Path) -> None:
+def test_corrupt_index_is_rebuilt(harness: Harness, tmp_path: Path) -> None:
     view = copy_partition(tmp_path, "codec-none-0")
     index = view.directory / file_names.index_file(75)
     good = index.read_bytes()
     for damage in (good + b"abc", os.urandom(len(good)), b""):
         index.write_bytes(damage)
-        row = bench.copier(view, view.closed[1]).run()
-        files = split_indexes(bench.store.get(row.remote.indexes_key), row.remote.layout, "")
+        row = harness.copier(view, view.closed[1]).run()
+        files = split_indexes(harness.store.get(row.remote.indexes_key), row.remote.layout, "")
         assert files.offset in (good, b"")  # an empty index is sparse, not wrong
         assert bool(files.offset) == bool(damage)
 
@@ -206,7 +206,7 @@ def without_last_entry(raw: bytes) -> bytes:
 def test_uploaded_transaction_index_has_every_abort(
     tmp_path: Path, part_bytes: int, damage: Callable[[bytes], bytes] | None
 ) -> None:
-    bench = Bench(tmp_path, part_bytes)
+    harness = Harness(tmp_path, part_bytes)
     view = copy_partition(tmp_path, "txn-0")
     found = 0
     for segment in view.closed:
@@ -216,8 +216,8 @@ def test_uploaded_transaction_index_has_every_abort(
             index.unlink(missing_ok=True)
         elif good is not None:
             index.write_bytes(damage(good))
-        row = bench.copier(view, segment).run()
-        files = split_indexes(bench.store.get(row.remote.indexes_key), row.remote.layout, "")
+        row = harness.copier(view, segment).run()
+        files = split_indexes(harness.store.get(row.remote.indexes_key), row.remote.layout, "")
         assert files.transaction == good
         found += good is not None
     assert found > 2
@@ -231,7 +231,7 @@ def flip(path: Path, at: int) -> None:
 
 @pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
 def test_corrupt_segment_is_never_committed(tmp_path: Path, part_bytes: int) -> None:
-    bench = Bench(tmp_path, part_bytes)
+    harness = Harness(tmp_path, part_bytes)
     view = copy_partition(tmp_path, "codec-none-0")
     segment = view.closed[1]
     path = view.directory / file_names.log_file(segment.base)
@@ -248,28 +248,28 @@ def test_corrupt_segment_is_never_committed(tmp_path: Path, part_bytes: int) -> 
         path.write_bytes(good)
         damage()
         with pytest.raises(CorruptFile, match=file_names.log_file(segment.base)):
-            bench.copier(view, segment).run()
-        assert not [key for key in bench.objects() if key.endswith("manifest")]
+            harness.copier(view, segment).run()
+        assert not [key for key in harness.objects() if key.endswith("manifest")]
     path.write_bytes(good)
-    assert bench.catalog.remote_partition(view.id).copied_to is None
-    rows = bench.catalog.in_state(CopyState.DELETE_STARTED)
+    assert harness.catalog.remote_partition(view.id).copied_to is None
+    rows = harness.catalog.in_state(CopyState.DELETE_STARTED)
     assert len(rows) == len(damages)
-    now_ms = bench.clock.now_ms()
-    assert remote_deleter.due_deletes(bench.catalog, now_ms) == []  # a PUT may still take effect
+    now_ms = harness.clock.now_ms()
+    assert remote_deleter.due_deletes(harness.catalog, now_ms) == []  # a PUT may still take effect
     remote_deleter.delete_segments(
-        bench.bucket,
-        bench.catalog,
-        RefusedDeletes(bench.catalog),
-        remote_deleter.due_deletes(bench.catalog, now_ms + 1000),
+        harness.bucket,
+        harness.catalog,
+        RefusedDeletes(harness.catalog),
+        remote_deleter.due_deletes(harness.catalog, now_ms + 1000),
         now_ms=now_ms,
     )
-    assert bench.objects() == set()
-    assert list(bench.store.list_uploads("")) == []
-    assert bench.catalog.segments(view.id) == []
-    bench.close()
+    assert harness.objects() == set()
+    assert list(harness.store.list_uploads("")) == []
+    assert harness.catalog.segments(view.id) == []
+    harness.close()
 
 
-def test_cancelled_upload_leaves_a_row_for_cleanup(small_parts: Bench) -> None:
+def test_cancelled_upload_leaves_a_row_for_cleanup(small_parts: Harness) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
     polls = itertools.count()
     with pytest.raises(UploadCancelled):
@@ -282,39 +282,39 @@ def test_cancelled_upload_leaves_a_row_for_cleanup(small_parts: Bench) -> None:
 @pytest.mark.parametrize("part_bytes", [1000, 16 * 1024 * 1024])
 def test_definite_refusal_leaves_no_row(tmp_path: Path, part_bytes: int) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
-    bench = Bench(tmp_path, part_bytes)
+    harness = Harness(tmp_path, part_bytes)
 
     def refuse(operation: str, key: str) -> None:
         raise AccessRefused("403: read only")
 
-    bench.store.before = refuse
+    harness.store.before = refuse
     with pytest.raises(AccessRefused):
-        bench.copier(view, view.closed[0]).run()
-    assert bench.catalog.segments(view.id) == []
-    bench.close()
+        harness.copier(view, view.closed[0]).run()
+    assert harness.catalog.segments(view.id) == []
+    harness.close()
 
 
 @pytest.mark.parametrize("taken", [".log", ".indexes"])
 def test_partial_upload_keeps_its_row(tmp_path: Path, taken: str) -> None:
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
-    bench = Bench(tmp_path, 16 * 1024 * 1024)
+    harness = Harness(tmp_path, 16 * 1024 * 1024)
 
     def refuse(operation: str, key: str) -> None:
         if not key.endswith(taken):
             raise AccessRefused("403")
 
-    bench.store.before = refuse
+    harness.store.before = refuse
     with pytest.raises(AccessRefused):
-        bench.copier(view, view.closed[0]).run()
-    bench.store.before = lambda operation, key: None
-    assert bench.objects() <= owned_keys(bench, view.id)
-    bench.close()
+        harness.copier(view, view.closed[0]).run()
+    harness.store.before = lambda operation, key: None
+    assert harness.objects() <= owned_keys(harness, view.id)
+    harness.close()
 
 
-def owned_keys(bench: Bench, part: PartitionId) -> set[str]:
+def owned_keys(harness: Harness, part: PartitionId) -> set[str]:
     return {
         key
-        for row in bench.catalog.segments(part)
+        for row in harness.catalog.segments(part)
         for key in (row.remote.log_key, row.remote.indexes_key, row.remote.manifest_key)
     }
 
@@ -328,32 +328,34 @@ def test_failure_at_any_request_leaves_no_untracked_object(tmp_path: Path, part_
     for fails_at in itertools.count(1):
         root = tmp_path / f"{when}-{fails_at}"
         root.mkdir()
-        bench = Bench(root, part_bytes)
+        harness = Harness(root, part_bytes)
         seen = itertools.count(1)
 
         def fail(operation: str, key: str, seen: "itertools.count[int]" = seen, fails_at: int = fails_at) -> None:
             if next(seen) == fails_at:
                 raise RemoteUnavailable(f"{operation} {key}")
 
-        setattr(bench.store, when, fail)
+        setattr(harness.store, when, fail)
         try:
-            bench.copier(view, segment).run()
+            harness.copier(view, segment).run()
         except RemoteUnavailable:
-            setattr(bench.store, when, lambda operation, key: None)
-            assert bench.objects() <= owned_keys(bench, view.id)
-            for row in bench.catalog.in_state(CopyState.COPY_STARTED):
-                settle(bench.bucket, bench.catalog, bench.clock, row, settle_ms=1000)
-            assert bench.catalog.in_state(CopyState.COPY_STARTED) == []
-            if bench.catalog.remote_partition(view.id).copied_to is None:
-                bench.copier(view, segment).run()
-            rows = remote_deleter.due_deletes(bench.catalog, bench.clock.now_ms() + 1000)
-            remote_deleter.delete_segments(bench.bucket, bench.catalog, RefusedDeletes(bench.catalog), rows, now_ms=0)
-        setattr(bench.store, when, lambda operation, key: None)
-        finished = bench.catalog.segments(view.id)
+            setattr(harness.store, when, lambda operation, key: None)
+            assert harness.objects() <= owned_keys(harness, view.id)
+            for row in harness.catalog.in_state(CopyState.COPY_STARTED):
+                settle(harness.bucket, harness.catalog, harness.clock, row, settle_ms=1000)
+            assert harness.catalog.in_state(CopyState.COPY_STARTED) == []
+            if harness.catalog.remote_partition(view.id).copied_to is None:
+                harness.copier(view, segment).run()
+            rows = remote_deleter.due_deletes(harness.catalog, harness.clock.now_ms() + 1000)
+            remote_deleter.delete_segments(
+                harness.bucket, harness.catalog, RefusedDeletes(harness.catalog), rows, now_ms=0
+            )
+        setattr(harness.store, when, lambda operation, key: None)
+        finished = harness.catalog.segments(view.id)
         assert [row.state for row in finished] == [CopyState.COPY_FINISHED]
-        assert bench.objects() == owned_keys(bench, view.id)
-        assert list(bench.store.list_uploads("")) == []
-        bench.close()
+        assert harness.objects() == owned_keys(harness, view.id)
+        assert list(harness.store.list_uploads("")) == []
+        harness.close()
         if next(seen) <= fails_at:
             break
     assert fails_at > 3

@@ -20,8 +20,8 @@ from tierd.tiering.verify.verifier import EmptyBucket
 
 
 def test_run_stops_at_its_budget_and_later_runs_finish_the_pass(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        replaced(bench.store, rows[0].log_key, flip)
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        replaced(harness.store, rows[0].log_key, flip)
         offsets = []
         for _ in range(100):
             report = verify(budget=Budget(bytes=rows[0].size_bytes * 5 // 2), threads=2)
@@ -42,7 +42,7 @@ def test_run_stops_at_its_budget_and_later_runs_finish_the_pass(tmp_path: Path) 
 
 
 def test_smallest_budget_still_makes_progress(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         runs = 0
         while not (report := verify(budget=Budget(requests=1))).complete:
             runs += 1
@@ -54,33 +54,33 @@ def test_smallest_budget_still_makes_progress(tmp_path: Path) -> None:
 
 
 def test_successive_samples_cover_all_segments(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         read = set()
-        bench.store.before = lambda operation, key: read.add(key) if key.endswith(".log") else None
+        harness.store.before = lambda operation, key: read.add(key) if key.endswith(".log") else None
         checked = [verify(replace(DEEP, percent=25.0)).checkpoint.reports[0].looked_into for _ in range(4)]
         assert read == {row.log_key for row in rows}
         sampled = [sum(is_in_sample(row.segment_id, 25.0, turn) for row in rows) for turn in range(4)]
         assert sum(sampled) == len(rows)
         assert checked == [max(count, 1) for count in sampled]
-        assert verify.kept is not None
-        assert verify.kept.turn == 3
+        assert verify.checkpoint is not None
+        assert verify.checkpoint.turn == 3
 
     with_copy(tmp_path, work)
 
 
 def test_checkpoint_keeps_the_progress_when_the_bucket_becomes_unavailable(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         def fail_third_segment(operation: str, key: str) -> None:
             if key == rows[2].log_key:
                 raise RemoteUnavailable("S3 503")
 
-        bench.store.before = fail_third_segment
+        harness.store.before = fail_third_segment
         with pytest.raises(RemoteUnavailable):
             verify(threads=1)
-        assert verify.kept is not None
-        assert verify.kept.cursor is not None
-        assert verify.kept.cursor.offset == rows[1].next_base
-        bench.store.before = lambda operation, key: None
+        assert verify.checkpoint is not None
+        assert verify.checkpoint.cursor is not None
+        assert verify.checkpoint.cursor.offset == rows[1].next_base
+        harness.store.before = lambda operation, key: None
         report = verify()
         assert report.complete
         assert verdicts(report) == [(Verdict.OK, 0, rows[-1].next_base)]
@@ -89,15 +89,15 @@ def test_checkpoint_keeps_the_progress_when_the_bucket_becomes_unavailable(tmp_p
 
 
 def test_checkpoint_round_trips_through_a_file(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        bench.store.delete([rows[0].log_key])
-        replaced(bench.store, rows[1].log_key, flip)
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        harness.store.delete([rows[0].log_key])
+        replaced(harness.store, rows[1].log_key, flip)
         verify(budget=Budget(requests=20))
-        assert verify.kept is not None
+        assert verify.checkpoint is not None
         file = tmp_path / "verify.json"
         assert load_checkpoint(file) is None
-        save_checkpoint(PosixDisk(), file, verify.kept)
-        assert load_checkpoint(file) == verify.kept
+        save_checkpoint(PosixDisk(), file, verify.checkpoint)
+        assert load_checkpoint(file) == verify.checkpoint
         file.write_bytes(b"{")
         with pytest.raises(CorruptFile):
             load_checkpoint(file)
@@ -106,9 +106,9 @@ def test_checkpoint_round_trips_through_a_file(tmp_path: Path) -> None:
 
 
 def test_counted_store_refuses_writes(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        before = bench.objects()
-        store = CountedStore(bench.store)
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        before = harness.objects()
+        store = CountedStore(harness.store)
         with pytest.raises(RequestRefused):
             store.put("p/x", b"", crc32c=0)
         with pytest.raises(RequestRefused):
@@ -117,17 +117,17 @@ def test_counted_store_refuses_writes(tmp_path: Path) -> None:
             store.delete([rows[0].log_key])
         with pytest.raises(RequestRefused):
             store.abort_upload("p/x", "1")
-        assert bench.objects() == before
+        assert harness.objects() == before
         assert list(store.list_uploads("p/")) == []
-        assert store.now_ms() == bench.clock.now_ms()
+        assert store.now_ms() == harness.clock.now_ms()
         assert store.cost.requests == 1
 
     with_copy(tmp_path, work)
 
 
 def test_empty_prefix_is_an_error(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         with pytest.raises(EmptyBucket, match="no tierd archive and no segments"):
-            VerifyHarness(Bucket(bench.store, Keys("q/"), "memory:q/"))()
+            VerifyHarness(Bucket(harness.store, Keys("q/"), "memory:q/"))()
 
     with_copy(tmp_path, work)

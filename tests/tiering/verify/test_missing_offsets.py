@@ -59,27 +59,29 @@ def write_indexes_of_truncated_segment(directory, *, offset_index):
     (directory / f"{10:020}.index").write_bytes(struct.pack(">ii", 8, 8 * len(v2(0))) if offset_index else b"")
 
 
-async def archive(bench, directory, *, settings=SETTINGS, lost=(), **topic):
+async def archive(harness, directory, *, settings=SETTINGS, lost=(), **topic):
     view = replace(view_of(directory, settings), lost=lost, cleaned_to=30 if settings.compacted else None)
-    bench.local.views[view.id] = view
-    await bench.open(run_identity(), topics=(topic_of(view, **topic),))
-    await bench.copy()
+    harness.local.views[view.id] = view
+    await harness.open(run_identity(), topics=(topic_of(view, **topic),))
+    await harness.copy()
     return view
 
 
-def problems(bench, level):
+def problems(harness, level):
     return [
-        found for found in verdicts(VerifyHarness(Bucket(bench.store, KEYS, "memory:"))(level)) if found[0] is not OK
+        found for found in verdicts(VerifyHarness(Bucket(harness.store, KEYS, "memory:"))(level)) if found[0] is not OK
     ]
 
 
-def restore(bench, capsys):
+def restore(harness, capsys):
     """Restore from a `file:` copy of the bucket; returns the exit code and the partition's report."""
-    for info in bench.store.list(KEYS.prefix):
-        path = bench.root / "bucket" / info.key.removeprefix(KEYS.prefix)
+    for info in harness.store.list(KEYS.prefix):
+        path = harness.root / "bucket" / info.key.removeprefix(KEYS.prefix)
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(bench.store.get(info.key))
-    ended = tierd(capsys, "restore", "--json", "--remote", f"file:{bench.root / 'bucket'}", "--to", bench.root / "r")
+        path.write_bytes(harness.store.get(info.key))
+    ended = tierd(
+        capsys, "restore", "--json", "--remote", f"file:{harness.root / 'bucket'}", "--to", harness.root / "r"
+    )
     return ended.code, json.loads(ended.out)["partitions"][0]
 
 
@@ -103,11 +105,11 @@ POLICIES = {
 def test_verdict_depends_on_the_recorded_policy(tmp_path, capsys, shape, policy):
     (missing, bases, segment), (topic, verdict) = SHAPES[shape], POLICIES[policy]
 
-    async def work(bench):
-        await archive(bench, write_without(tmp_path, missing, bases=bases), **topic)
-        assert problems(bench, DEEP) == [(verdict, missing.start, missing.stop)]
-        assert problems(bench, FRESH) == [(verdict, *segment)]
-        code, partition = restore(bench, capsys)
+    async def work(harness):
+        await archive(harness, write_without(tmp_path, missing, bases=bases), **topic)
+        assert problems(harness, DEEP) == [(verdict, missing.start, missing.stop)]
+        assert problems(harness, FRESH) == [(verdict, *segment)]
+        code, partition = restore(harness, capsys)
         reported = partition["lost" if verdict is FAILURE else "warnings"]
         assert code == (1 if verdict is FAILURE else 0)
         assert [(item["start"], item["stop"]) for item in reported] == [(missing.start, missing.stop)]
@@ -120,20 +122,20 @@ def test_verdict_depends_on_the_recorded_policy(tmp_path, capsys, shape, policy)
 @pytest.mark.parametrize("offset_index", [False, True], ids=["indexes copied", "indexes rebuilt"])
 @pytest.mark.parametrize("topic", [{}, {"cleanup_policy": "compact"}], ids=["unknown policy", "compacted"])
 def test_source_indexes_prove_a_truncation(tmp_path, capsys, offset_index, topic):
-    async def work(bench):
+    async def work(harness):
         directory = write_without(tmp_path, range(14, 20))
         write_indexes_of_truncated_segment(directory, offset_index=offset_index)
-        view = await archive(bench, directory, **topic)
-        assert problems(bench, FRESH) == [(FAILURE, 14, 20)]
+        view = await archive(harness, directory, **topic)
+        assert problems(harness, FRESH) == [(FAILURE, 14, 20)]
 
         # Heads of earlier versions do not record the loss.
-        head = read_head(bench.store, KEYS, "t", view.id.topic_id, 0).head
-        HEAD.put(bench.store, KEYS.head("t", view.id.topic_id, 0), replace(head, lost=()))
-        assert problems(bench, DEEP) == [(FAILURE, 14, 20)]
-        assert problems(bench, FRESH) == [(FAILURE, 10, 20)]
-        assert restore(bench, capsys)[0] == 1
-        row = bench.catalog.segments(view.id)[1]
-        assert find_corruption(bench.tierer.context.bucket, row) is None, (
+        head = read_head(harness.store, KEYS, "t", view.id.topic_id, 0).head
+        HEAD.put(harness.store, KEYS.head("t", view.id.topic_id, 0), replace(head, lost=()))
+        assert problems(harness, DEEP) == [(FAILURE, 14, 20)]
+        assert problems(harness, FRESH) == [(FAILURE, 10, 20)]
+        assert restore(harness, capsys)[0] == 1
+        row = harness.catalog.segments(view.id)[1]
+        assert find_corruption(harness.tierer.context.bucket, row) is None, (
             "uploading the same segment again would repair nothing"
         )
 
@@ -141,69 +143,69 @@ def test_source_indexes_prove_a_truncation(tmp_path, capsys, offset_index, topic
 
 
 def test_source_indexes_prove_that_an_empty_segment_had_records(tmp_path):
-    async def work(bench):
+    async def work(harness):
         directory = write_without(tmp_path, range(10, 20))
         write_indexes_of_truncated_segment(directory, offset_index=False)
-        view = await archive(bench, directory)
-        await bench.tierer.retention.evict_now(view.id)
-        await bench.tierer.publish_head(view.id)
-        assert problems(bench, DEEP) == problems(bench, FRESH) == [(FAILURE, 10, 20)]
+        view = await archive(harness, directory)
+        await harness.tierer.retention.evict_now(view.id)
+        await harness.tierer.publish_head(view.id)
+        assert problems(harness, DEEP) == problems(harness, FRESH) == [(FAILURE, 10, 20)]
 
     run_with_tierer(tmp_path, work)
 
 
 def test_loss_known_to_the_broker_fails_until_it_is_accepted(tmp_path, capsys):
-    async def work(bench):
-        await archive(bench, write_without(tmp_path, range(14, 20)), lost=((14, 20),))
-        assert problems(bench, DEEP) == problems(bench, FRESH) == [(FAILURE, 14, 20)]
-        accept = bench.tierer.gaps.accept
+    async def work(harness):
+        await archive(harness, write_without(tmp_path, range(14, 20)), lost=((14, 20),))
+        assert problems(harness, DEEP) == problems(harness, FRESH) == [(FAILURE, 14, 20)]
+        accept = harness.tierer.gaps.accept
         for start, stop in ((13, 20), (0, 3)):
             with pytest.raises(UsageError):
                 await accept("t", 0, start, stop, who="ada", why="too many", dry=False)
         await accept("t", 0, 14, 20, who="ada", why="disk failure", dry=False)
-        assert problems(bench, DEEP) == problems(bench, FRESH) == [(WARNING, 14, 20)]
-        code, partition = restore(bench, capsys)
+        assert problems(harness, DEEP) == problems(harness, FRESH) == [(WARNING, 14, 20)]
+        code, partition = restore(harness, capsys)
         assert (code, [item["accepted"] for item in partition["lost"]]) == (0, [True])
 
     run_with_tierer(tmp_path, work)
 
 
 def test_topic_that_was_compacted_earlier_does_not_fail(tmp_path):
-    async def work(bench):
-        view = await archive(bench, write_without(tmp_path, {3, 4, 15, 29}), settings=COMPACT, adopted=False)
+    async def work(harness):
+        view = await archive(harness, write_without(tmp_path, {3, 4, 15, 29}), settings=COMPACT, adopted=False)
 
         def compacted_below():
-            return read_head(bench.store, KEYS, "t", view.id.topic_id, 0).head.compacted_below
+            return read_head(harness.store, KEYS, "t", view.id.topic_id, 0).head.compacted_below
 
         assert compacted_below() == ALL_OFFSETS
-        assert problems(bench, DEEP) == problems(bench, FRESH) == [(WARNING, 0, 30)]
-        bench.catalog.set_topic(topic_of(view, adopted=False, cleanup_policy="delete"))
-        bench.local.set(view.id, settings=SETTINGS, cleaned_to=None)
-        await bench.tierer.publisher.tick()
-        assert problems(bench, DEEP) == [(WARNING, 0, 30)]
-        bench.catalog.mark_head_dirty(view.id)
-        await bench.tierer.publisher.tick()
+        assert problems(harness, DEEP) == problems(harness, FRESH) == [(WARNING, 0, 30)]
+        harness.catalog.set_topic(topic_of(view, adopted=False, cleanup_policy="delete"))
+        harness.local.set(view.id, settings=SETTINGS, cleaned_to=None)
+        await harness.tierer.publisher.tick()
+        assert problems(harness, DEEP) == [(WARNING, 0, 30)]
+        harness.catalog.mark_head_dirty(view.id)
+        await harness.tierer.publisher.tick()
         assert compacted_below() == 30
-        assert problems(bench, DEEP) == problems(bench, FRESH) == [(WARNING, 0, 30)]
+        assert problems(harness, DEEP) == problems(harness, FRESH) == [(WARNING, 0, 30)]
 
     run_with_tierer(tmp_path, work)
 
 
 def test_offsets_below_the_log_start_are_not_missing(tmp_path):
-    async def work(bench):
-        view = await archive(bench, write_without(tmp_path, range(3)), adopted=False)
-        head = read_head(bench.store, KEYS, "t", view.id.topic_id, 0).head
-        HEAD.put(bench.store, KEYS.head("t", view.id.topic_id, 0), replace(head, log_start=5))
-        assert problems(bench, DEEP) == []
-        assert problems(bench, FRESH) == [(WARNING, 5, 10)]
+    async def work(harness):
+        view = await archive(harness, write_without(tmp_path, range(3)), adopted=False)
+        head = read_head(harness.store, KEYS, "t", view.id.topic_id, 0).head
+        HEAD.put(harness.store, KEYS.head("t", view.id.topic_id, 0), replace(head, log_start=5))
+        assert problems(harness, DEEP) == []
+        assert problems(harness, FRESH) == [(WARNING, 5, 10)]
 
     run_with_tierer(tmp_path, work)
 
 
 def test_smallest_sample_checks_one_segment_and_all_record_counts(tmp_path):
-    async def work(bench):
-        await archive(bench, write_without(tmp_path, range(10, 20), bases=(0, 20)), adopted=False)
-        verify = VerifyHarness(Bucket(bench.store, KEYS, "memory:"))
+    async def work(harness):
+        await archive(harness, write_without(tmp_path, range(10, 20), bases=(0, 20)), adopted=False)
+        verify = VerifyHarness(Bucket(harness.store, KEYS, "memory:"))
         reports = [verify(replace(DEEP, percent=0.001)) for _ in range(2)]
         assert [(item.complete, item.checkpoint.reports[0].looked_into) for item in reports] == [(True, 1)] * 2
         assert [verdicts(item)[0] for item in reports] == [(OK, 0, 10), (FAILURE, 0, 20)], (
@@ -227,11 +229,11 @@ def test_legacy_formats_and_missing_max_timestamps_verify_and_read(tmp_path, cod
         20: b"".join(map(without_max_timestamp, range(20, 30))),
     }
 
-    async def work(bench):
-        view = await archive(bench, write_partition(tmp_path, logs), adopted=False)
-        assert problems(bench, DEEP) == problems(bench, FRESH) == []
+    async def work(harness):
+        view = await archive(harness, write_partition(tmp_path, logs), adopted=False)
+        assert problems(harness, DEEP) == problems(harness, FRESH) == []
         options = ReaderOptions(first_bytes=64, stretch_bytes=64, range_bytes=64, read_ahead=0)  # larger batches
-        reader = RemoteReader(bench.store, bench.catalog, tmp_path / "cache", bench.clock, options)
+        reader = RemoteReader(harness.store, harness.catalog, tmp_path / "cache", harness.clock, options)
         try:
             for base in (0, 10):
                 found = await reader.read(view.id, base + 1, max_bytes=1, stop=base + 2, committed=False)
@@ -244,11 +246,11 @@ def test_legacy_formats_and_missing_max_timestamps_verify_and_read(tmp_path, cod
 
 
 def test_unknown_format_is_a_failure(tmp_path):
-    async def work(bench):
-        view = await archive(bench, write_without(tmp_path, ()))
-        stored = bench.store._objects[bench.catalog.covering(view.id, 10).log_key]
+    async def work(harness):
+        view = await archive(harness, write_without(tmp_path, ()))
+        stored = harness.store._objects[harness.catalog.covering(view.id, 10).log_key]
         stored.data = stored.data[:16] + b"\x03" + stored.data[17:]
-        report = VerifyHarness(Bucket(bench.store, KEYS, "memory:"))()
+        report = VerifyHarness(Bucket(harness.store, KEYS, "memory:"))()
         assert verdicts(report) == [(OK, 0, 10), (FAILURE, 10, 20), (OK, 20, 30)]
         assert "format" in reasons(report)
 

@@ -7,7 +7,7 @@ import pytest
 
 from kit.builders.aiven_buckets import recorded_ring
 from kit.golden import golden, partitions
-from kit.harnesses.bucket import in_weed
+from kit.harnesses.bucket import in_s3
 from kit.harnesses.own_tierer import KEYS as BENCH_KEYS
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, run_identity, run_with_tierer
 from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, flip, reasons, replaced, topic_of, verdicts, with_copy
@@ -31,8 +31,8 @@ def _recorded(tmp_path: Path, variant: str) -> VerifyHarness:
 
 @pytest.mark.parametrize("variant", ["plain", "plain-chunks", "txn", "zstd", "enc", "enc-nocomp", "txn-enc"])
 def test_bucket_written_by_kafka_verifies(tmp_path: Path, variant: str) -> None:
-    look = _recorded(tmp_path, variant)
-    report = look()
+    verify = _recorded(tmp_path, variant)
+    report = verify()
     assert (report.verdict, reasons(report)) == (Verdict.OK, "")
     assert report.archive_id is None
     (partition,) = report.checkpoint.reports
@@ -43,31 +43,31 @@ def test_bucket_written_by_kafka_verifies(tmp_path: Path, variant: str) -> None:
 
 @pytest.mark.parametrize("variant", ["plain", "txn", "zstd", "enc"])
 def test_flipped_bits_in_kafkas_logs_are_detected(tmp_path: Path, variant: str) -> None:
-    look = _recorded(tmp_path, variant)
+    verify = _recorded(tmp_path, variant)
     path = sorted((tmp_path / "bucket").rglob("*.log"))[1]
     raw = path.read_bytes()
     for at in range(61, len(raw), len(raw) // 12):
         path.write_bytes(raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :])
-        assert look().verdict is Verdict.FAILURE, at
+        assert verify().verdict is Verdict.FAILURE, at
     path.write_bytes(raw)
-    assert look().verdict is Verdict.OK
+    assert verify().verdict is Verdict.OK
 
 
 @pytest.mark.parametrize("folder", partitions("kafka", "final"), ids=lambda path: path.name)
 def test_every_partition_uploaded_by_tierd_verifies(tmp_path: Path, folder: Path) -> None:
     """This covers compacted and transactional topics, all codecs, and advanced log start offsets."""
 
-    async def work(bench: TiererHarness) -> None:
-        view = bench.local.adopt(folder, bench.root / "data", SETTINGS)
-        await bench.open(run_identity(), topics=(topic_of(view),))
-        await bench.copy()
-        await bench.tierer.publish_head(view.id)
-        report = VerifyHarness(Bucket(bench.store, BENCH_KEYS, "memory:"))()
+    async def work(harness: TiererHarness) -> None:
+        view = harness.local.adopt(folder, harness.root / "data", SETTINGS)
+        await harness.open(run_identity(), topics=(topic_of(view),))
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        report = VerifyHarness(Bucket(harness.store, BENCH_KEYS, "memory:"))()
         if not folder.name.startswith("compacted"):
             assert (report.verdict, reasons(report)) == (Verdict.OK, "")
             return
         for fresh in (FRESH, DEEP):
-            report = VerifyHarness(Bucket(bench.store, BENCH_KEYS, "memory:"))(fresh)
+            report = VerifyHarness(Bucket(harness.store, BENCH_KEYS, "memory:"))(fresh)
             assert report.verdict is Verdict.WARNING
             assert all("compact" in reason for reason in reasons(report).splitlines())
 
@@ -76,11 +76,11 @@ def test_every_partition_uploaded_by_tierd_verifies(tmp_path: Path, folder: Path
 
 @pytest.mark.s3
 def test_corruption_and_loss_are_detected_on_a_real_server(tmp_path: Path, weed_server: SeaweedServer) -> None:
-    server = in_weed(weed_server, "verify")
+    server = in_s3(weed_server, "verify")
 
-    def work(bench: TiererHarness, look: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        for info in bench.store.list("p/"):
-            whole, raw = bench.store.get_with_info(info.key)
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        for info in harness.store.list("p/"):
+            whole, raw = harness.store.get_with_info(info.key)
             key = server.bucket.keys.prefix + info.key.removeprefix("p/")
             server.bucket.store.put(key, raw, crc32c=crc.crc32c(raw), metadata=whole.metadata)
         for fresh in (FRESH, DEEP):

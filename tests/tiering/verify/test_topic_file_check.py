@@ -23,21 +23,21 @@ from tierd.remote.metadata.topic_files import TOPIC, read_topic
     ],
 )
 def test_topic_file_is_compared_with_the_bucket_and_the_catalog(tmp_path, capsys, in_bucket, in_catalog, expected):
-    async def work(bench):
-        view = bench.adopt("codec-none-0")
-        await bench.open(run_identity(), topics=(topic_of(view),))
-        await bench.copy()
+    async def work(harness):
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity(), topics=(topic_of(view),))
+        await harness.copy()
         key = KEYS.topic_file(view.name.topic, view.id.topic_id)
         if in_bucket is None:
-            bench.store.delete([key])
+            harness.store.delete([key])
         else:
-            file = read_topic(bench.store, KEYS, view.name.topic, view.id.topic_id)
-            TOPIC.put(bench.store, key, replace(file, **in_bucket))
-        for info in bench.store.list(KEYS.prefix):
+            file = read_topic(harness.store, KEYS, view.name.topic, view.id.topic_id)
+            TOPIC.put(harness.store, key, replace(file, **in_bucket))
+        for info in harness.store.list(KEYS.prefix):
             path = tmp_path / "bucket" / info.key.removeprefix(KEYS.prefix)
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(bench.store.get(info.key))
-        bench.catalog.set_topic(replace(topic_of(view), **in_catalog))
+            path.write_bytes(harness.store.get(info.key))
+        harness.catalog.set_topic(replace(topic_of(view), **in_catalog))
         url = f"remote.url=file:{tmp_path / 'bucket'}"
         ended = tierd(capsys, "verify", "--json", "--state", tmp_path / "state", "--set", url)
         report = json.loads(ended.out)

@@ -17,7 +17,7 @@ from tierd.tiering.verify.findings import Verdict
 
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
 def test_intact_bucket_verifies(tmp_path: Path, fresh: VerifyCheckpoint) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         report = verify(fresh)
         assert report.verdict is Verdict.OK
         assert report.complete
@@ -35,10 +35,10 @@ def test_intact_bucket_verifies(tmp_path: Path, fresh: VerifyCheckpoint) -> None
 @pytest.mark.parametrize("kind", [".log", ".indexes", ".rsm-manifest"])
 @pytest.mark.parametrize("named", [True, False], ids=["named by the head", "head gone"])
 def test_missing_object_fails_its_segment(tmp_path: Path, kind: str, named: bool) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        bench.store.delete([rows[2].stem + kind])
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        harness.store.delete([rows[2].stem + kind])
         if not named:
-            bench.store.delete([KEYS.head(rows[2].topic, rows[2].part.topic_id, 0)])
+            harness.store.delete([KEYS.head(rows[2].topic, rows[2].part.topic_id, 0)])
         report = verify()
         assert report.verdict is Verdict.FAILURE
         assert verdicts(report) == [
@@ -54,8 +54,8 @@ def test_missing_object_fails_its_segment(tmp_path: Path, kind: str, named: bool
 @pytest.mark.parametrize("kind", [".log", ".indexes", ".rsm-manifest"])
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
 def test_truncated_object_fails_its_segment(tmp_path: Path, kind: str, fresh: VerifyCheckpoint) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        replaced(bench.store, rows[1].stem + kind, lambda raw: raw[:-1])
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        replaced(harness.store, rows[1].stem + kind, lambda raw: raw[:-1])
         report = verify(fresh)
         assert (Verdict.FAILURE, rows[1].base, rows[1].next_base) in verdicts(report)
 
@@ -65,8 +65,8 @@ def test_truncated_object_fails_its_segment(tmp_path: Path, kind: str, fresh: Ve
 @pytest.mark.parametrize("kind", [".log", ".indexes"])
 @pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["stated", "deep"])
 def test_object_modified_in_place_fails_its_crc(tmp_path: Path, kind: str, fresh: VerifyCheckpoint) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        replaced(bench.store, rows[1].stem + kind, flip)
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        replaced(harness.store, rows[1].stem + kind, flip)
         report = verify(fresh)
         assert {found[0] for found in verdicts(report) if rows[1].base <= found[1] < rows[1].next_base} == {
             Verdict.FAILURE
@@ -79,14 +79,14 @@ def test_object_modified_in_place_fails_its_crc(tmp_path: Path, kind: str, fresh
 def test_deep_check_detects_a_corrupt_batch_without_object_crcs(tmp_path: Path) -> None:
     """Copy tools can drop user metadata and servers may report no CRC, but every batch has its own."""
 
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         for row in rows:
-            raw = bench.store.get(row.manifest_key)
-            bench.store.put(row.manifest_key, raw, crc32c=crc.crc32c(raw))
-        bench.store.delete([KEYS.head(rows[0].topic, rows[0].part.topic_id, 0)])
+            raw = harness.store.get(row.manifest_key)
+            harness.store.put(row.manifest_key, raw, crc32c=crc.crc32c(raw))
+        harness.store.delete([KEYS.head(rows[0].topic, rows[0].part.topic_id, 0)])
         assert verify().verdict is Verdict.WARNING
         assert "CRC-32C of the uploaded objects is not recorded" in reasons(verify())
-        replaced(bench.store, rows[1].log_key, flip)
+        replaced(harness.store, rows[1].log_key, flip)
         found = verdicts(verify())
         assert [item[0] for item in found] == [Verdict.WARNING, Verdict.FAILURE, Verdict.WARNING]
 
@@ -94,9 +94,9 @@ def test_deep_check_detects_a_corrupt_batch_without_object_crcs(tmp_path: Path) 
 
 
 def test_corruption_in_transit_is_not_a_finding(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         once = [rows[1].log_key]
-        plain = bench.store.get
+        plain = harness.store.get
 
         def get(key: str, *args: int, **kwargs: str) -> bytes:
             raw = plain(key, *args, **kwargs)  # type: ignore[arg-type]
@@ -105,7 +105,7 @@ def test_corruption_in_transit_is_not_a_finding(tmp_path: Path) -> None:
                 return flip(raw)
             return raw
 
-        bench.store.get = get  # type: ignore[method-assign,assignment]
+        harness.store.get = get  # type: ignore[method-assign,assignment]
         assert verify(threads=1).verdict is Verdict.OK
         assert once == []
 
@@ -113,12 +113,12 @@ def test_corruption_in_transit_is_not_a_finding(tmp_path: Path) -> None:
 
 
 def test_manifest_that_contradicts_its_key_or_the_head_is_a_failure(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
-        other = bench.store.get(rows[2].manifest_key)
-        replaced(bench.store, rows[1].manifest_key, lambda _: other)
-        manifest = parse_manifest(bench.store.get(rows[3].manifest_key), "m")
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+        other = harness.store.get(rows[2].manifest_key)
+        replaced(harness.store, rows[1].manifest_key, lambda _: other)
+        manifest = parse_manifest(harness.store.get(rows[3].manifest_key), "m")
         longer = encode_manifest(replace(manifest, next_base=manifest.next_base + 1))
-        replaced(bench.store, rows[3].manifest_key, lambda _: longer)
+        replaced(harness.store, rows[3].manifest_key, lambda _: longer)
         report = verify()
         assert "describes another segment" in reasons(report)
         assert "the head records" in reasons(report)
@@ -131,14 +131,14 @@ def test_manifest_that_contradicts_its_key_or_the_head_is_a_failure(tmp_path: Pa
 
 
 def test_accepted_gap_is_a_warning(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         lost = rows[2]
-        bench.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
+        harness.store.delete([lost.log_key, lost.indexes_key, lost.manifest_key])
         assert verify().verdict is Verdict.FAILURE
-        stored = read_head(bench.store, KEYS, lost.topic, lost.part.topic_id, 0)
+        stored = read_head(harness.store, KEYS, lost.topic, lost.part.topic_id, 0)
         assert stored is not None
         gap = Gap(start=lost.base, stop=lost.next_base, reason="the disk burnt")
-        HEAD.put(bench.store, KEYS.head(lost.topic, lost.part.topic_id, 0), replace(stored.head, gaps=(gap,)))
+        HEAD.put(harness.store, KEYS.head(lost.topic, lost.part.topic_id, 0), replace(stored.head, gaps=(gap,)))
         report = verify()
         assert report.verdict is Verdict.WARNING
         assert "the disk burnt" in reasons(report)
@@ -148,14 +148,14 @@ def test_accepted_gap_is_a_warning(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("which", ["head", "topic", "claim", "archive"])
 def test_corrupt_metadata_object_is_a_failure(tmp_path: Path, which: str) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         keys = {
             "head": KEYS.head(rows[0].topic, rows[0].part.topic_id, 0),
             "topic": KEYS.topic_file(rows[0].topic, rows[0].part.topic_id),
-            "claim": KEYS.owner(bench.tierer.context.claim.epoch),
+            "claim": KEYS.owner(harness.tierer.context.claim.epoch),
             "archive": KEYS.archive,
         }
-        bench.store.put(keys[which], b"{", crc32c=crc.crc32c(b"{"))
+        harness.store.put(keys[which], b"{", crc32c=crc.crc32c(b"{"))
         report = verify()
         assert report.verdict is Verdict.FAILURE
         assert keys[which] in reasons(report) + "".join(report.problems)
@@ -164,13 +164,13 @@ def test_corrupt_metadata_object_is_a_failure(tmp_path: Path, which: str) -> Non
 
 
 def test_deleted_topic_is_not_verified(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         raw = (
             f'{{"version":1,"topic":"{rows[0].topic}","topic_id":"{rows[0].part.topic_id}","partitions":1,'
             '"config":{},"created_ms":1,"deleted_ms":2,"epoch":0}'
         ).encode()
-        bench.store.put(KEYS.topic_file(rows[0].topic, rows[0].part.topic_id), raw, crc32c=crc.crc32c(raw))
-        bench.store.delete([rows[1].log_key])
+        harness.store.put(KEYS.topic_file(rows[0].topic, rows[0].part.topic_id), raw, crc32c=crc.crc32c(raw))
+        harness.store.delete([rows[1].log_key])
         report = verify()
         assert report.verdict is Verdict.OK
         assert report.checkpoint.reports == ()
@@ -181,32 +181,32 @@ def test_deleted_topic_is_not_verified(tmp_path: Path) -> None:
 def test_concurrent_retention_is_not_a_failure(tmp_path: Path) -> None:
     """The head's log start offset advances first, and then the objects are deleted."""
 
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         head = KEYS.head(rows[0].topic, rows[0].part.topic_id, 0)
-        plain = bench.store.list
+        plain = harness.store.list
 
         def late(operation: str, key: str) -> None:
             if operation == "list" and key.endswith("/0/"):
-                bench.store.before = lambda operation, key: None
-                stored = read_head(bench.store, KEYS, rows[0].topic, rows[0].part.topic_id, 0)
+                harness.store.before = lambda operation, key: None
+                stored = read_head(harness.store, KEYS, rows[0].topic, rows[0].part.topic_id, 0)
                 assert stored is not None
-                HEAD.put(bench.store, head, replace(stored.head, log_start=rows[1].next_base))
-                bench.store.delete(
+                HEAD.put(harness.store, head, replace(stored.head, log_start=rows[1].next_base))
+                harness.store.delete(
                     [row.stem + kind for row in rows[:2] for kind in (".rsm-manifest", ".log", ".indexes")]
                 )
 
-        bench.store.before = late
+        harness.store.before = late
         report = verify()
-        assert plain == bench.store.list
+        assert plain == harness.store.list
         assert verdicts(report) == [(Verdict.OK, rows[1].next_base, rows[-1].next_base)]
 
     with_copy(tmp_path, work)
 
 
 def test_objects_of_an_upload_in_progress_are_ignored(tmp_path: Path) -> None:
-    def work(bench: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
+    def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
         stem = rows[-1].stem[:-42] + f"{rows[-1].next_base:020d}" + rows[-1].stem[-22 - 1 :]
-        bench.store.put(stem[:-1] + "A.log", b"x", crc32c=crc.crc32c(b"x"))
+        harness.store.put(stem[:-1] + "A.log", b"x", crc32c=crc.crc32c(b"x"))
         assert verify().verdict is Verdict.OK
 
     with_copy(tmp_path, work)

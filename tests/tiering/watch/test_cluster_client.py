@@ -43,7 +43,7 @@ def test_end_offsets_carry_the_new_leaders_epoch(kafka: Cluster, client: asking.
     _produce(kafka, "moving", b"one")
     part = TopicPartition("moving", 0)
     for node in (1, 2, 3):
-        led = kafka.lead("moving", 0, node)
+        led = kafka.move_leader("moving", 0, node)
         new = EndOffsets(high_watermark=1, last_stable=1, leader_epoch=led.leader_epoch)
         until("the brokers know, too", lambda new=new: client.ends([part]).get(part) == new, timeout_s=5)
         topic = client.topics({"moving": topic_id})["moving"]
@@ -85,7 +85,7 @@ def test_unclean_election_gives_a_new_epoch_and_a_lower_end(kafka: Cluster, clie
     topic_id = kafka.create("forgetful", min_insync_replicas=1)
     part = TopicPartition("forgetful", 0)
     kafka.reassign("forgetful", 0, [1, 2])
-    kafka.lead("forgetful", 0, 1)
+    kafka.move_leader("forgetful", 0, 1)
     kafka.nodes[2].kill()
     until("1 is alone", lambda: kafka.partitions("forgetful")[0].in_sync == {1}, timeout_s=START_S)
     _produce(kafka, "forgetful", b"only on 1", kafka.nodes[1].address)
@@ -102,7 +102,7 @@ def test_unclean_election_gives_a_new_epoch_and_a_lower_end(kafka: Cluster, clie
     assert after.high_watermark == 0
     assert after.leader_epoch > before.leader_epoch
     kafka.nodes[1].start()
-    until("1 is back", lambda: kafka.is_whole("forgetful"), timeout_s=START_S)
+    until("1 is back", lambda: kafka.is_fully_replicated("forgetful"), timeout_s=START_S)
 
 
 def test_unreachable_cluster_error_includes_the_cause() -> None:

@@ -59,10 +59,10 @@ def read_followed(tmp_path):
 
 
 def scan_replica(directory, assigned_ids=None):
-    look = scan_log_dirs(
+    scan = scan_log_dirs(
         ScanResult(), [directory.parent], wanted=lambda _: True, now_ms=0, assigned_ids=assigned_ids or {}
     )
-    (replica,) = look.replicas.by_id.values()
+    (replica,) = scan.replicas.by_id.values()
     return replica
 
 

@@ -51,12 +51,12 @@ def test_missing_log_directory_is_reported(tmp_path: Path) -> None:
 def test_full_disk_keeps_the_earlier_pins(tmp_path: Path) -> None:
     watched, disk = WatchedLogDir(tmp_path), FailingDisk()
     watched.write(60)
-    pins, replica = watched.pins(disk), watched.look()
+    pins, replica = watched.pins(disk), watched.scan()
     full_at = replica.directory / f"{replica.bases[2]:020d}.log"
     disk.fail(errno.ENOSPC, "link_new", below=full_at, exactly=True)
     with pytest.raises(DiskFull):
         pins.pin(replica)
     assert bases_of(pins) == list(replica.bases[:2])
-    disk.heal()
+    disk.clear_faults()
     pins.pin(replica)
     assert bases_of(pins) == list(replica.bases[:-1])

@@ -83,15 +83,15 @@ def test_partition_that_is_not_in_the_bucket_starts_empty(leader: NewLeader) -> 
 
 
 def test_new_leader_continues_at_the_remote_end(leader: NewLeader) -> None:
-    leader.source.copied(leader.store, (0, 4), (4, 7))
+    leader.source.upload(leader.store, (0, 4), (4, 7))
     assert leader.take(5, (EPOCH, 0), (5, 9)).diverged is None
     assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
 
 
 def test_late_commit_of_the_previous_leader_is_loaded(leader: NewLeader) -> None:
-    leader.source.copied(leader.store, (0, 4))
+    leader.source.upload(leader.store, (0, 4))
     taken = leader.take(5, (EPOCH, 0), (5, 9))
-    leader.source.copied(leader.store, (4, 7))
+    leader.source.upload(leader.store, (4, 7))
     leader.write_head(5, node=2)
     assert leader.again(taken, (EPOCH, 0), (5, 9)).diverged is None
     assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
@@ -105,7 +105,7 @@ def test_stale_leader_is_fenced(leader: NewLeader) -> None:
 
 def test_segments_discarded_by_an_unclean_election_are_dropped(leader: NewLeader) -> None:
     """The new leader had only the offsets below 7, so the later remote records are of a discarded history."""
-    leader.source.copied(leader.store, (0, 4), (4, 7), (7, 10))
+    leader.source.upload(leader.store, (0, 4), (4, 7), (7, 10))
     taken = leader.take(5, (EPOCH, 0), (5, 7))
     assert taken.diverged is None
     assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
@@ -115,7 +115,7 @@ def test_segments_discarded_by_an_unclean_election_are_dropped(leader: NewLeader
 
 
 def test_partly_diverged_segment_is_reported_with_its_valid_prefix(leader: NewLeader) -> None:
-    leader.source.copied(leader.store, (0, 4), (4, 10))
+    leader.source.upload(leader.store, (0, 4), (4, 10))
     leader.take(4, (EPOCH, 0))
     leader.write_head(4, node=1)  # the head lists both segments
     taken = leader.take(5, (EPOCH, 0), (5, 7))
@@ -128,7 +128,7 @@ def test_partly_diverged_segment_is_reported_with_its_valid_prefix(leader: NewLe
 
 
 def test_repeated_takeover_after_a_crash_has_the_same_result(leader: NewLeader) -> None:
-    leader.source.copied(leader.store, (0, 4), (4, 10))
+    leader.source.upload(leader.store, (0, 4), (4, 10))
     leader.take(4, (EPOCH, 0))
     leader.write_head(4, node=1)
     leader.take(5, (EPOCH, 0), (5, 7))

@@ -43,7 +43,7 @@ class Broker:
                 file = path / f"{base:020d}{suffix}"
                 file.rename(f"{file}.deleted")
 
-    def look(self) -> Replicas:
+    def scan(self) -> Replicas:
         now_ms = os.stat(self.dirs[0]).st_mtime_ns // 1_000_000 + self.later_ms
         wanted = lambda topic: not topic.startswith("__")  # noqa: E731
         self.last = scan_log_dirs(self.last, self.dirs, wanted=wanted, now_ms=now_ms)
@@ -71,7 +71,7 @@ def test_only_active_partitions_with_segments_are_found(broker: Broker) -> None:
     broker.partition("empty-0", id=OTHER)
     broker.partition("nameless-0", 0, id=None)
     (broker.dirs[0] / "file-0").touch()
-    found = broker.look()
+    found = broker.scan()
     assert bases(found) == {"orders-0": (0, 100), "my-topic.x-11": (7,)}
     replica = found.by_id[PartitionId(ONE, 11)]
     assert (replica.name, replica.directory) == (TopicPartition("my-topic.x", 11), broker.dirs[1] / "my-topic.x-11")
@@ -82,52 +82,52 @@ def test_only_active_partitions_with_segments_are_found(broker: Broker) -> None:
 
 def test_only_changed_directories_are_listed_again(broker: Broker) -> None:
     orders, clicks = broker.partition("orders-0", 0), broker.partition("clicks-0", 0, id=OTHER)
-    broker.look()
+    broker.scan()
     first = broker.last.seen[broker.dirs[0]]
-    assert broker.look().changed == ()
+    assert broker.scan().changed == ()
     broker.segments(orders, 50)
-    assert [item.bases for item in broker.look().changed] == [(0, 50)]
+    assert [item.bases for item in broker.scan().changed] == [(0, 50)]
     second = broker.last.seen[broker.dirs[0]]
     assert [path for path in first if second[path] is not first[path]] == [str(orders)]
     (clicks / "leader-epoch-checkpoint").touch()
-    assert broker.look().changed == ()
+    assert broker.scan().changed == ()
 
 
 def test_change_directly_after_a_scan_is_detected(broker: Broker) -> None:
     """The directory may have the same mtime as at the scan."""
     path = broker.partition("orders-0", 0)
     broker.later_ms = 1000
-    broker.look()
+    broker.scan()
     before = os.stat(path).st_mtime_ns
     broker.segments(path, 50)
     os.utime(path, ns=(before, before))
-    assert bases(broker.look()) == {"orders-0": (0, 50)}
+    assert bases(broker.scan()) == {"orders-0": (0, 50)}
 
 
 def test_segments_renamed_by_retention_are_reported_as_expired(broker: Broker) -> None:
     path = broker.partition("orders-0", 0, 100, 200, 300)
     broker.delete(path, 0, 100)
     broker.segments(path, 200, 250, mark=".deleted")  # left by compaction
-    (replica,) = broker.look().by_id.values()
+    (replica,) = broker.scan().by_id.values()
     assert (replica.bases, replica.expired) == ((200, 300), (0, 100))
 
 
 def test_recreated_topic_is_a_removal_and_an_addition(broker: Broker) -> None:
     path = broker.partition("orders-0", 0, 100)
-    (old,) = broker.look().by_id.values()
+    (old,) = broker.scan().by_id.values()
     path.rename(f"{path}.0123456789abcdef0123456789abcdef-delete")
     broker.partition("orders-0", 0, id=OTHER)
-    found = broker.look()
+    found = broker.scan()
     assert found.gone == (old,)
     assert [item.id.topic_id for item in found.changed] == [OTHER]
 
 
 def test_move_to_another_log_directory_is_a_change(broker: Broker) -> None:
     path = broker.partition("orders-0", 0, 100)
-    broker.look()
+    broker.scan()
     path.rename(f"{path}.0123456789abcdef0123456789abcdef-delete")
     broker.partition("orders-0", 0, 100, log_dir=1)
-    found = broker.look()
+    found = broker.scan()
     assert found.gone == ()
     assert [item.directory.parent for item in found.changed] == [broker.dirs[1]]
 
@@ -135,28 +135,28 @@ def test_move_to_another_log_directory_is_a_change(broker: Broker) -> None:
 def test_unavailable_log_directory_keeps_its_replicas(broker: Broker) -> None:
     broker.partition("orders-0", 0)
     broker.partition("clicks-0", 0, id=OTHER, log_dir=1)
-    before = broker.look()
+    before = broker.scan()
     log_dir = broker.dirs[1]
     moved = log_dir.rename(log_dir.with_name("away"))
     for left in (lambda: None, log_dir.mkdir):  # a mount point stays as an empty directory
         left()
-        found = broker.look()
+        found = broker.scan()
         assert "not mounted" in found.failed[log_dir]
         assert found.by_id == before.by_id
         assert (found.changed, found.gone) == ((), ())
     log_dir.rmdir()
     moved.rename(log_dir)
-    found = broker.look()
+    found = broker.scan()
     assert (found.failed, found.changed, found.gone) == ({}, (), ())
 
 
 def test_unreadable_partition_keeps_its_last_state(broker: Broker) -> None:
     path = broker.partition("orders-0", 0)
-    before = broker.look()
+    before = broker.scan()
     (path / "partition.metadata").write_bytes(b"version: 7")
     broker.segments(path, 50)
-    found = broker.look()
+    found = broker.scan()
     assert "version: 0" in found.failed[path]
     assert found.by_id == before.by_id
     (path / "partition.metadata").write_bytes(encode_partition_metadata(ONE))
-    assert bases(broker.look()) == {"orders-0": (0, 50)}
+    assert bases(broker.scan()) == {"orders-0": (0, 50)}

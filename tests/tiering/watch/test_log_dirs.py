@@ -26,7 +26,7 @@ def opened(*disks: WatchedLogDir, node_id: int = 1) -> WatchedLogDirs:
 def test_pins_are_unloaded_and_reloaded_with_their_disk(tmp_path: Path) -> None:
     watched = disk(tmp_path / "disk")
     log_dirs = opened(watched)
-    log_dirs.pins.pin(watched.look())
+    log_dirs.pins.pin(watched.scan())
     before = bases_of(log_dirs.pins)
     watched.root.rename(tmp_path / "away")
     assert not log_dirs.refresh()
@@ -39,7 +39,7 @@ def test_pins_are_unloaded_and_reloaded_with_their_disk(tmp_path: Path) -> None:
 
 def test_deleted_pin_directory_is_filled_again(tmp_path: Path) -> None:
     watched = disk(tmp_path / "disk")
-    log_dirs, replica = opened(watched), watched.look()
+    log_dirs, replica = opened(watched), watched.scan()
     log_dirs.pins.pin(replica, stable_to=replica.bases[-1])
     shutil.rmtree(watched.pin_dir)
     assert log_dirs.refresh()

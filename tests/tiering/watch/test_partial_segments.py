@@ -72,7 +72,7 @@ def test_prefix_of_a_remote_segment_is_downloaded(tmp_path: Path) -> None:
     made = PartitionBuilder("orders")
     for at in range(8):
         made.data(1000 + at)
-    made.copied(store, (0, 3), (3, 8))
+    made.upload(store, (0, 3), (3, 8))
     before, diverged = _remotes(bucket, made)
     cut = download_valid_prefix(bucket, PosixDisk(), tmp_path / "log", tmp_path / "cut", diverged, 6, before)
     assert (tmp_path / "cut" / file_names.log_file(3)).read_bytes() == made.log(3, 6)

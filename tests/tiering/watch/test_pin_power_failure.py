@@ -33,7 +33,7 @@ def fail_at_every_step(broker: Path, tmp_path: Path, work: Callable[[PinStore, R
             shutil.copytree(broker, root)
             watched = WatchedLogDir(root)
             disk = PowerCutDisk(root)
-            replica = watched.look()
+            replica = watched.scan()
             pins = watched.pins(disk)
             disk.power_on(dies_at)
             try:
@@ -58,12 +58,12 @@ def test_pins_survive_a_power_failure_at_any_step(broker: Path, tmp_path: Path) 
                 if (path := replica.directory / segment_file(base, suffix)).exists():
                     pins.disk.unlink(path)
 
-    before = WatchedLogDir(broker).look()
+    before = WatchedLogDir(broker).scan()
     contents = {base: (before.directory / log_file(base)).read_bytes() for base in before.bases[:-1]}
     assert len(contents) > 1
     for watched in fail_at_every_step(broker, tmp_path, work):
         pins = watched.pins()
-        pins.pin(watched.look())
+        pins.pin(watched.scan())
         pinned = pinned_segments(pins)
         assert {
             segment.base: (pinned.directory / log_file(segment.base)).read_bytes() for segment in pinned.closed
@@ -80,9 +80,9 @@ def test_unpinning_completes_after_a_power_failure_at_any_step(broker: Path, tmp
 
     pinned = tmp_path / "pinned"
     shutil.copytree(broker, pinned)
-    WatchedLogDir(pinned).pins().pin(WatchedLogDir(pinned).look())
+    WatchedLogDir(pinned).pins().pin(WatchedLogDir(pinned).scan())
     for watched in fail_at_every_step(pinned, tmp_path, work):
-        pins, replica = watched.pins(), watched.look()
+        pins, replica = watched.pins(), watched.scan()
         if pins.parts:
             pinned = pinned_segments(pins)
             assert {segment.base for segment in pinned.closed} <= set(replica.bases[:-1])

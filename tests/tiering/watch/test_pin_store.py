@@ -38,7 +38,7 @@ def contents(folder: Path, *bases: int) -> list[bytes]:
 
 
 def test_pins_preserve_segments_that_kafka_deletes(watched: WatchedLogDir, holder: PinHolder) -> None:
-    pins, replica = watched.pins(holder=holder), watched.look()
+    pins, replica = watched.pins(holder=holder), watched.scan()
     *closed, active = replica.bases
     assert len(closed) > 3
     pins.pin(replica)
@@ -50,7 +50,7 @@ def test_pins_preserve_segments_that_kafka_deletes(watched: WatchedLogDir, holde
     assert [item.size_bytes for item in pinned.closed] == list(map(len, before))
     assert pins.sole_copies() == []
     watched.delete(*closed[:3])
-    pins.pin(watched.look())
+    pins.pin(watched.scan())
     assert contents(pinned.directory, *closed) == before
     assert (pinned.directory / snapshot_file(closed[3])).exists()
     held = pins.sole_copies()
@@ -59,7 +59,7 @@ def test_pins_preserve_segments_that_kafka_deletes(watched: WatchedLogDir, holde
 
 
 def test_durable_segments_are_not_pinned_and_unpinning_removes_files(watched: WatchedLogDir, holder: PinHolder) -> None:
-    pins, replica = watched.pins(holder=holder), watched.look()
+    pins, replica = watched.pins(holder=holder), watched.scan()
     closed = replica.bases[:-1]
     pins.pin(replica, [(0, closed[2])])
     assert bases_of(pins) == list(closed[2:])
@@ -73,7 +73,7 @@ def test_durable_segments_are_not_pinned_and_unpinning_removes_files(watched: Wa
 
 
 def test_pins_are_loaded_after_a_restart(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     pins.pin(replica)
     before = pins.segments(PART)
     watched.delete(*replica.bases[:-1])
@@ -83,7 +83,7 @@ def test_pins_are_loaded_after_a_restart(watched: WatchedLogDir) -> None:
 
 def test_descriptor_pins_do_not_survive_a_restart(watched: WatchedLogDir) -> None:
     holder = DescriptorHolder(PosixDisk())
-    pins, replica = watched.pins(holder=holder), watched.look()
+    pins, replica = watched.pins(holder=holder), watched.scan()
     pins.pin(replica)
     holder.close()
     again = watched.pins()
@@ -94,16 +94,16 @@ def test_descriptor_pins_do_not_survive_a_restart(watched: WatchedLogDir) -> Non
 
 
 def test_segment_already_renamed_by_retention_is_pinned(watched: WatchedLogDir) -> None:
-    bases = watched.look().bases
+    bases = watched.scan().bases
     watched.rename(*bases[:2])
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     assert replica.expired == bases[:2]
     pins.pin(replica)
     assert bases_of(pins) == list(bases[:-1])
 
 
 def test_segment_deleted_between_scan_and_pin_is_skipped(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     watched.delete(*replica.bases[:2])
     pins.pin(replica)
     assert bases_of(pins) == list(replica.bases[2:-1])
@@ -112,7 +112,7 @@ def test_segment_deleted_between_scan_and_pin_is_skipped(watched: WatchedLogDir)
 
 
 def test_topic_recreated_between_scan_and_pin_is_not_pinned(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     (watched.directory / "partition.metadata").write_bytes(encode_partition_metadata(Uuid(b"x" * 16)))
     pins.pin(replica)
     assert pins.parts == ()
@@ -121,17 +121,17 @@ def test_topic_recreated_between_scan_and_pin_is_not_pinned(watched: WatchedLogD
 
 def test_segment_missed_by_a_listing_is_not_covered_by_its_predecessor(watched: WatchedLogDir) -> None:
     """Retention renames files one by one while the directory is being listed."""
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     first, missed, *_ = replica.bases
     watched.delete(missed)
-    pins.pin(watched.look())
+    pins.pin(watched.scan())
     view = pinned_segments(pins).closed[0]
     assert (view.base, view.next_base) == (first, missed)
 
 
 def truncate_log(watched: WatchedLogDir, base: int) -> None:
     """Truncate the log in the middle of the segment at *base*, as a diverged follower does."""
-    later = [item for item in watched.look().bases if item > base]
+    later = [item for item in watched.scan().bases if item > base]
     watched.delete(*later)
     path = watched.directory / log_file(base)
     with path.open("r+b") as file:
@@ -141,15 +141,15 @@ def truncate_log(watched: WatchedLogDir, base: int) -> None:
 
 
 def test_pins_of_a_truncated_log_are_replaced_by_the_new_segments(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     pins.pin(replica)
     cut = replica.bases[2]
     truncate_log(watched, cut)
     watched.write(0)
-    pins.pin(watched.look())
+    pins.pin(watched.scan())
     assert bases_of(pins) == list(replica.bases[:2])
     watched.write(60, size=170)
-    now = watched.look()
+    now = watched.scan()
     pins.pin(now)
     pinned = pinned_segments(pins)
     assert [item.base for item in pinned.closed] == list(now.bases[:-1])
@@ -158,19 +158,19 @@ def test_pins_of_a_truncated_log_are_replaced_by_the_new_segments(watched: Watch
 
 
 def test_compaction_does_not_change_stable_pins(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     pins.pin(replica, stable_to=replica.bases[-1])
     before = contents(replica.directory, *replica.bases[:-1])
     shutil.copy2(replica.directory / log_file(replica.bases[1]), watched.root / "clean")
     os.replace(watched.root / "clean", replica.directory / log_file(replica.bases[0]))
     watched.delete(replica.bases[1])
-    pins.pin(watched.look())
+    pins.pin(watched.scan())
     pinned = pinned_segments(pins)
     assert contents(pinned.directory, *replica.bases[:-1]) == before
 
 
 def test_pins_follow_a_move_to_another_log_directory(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     other = watched.root / "other"
     pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
     pins.pin(replica, stable_to=replica.bases[1])
@@ -188,10 +188,10 @@ def test_pins_follow_a_move_to_another_log_directory(watched: WatchedLogDir) -> 
 
 
 def test_oldest_sole_copies_are_selected_for_dropping(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     pins.pin(replica)
     watched.delete(*replica.bases[:4])
-    pins.pin(watched.look())
+    pins.pin(watched.scan())
     held = pins.sole_copies()
     assert [item.view.base for item in held] == list(replica.bases[:4])
     assert oldest(held, 0) == []
@@ -199,7 +199,7 @@ def test_oldest_sole_copies_are_selected_for_dropping(watched: WatchedLogDir) ->
 
 
 def test_pins_stay_stable_after_the_partition_is_removed(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     pins.pin(replica, stable_to=replica.bases[2] + 1)
     assert pins.unconfirmed_ends == {PART: replica.bases[3]}
     shutil.rmtree(watched.directory)
@@ -208,11 +208,11 @@ def test_pins_stay_stable_after_the_partition_is_removed(watched: WatchedLogDir)
 
 def test_last_pin_of_a_discarded_log_never_becomes_stable(watched: WatchedLogDir) -> None:
     """The replica lagged so far that it restarted its log, so its last records may be unacknowledged."""
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     bases = replica.bases
     pins.pin(replace(replica, bases=bases[:3]), stable_to=bases[1])
     watched.delete(*bases[:3])
-    pins.pin(watched.look(), stable_to=bases[-1])
+    pins.pin(watched.scan(), stable_to=bases[-1])
     assert pinned_segments(pins).unconfirmed == {bases[1]}
     assert pins.unconfirmed_ends == {}
     pins.unpin(PART, [(bases[3], bases[-1])])
@@ -220,16 +220,16 @@ def test_last_pin_of_a_discarded_log_never_becomes_stable(watched: WatchedLogDir
 
 
 def test_empty_initial_segment_of_a_new_replica_is_not_pinned(watched: WatchedLogDir) -> None:
-    bases = watched.look().bases
+    bases = watched.scan().bases
     watched.delete(*bases[:2])
     (watched.directory / f"{log_file(0)}.deleted").touch()
     pins = watched.pins()
-    pins.pin(watched.look())
+    pins.pin(watched.scan())
     assert bases_of(pins) == list(bases[2:-1])
 
 
 def test_stable_pins_survive_a_move_that_merges_them_into_the_active_segment(watched: WatchedLogDir) -> None:
-    pins, replica, other = watched.pins(), watched.look(), watched.root / "other"
+    pins, replica, other = watched.pins(), watched.scan(), watched.root / "other"
     pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
     pins.pin(replica, stable_to=replica.bases[-1])
     before = pinned_segments(pins).closed
@@ -239,14 +239,14 @@ def test_stable_pins_survive_a_move_that_merges_them_into_the_active_segment(wat
 
 
 def test_compacted_segment_extends_to_the_next_one(watched: WatchedLogDir) -> None:
-    bases = watched.look().bases
+    bases = watched.scan().bases
     watched.delete(bases[1])
-    watched.pins().pin(watched.look(), stable_to=bases[-1])
+    watched.pins().pin(watched.scan(), stable_to=bases[-1])
     assert pinned_segments(watched.pins()).stable.spans[0] == (bases[0], bases[2])
 
 
 def test_stable_pins_are_removed_if_an_election_discarded_their_records(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     pins.pin(replica, stable_to=replica.bases[-1])
     (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {replica.bases[2]}\n")
     pins.pin(replace(replica, bases=replica.bases[:3]))
@@ -254,7 +254,7 @@ def test_stable_pins_are_removed_if_an_election_discarded_their_records(watched:
 
 
 def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: WatchedLogDir) -> None:
-    pins, replica = watched.pins(), watched.look()
+    pins, replica = watched.pins(), watched.scan()
     pins.pin(replica, stable_to=replica.bases[-1])
     diverged = replica.bases[1]
     (whole,) = contents(replica.directory, diverged)
@@ -262,7 +262,7 @@ def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: WatchedLo
     watched.delete(*replica.bases)
     (watched.directory / log_file(first_discarded.base_offset)).touch()
     (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {first_discarded.base_offset}\n")
-    pins.pin(watched.look())
+    pins.pin(watched.scan())
     for pinned in (pinned_segments(pins), pinned_segments(watched.pins())):
         assert pinned.stable.spans == [(0, diverged), (diverged, first_discarded.base_offset)]
         assert contents(pinned.directory, diverged) == [whole[:position]]

@@ -27,16 +27,16 @@ class GroupHarness:
     def __init__(self, limits: GroupLimits | None = None) -> None:
         self.group = ClassicGroup("g", limits or GroupLimits())
         self.now = 0
-        self.answers: dict[object, JoinResult | SyncResult] = {}
+        self.responses: dict[object, JoinResult | SyncResult] = {}
         self.persisted = 0
 
-    def did(self, actions: list[Action]) -> None:
+    def apply(self, actions: list[Action]) -> None:
         for action in actions:
             if isinstance(action, Persist):
                 self.persisted += 1
             else:
-                assert action.ticket not in self.answers, "answered twice"
-                self.answers[action.ticket] = action.result
+                assert action.ticket not in self.responses, "answered twice"
+                self.responses[action.ticket] = action.result
 
     def join(
         self,
@@ -46,11 +46,11 @@ class GroupHarness:
         protocols: Protocols = RANGE,
         kind: str = "consumer",
         id_required: bool = False,
-        knows_skip: bool = True,
+        supports_skip: bool = True,
     ) -> str:
         """Send JoinGroup and return its ticket."""
         ticket = f"join{next(_ids)}"
-        ask = JoinRequest(
+        request = JoinRequest(
             ticket=ticket,
             member_id=member_id,
             new_id=f"m{next(_ids)}",
@@ -62,9 +62,9 @@ class GroupHarness:
             protocol_type=kind,
             protocols=protocols,
             id_required=id_required,
-            supports_skip=knows_skip,
+            supports_skip=supports_skip,
         )
-        self.did(self.group.join(ask, self.now))
+        self.apply(self.group.join(request, self.now))
         return ticket
 
     def sync(
@@ -77,7 +77,7 @@ class GroupHarness:
         protocol: str | None = None,
     ) -> str:
         ticket = f"sync{next(_ids)}"
-        ask = SyncRequest(
+        request = SyncRequest(
             ticket=ticket,
             member_id=member_id,
             instance_id=instance,
@@ -86,32 +86,32 @@ class GroupHarness:
             protocol=protocol,
             assignments=assignments or {},
         )
-        self.did(self.group.sync(ask, self.now))
+        self.apply(self.group.sync(request, self.now))
         return ticket
 
-    def pass_time(self, by_ms: int) -> None:
+    def advance_time(self, by_ms: int) -> None:
         """Advance the clock, calling `tick` at each of the group's deadlines."""
         end = self.now + by_ms
         while self.group.wake_ms is not None and self.group.wake_ms <= end:
             self.now = max(self.now, self.group.wake_ms)
-            self.did(self.group.tick(self.now))
+            self.apply(self.group.tick(self.now))
             assert self.group.wake_ms is None or self.group.wake_ms > self.now, "the deadline did not advance"
         self.now = end
 
     def joined(self, ticket: object) -> JoinResult:
-        answer = self.answers[ticket]
+        answer = self.responses[ticket]
         assert isinstance(answer, JoinResult)
         return answer
 
     def synced(self, ticket: object) -> SyncResult:
-        answer = self.answers[ticket]
+        answer = self.responses[ticket]
         assert isinstance(answer, SyncResult)
         return answer
 
-    def beat(self, member_id: str, instance: str | None = None) -> ErrorCode:
+    def heartbeat(self, member_id: str, instance: str | None = None) -> ErrorCode:
         return self.group.heartbeat(member_id, instance, self.group.generation, self.now)
 
-    def settle(self, size: int = 2) -> list[str]:
+    def form_stable_group(self, size: int = 2) -> list[str]:
         """A stable group of *size* dynamic members; the leader comes first."""
         first = self.joined(self.join()).member_id
         members = [first]
@@ -120,7 +120,7 @@ class GroupHarness:
         members += [self.joined(ticket).member_id for ticket in tickets]
         assert self.joined(again).leader == first
         syncs = [self.sync(member) for member in members[1:]]
-        assert not any(ticket in self.answers for ticket in syncs)
+        assert not any(ticket in self.responses for ticket in syncs)
         self.sync(first, {member: member.encode() for member in members})
         assert [self.synced(ticket).assignment for ticket in syncs] == [member.encode() for member in members[1:]]
         assert self.group.state is State.STABLE

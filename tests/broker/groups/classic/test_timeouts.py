@@ -11,25 +11,25 @@ from tierd.wire.errors import ErrorCode
 
 def test_pending_member_id_delays_rebalance_until_it_expires() -> None:
     cluster = GroupHarness()
-    (member,) = cluster.settle(1)
+    (member,) = cluster.form_stable_group(1)
     waiting = cluster.joined(cluster.join(id_required=True)).member_id
     other = cluster.join()
     again = cluster.join(member)
-    assert other not in cluster.answers
-    cluster.pass_time(SESSION)
+    assert other not in cluster.responses
+    cluster.advance_time(SESSION)
     assert cluster.joined(again).error is ErrorCode.NONE
     assert waiting not in cluster.group.members
 
 
 def test_member_that_misses_the_rebalance_timeout_is_removed() -> None:
     cluster = GroupHarness()
-    leader, lazy = cluster.settle(2)
+    leader, lazy = cluster.form_stable_group(2)
     newcomer = cluster.join()
     ticket = cluster.join(leader)
     for _ in range(REBALANCE // SESSION * 2):
-        cluster.pass_time(SESSION // 2)
+        cluster.advance_time(SESSION // 2)
         if lazy in cluster.group.members:
-            assert cluster.beat(lazy) is ErrorCode.REBALANCE_IN_PROGRESS
+            assert cluster.heartbeat(lazy) is ErrorCode.REBALANCE_IN_PROGRESS
     assert cluster.joined(ticket).error is ErrorCode.NONE
     assert cluster.joined(newcomer).error is ErrorCode.NONE
     assert lazy not in cluster.group.members
@@ -38,25 +38,25 @@ def test_member_that_misses_the_rebalance_timeout_is_removed() -> None:
 
 def test_a_leader_that_does_not_join_again_is_replaced() -> None:
     cluster = GroupHarness()
-    _, other = cluster.settle(2)
+    _, other = cluster.form_stable_group(2)
     ticket = cluster.join(other)
-    assert ticket in cluster.answers  # a follower with unchanged metadata gets the same response
+    assert ticket in cluster.responses  # a follower with unchanged metadata gets the same response
     cluster.join()
     ticket = cluster.join(other)
-    cluster.pass_time(SESSION)
+    cluster.advance_time(SESSION)
     assert cluster.joined(ticket).leader == other
     assert len(cluster.joined(ticket).members) == 2
 
 
 def test_session_expires_without_heartbeats() -> None:
     cluster = GroupHarness()
-    members = cluster.settle(2)
-    cluster.pass_time(SESSION - 1)
-    assert cluster.beat(members[0]) is ErrorCode.NONE
-    cluster.pass_time(1)
+    members = cluster.form_stable_group(2)
+    cluster.advance_time(SESSION - 1)
+    assert cluster.heartbeat(members[0]) is ErrorCode.NONE
+    cluster.advance_time(1)
     assert list(cluster.group.members) == members[:1]
     assert cluster.group.state is State.PREPARING
-    cluster.pass_time(SESSION)
+    cluster.advance_time(SESSION)
     assert cluster.group.state is State.EMPTY
     assert cluster.group.wake_ms is None
     assert cluster.group.to_record().members == ()
@@ -64,18 +64,18 @@ def test_session_expires_without_heartbeats() -> None:
 
 def test_member_waiting_for_sync_does_not_time_out() -> None:
     cluster = GroupHarness()
-    leader, follower = cluster.settle(2)
+    leader, follower = cluster.form_stable_group(2)
     newcomer = cluster.join()
     cluster.join(follower)
     cluster.join(leader)
     ticket = cluster.sync(follower)
     assert cluster.joined(newcomer).error is ErrorCode.NONE
     while cluster.now < REBALANCE - SESSION:
-        cluster.pass_time(SESSION // 2)
-        cluster.beat(leader)
-        cluster.beat(cluster.joined(newcomer).member_id)
+        cluster.advance_time(SESSION // 2)
+        cluster.heartbeat(leader)
+        cluster.heartbeat(cluster.joined(newcomer).member_id)
     assert follower in cluster.group.members
-    assert ticket not in cluster.answers
+    assert ticket not in cluster.responses
 
 
 def test_member_that_never_syncs_is_removed() -> None:
@@ -86,49 +86,49 @@ def test_member_that_never_syncs_is_removed() -> None:
     lazy = cluster.joined(other).member_id
     cluster.sync(leader, {})
     for _ in range(2 * REBALANCE // SESSION):
-        cluster.pass_time(SESSION // 2)
-        cluster.beat(leader)
+        cluster.advance_time(SESSION // 2)
+        cluster.heartbeat(leader)
         if lazy in cluster.group.members:
-            assert cluster.beat(lazy) is ErrorCode.NONE
+            assert cluster.heartbeat(lazy) is ErrorCode.NONE
     assert lazy not in cluster.group.members
 
 
 def test_initial_delay_is_extended_by_new_members() -> None:
     cluster = GroupHarness(GroupLimits(initial_delay_ms=3_000))
     first = cluster.join()
-    cluster.pass_time(2_000)
+    cluster.advance_time(2_000)
     second = cluster.join()
-    cluster.pass_time(1_000)
-    assert first not in cluster.answers
-    cluster.pass_time(3_000)
+    cluster.advance_time(1_000)
+    assert first not in cluster.responses
+    cluster.advance_time(3_000)
     assert cluster.joined(first).generation == cluster.joined(second).generation == 1
     assert len(cluster.joined(first).members) == 2
 
 
 def test_new_member_is_removed_after_join_timeout() -> None:
     cluster = GroupHarness(GroupLimits(new_member_join_timeout_ms=20_000))
-    cluster.settle(2)
+    cluster.form_stable_group(2)
     newcomer = cluster.join()
     while cluster.now < 20_000:
-        cluster.pass_time(SESSION // 2)
+        cluster.advance_time(SESSION // 2)
         for member in list(cluster.group.members):
-            cluster.beat(member)
+            cluster.heartbeat(member)
     assert cluster.joined(newcomer).error is ErrorCode.UNKNOWN_MEMBER_ID
 
 
 def test_member_that_disconnects_while_joining_expires() -> None:
     cluster = GroupHarness()
-    leader, _ = cluster.settle(2)
+    leader, _ = cluster.form_stable_group(2)
     ticket = cluster.join(leader)
     cluster.group.abandon(ticket, cluster.now)
-    cluster.pass_time(SESSION)
+    cluster.advance_time(SESSION)
     assert leader not in cluster.group.members
-    assert ticket not in cluster.answers
+    assert ticket not in cluster.responses
 
 
 def test_disconnected_joiner_neither_blocks_nor_leads() -> None:
     cluster = GroupHarness()
-    leader, second, third = cluster.settle(3)
+    leader, second, third = cluster.form_stable_group(3)
     before = cluster.group.generation
     cluster.group.abandon(cluster.join(leader), cluster.now)
     tickets = [cluster.join(member) for member in (second, third)]
@@ -139,45 +139,45 @@ def test_disconnected_joiner_neither_blocks_nor_leads() -> None:
     assert leader in [member.id for member in led.members], "it may come back"
     for member in (second, third):
         cluster.sync(member, dict.fromkeys((leader, second, third), b"w") if member == led.member_id else {})
-    cluster.pass_time(SESSION - 1)
+    cluster.advance_time(SESSION - 1)
     for member in (second, third):
-        cluster.beat(member)
-    cluster.pass_time(1)
+        cluster.heartbeat(member)
+    cluster.advance_time(1)
     assert leader not in cluster.group.members
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_random_requests_are_all_answered_and_group_empties(seed: int) -> None:
     """Clients join, sync, heartbeat, leave and disconnect at random. Then they all stop, and the group empties."""
-    dice = random.Random(seed)
-    cluster = GroupHarness(GroupLimits(initial_delay_ms=dice.choice([0, 500])))
+    rng = random.Random(seed)
+    cluster = GroupHarness(GroupLimits(initial_delay_ms=rng.choice([0, 500])))
     waiting: set[str] = set()
     hung_up: set[str] = set()
     for _ in range(300):
         known = [*cluster.group.members]
-        pick = dice.choice(known) if known else ""
+        pick = rng.choice(known) if known else ""
         instance = cluster.group.members[pick].instance_id if pick else None
-        match dice.randrange(8):
+        match rng.randrange(8):
             case 0:
-                waiting.add(cluster.join(instance=dice.choice([None, None, "i1", "i2"])))
+                waiting.add(cluster.join(instance=rng.choice([None, None, "i1", "i2"])))
             case 1 | 2:
-                waiting.add(cluster.join(pick, instance=instance, id_required=dice.random() < 0.5))
+                waiting.add(cluster.join(pick, instance=instance, id_required=rng.random() < 0.5))
             case 3 | 4:
                 waiting.add(cluster.sync(pick, dict.fromkeys(known, b"w"), instance=instance))
             case 5:
-                cluster.beat(pick, instance)
+                cluster.heartbeat(pick, instance)
             case 6:
-                cluster.did(cluster.group.leave(pick, instance, cluster.now)[1])
+                cluster.apply(cluster.group.leave(pick, instance, cluster.now)[1])
             case _:
-                cluster.pass_time(dice.randrange(4_000))
-        if waiting and dice.random() < 0.1:
-            ticket = dice.choice(sorted(waiting))
-            if ticket not in cluster.answers:
+                cluster.advance_time(rng.randrange(4_000))
+        if waiting and rng.random() < 0.1:
+            ticket = rng.choice(sorted(waiting))
+            if ticket not in cluster.responses:
                 cluster.group.abandon(ticket, cluster.now)
-                cluster.did(cluster.group.tick(cluster.now))
+                cluster.apply(cluster.group.tick(cluster.now))
                 hung_up.add(ticket)
         assert cluster.group.leader is None or cluster.group.leader in cluster.group.members
-    cluster.pass_time(2 * GroupLimits().new_member_join_timeout_ms)
-    assert waiting - set(cluster.answers) <= hung_up
+    cluster.advance_time(2 * GroupLimits().new_member_join_timeout_ms)
+    assert waiting - set(cluster.responses) <= hung_up
     assert not cluster.group.members
     assert cluster.group.state is State.EMPTY

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from broker.groups.harness import Rig, join, ms, request, sync
+from broker.groups.harness import CoordinatorHarness, join, ms, request, sync
 from kit.workloads.mixed_group import subscription
 from tierd.broker.groups.classic.consumer_protocol import encode_assignment, read_assignment
 from tierd.wire.api_versions import ApiKey
@@ -12,30 +12,32 @@ PARTITIONS = 3
 
 
 class ClassicConsumer:
-    """`reads` holds its partitions by topic name. An eager consumer revokes all of them before it rejoins."""
+    """`owned` holds its partitions by topic name. An eager consumer revokes all of them before it rejoins."""
 
-    def __init__(self, rig: Rig, *topics: str, eager: bool = True, protocol: str = "range", **more: Any) -> None:
-        self.rig, self.topics, self.eager, self.protocol, self.more = rig, topics, eager, protocol, more
+    def __init__(
+        self, harness: CoordinatorHarness, *topics: str, eager: bool = True, protocol: str = "range", **more: Any
+    ) -> None:
+        self.harness, self.topics, self.eager, self.protocol, self.more = harness, topics, eager, protocol, more
         self.id, self.generation = "", -1
-        self.reads: dict[str, set[int]] = {}
+        self.owned: dict[str, set[int]] = {}
 
-    async def ask_to_join(self, **fields: Any) -> Any:
+    async def send_join(self, **fields: Any) -> Any:
         if self.eager:
-            self.reads = {}
-        return await self.rig.ask(ApiKey.JOIN_GROUP, 9, join(9, self.id, **self.join_fields(**fields)))
+            self.owned = {}
+        return await self.harness.send(ApiKey.JOIN_GROUP, 9, join(9, self.id, **self.join_fields(**fields)))
 
     def join_fields(self, **fields: Any) -> dict[str, Any]:
         """Return the fields of its JoinGroup request."""
-        metadata = subscription(*self.topics, owned=self.reads)
+        metadata = subscription(*self.topics, owned=self.owned)
         usual = {"protocols": [{"name": self.protocol, "metadata": metadata}], "session_timeout": ms(10_000)}
         return self.more | usual | fields
 
     async def join(self) -> Any:
         """Join and sync until the consumer has an assignment."""
-        answer = await self.ask_to_join()
+        answer = await self.send_join()
         if answer.error_code == ErrorCode.MEMBER_ID_REQUIRED:
             self.id = answer.member_id
-            answer = await self.ask_to_join()
+            answer = await self.send_join()
         if answer.error_code == ErrorCode.NONE:
             self.id, self.generation = answer.member_id, answer.generation_id
             shares: dict[str, bytes] = {}
@@ -50,9 +52,11 @@ class ClassicConsumer:
 
     async def sync(self, shares: dict[str, bytes] | None = None, **fields: Any) -> int:
         fields = {"protocol_name": self.protocol, "group_instance_id": self.more.get("group_instance_id"), **fields}
-        answer = await self.rig.ask(ApiKey.SYNC_GROUP, 5, sync(5, self.id, self.generation, shares or {}, **fields))
+        answer = await self.harness.send(
+            ApiKey.SYNC_GROUP, 5, sync(5, self.id, self.generation, shares or {}, **fields)
+        )
         if answer.error_code == ErrorCode.NONE:
-            self.reads = {topic: set(parts) for topic, parts in read_assignment(answer.assignment).items()}
+            self.owned = {topic: set(parts) for topic, parts in read_assignment(answer.assignment).items()}
         return int(answer.error_code)
 
     async def heartbeat(self, generation: int | None = None) -> int:
@@ -64,8 +68,8 @@ class ClassicConsumer:
             member_id=self.id,
             group_instance_id=self.more.get("group_instance_id"),
         )
-        return int((await self.rig.ask(ApiKey.HEARTBEAT, 4, message)).error_code)
+        return int((await self.harness.send(ApiKey.HEARTBEAT, 4, message)).error_code)
 
     async def leave(self) -> int:
         message = request(ApiKey.LEAVE_GROUP, 5, group_id="g", members=[{"member_id": self.id}])
-        return int((await self.rig.ask(ApiKey.LEAVE_GROUP, 5, message)).members[0].error_code)
+        return int((await self.harness.send(ApiKey.LEAVE_GROUP, 5, message)).members[0].error_code)

@@ -6,7 +6,7 @@ from typing import Any
 
 from kio.index import load_request_schema
 
-from broker.groups.harness import Rig, build, ms, request
+from broker.groups.harness import CoordinatorHarness, build, ms, request
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -14,20 +14,20 @@ BEAT, DESCRIBE = ApiKey.CONSUMER_GROUP_HEARTBEAT, ApiKey.CONSUMER_GROUP_DESCRIBE
 
 
 class Consumer:
-    """A member that applies the assignments it receives. `reads` holds its partitions by topic name."""
+    """A member that applies the assignments it receives. `owned` holds its partitions by topic name."""
 
-    def __init__(self, rig: Rig, name: str, *topics: str, version: int = 1, **more: Any) -> None:
-        self.rig, self.name, self.epoch, self.version = rig, name, 0, version
-        self.reads: dict[str, set[int]] = {}
+    def __init__(self, harness: CoordinatorHarness, name: str, *topics: str, version: int = 1, **more: Any) -> None:
+        self.harness, self.name, self.epoch, self.version = harness, name, 0, version
+        self.owned: dict[str, set[int]] = {}
         self.topics = topics
         self.more = more
 
-    async def beat(self, *, obey: bool = True, **fields: Any) -> Any:
-        """Send a heartbeat with the owned partitions. Apply the response only if *obey* is set."""
+    async def heartbeat(self, *, apply: bool = True, **fields: Any) -> Any:
+        """Send a heartbeat with the owned partitions. Apply the response only if *apply* is set."""
         values = {"group_id": "g", "member_id": self.name, "member_epoch": self.epoch, "rebalance_timeout": ms(60_000)}
         owned = [
-            {"topic_id": uuid_of(self.rig, topic), "partitions": tuple(sorted(parts))}
-            for topic, parts in self.reads.items()
+            {"topic_id": uuid_of(self.harness, topic), "partitions": tuple(sorted(parts))}
+            for topic, parts in self.owned.items()
         ]
         subscription_fields = {
             "instance_id": None,
@@ -38,15 +38,15 @@ class Consumer:
             "topic_partitions": rows(owned, self.version),
         }
         asked = build(load_request_schema(BEAT, self.version), **(values | subscription_fields | self.more | fields))
-        answer = await self.rig.ask(BEAT, self.version, asked, "client")
-        if answer.error_code == ErrorCode.NONE and obey:
+        answer = await self.harness.send(BEAT, self.version, asked, "client")
+        if answer.error_code == ErrorCode.NONE and apply:
             self.epoch = answer.member_epoch
             if answer.assignment is not None:
-                self.reads = named(self.rig, answer.assignment)
+                self.owned = named(self.harness, answer.assignment)
         return answer
 
     async def error(self, **fields: Any) -> int:
-        return int((await self.beat(obey=False, **fields)).error_code)
+        return int((await self.heartbeat(apply=False, **fields)).error_code)
 
 
 def rows(owned: list[dict[str, Any]], version: int) -> Any:
@@ -54,16 +54,16 @@ def rows(owned: list[dict[str, Any]], version: int) -> Any:
     return tuple(module.TopicPartitions(**row) for row in owned)
 
 
-def uuid_of(rig: Rig, topic: str) -> uuid.UUID:
-    return uuid.UUID(bytes=rig.topics.ids[topic].raw)
+def uuid_of(harness: CoordinatorHarness, topic: str) -> uuid.UUID:
+    return uuid.UUID(bytes=harness.topics.ids[topic].raw)
 
 
-def named(rig: Rig, assignment: Any) -> dict[str, set[int]]:
-    names = {uuid_of(rig, name): name for name in rig.topics.ids}
+def named(harness: CoordinatorHarness, assignment: Any) -> dict[str, set[int]]:
+    names = {uuid_of(harness, name): name for name in harness.topics.ids}
     return {names[row.topic_id]: set(row.partitions) for row in assignment.topic_partitions}
 
 
-async def describe_group(rig: Rig, version: int = 1, group: str = "g") -> Any:
+async def describe_group(harness: CoordinatorHarness, version: int = 1, group: str = "g") -> Any:
     message = request(DESCRIBE, version, group_ids=(group,), include_authorized_operations=False)
-    answer = await rig.ask(DESCRIBE, version, message)
+    answer = await harness.send(DESCRIBE, version, message)
     return answer.groups[0]

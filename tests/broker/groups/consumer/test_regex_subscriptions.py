@@ -4,7 +4,7 @@ import pytest
 
 from broker.groups.consumer.fake_consumer import Consumer, describe_group
 from broker.groups.fake_log import FakeTopics
-from broker.groups.harness import Rig, run
+from broker.groups.harness import CoordinatorHarness, run
 from tierd.base.ids import Uuid
 from tierd.broker.common.regex import Pattern
 from tierd.broker.groups.consumer.regex_subscriptions import RegexMatchCache
@@ -56,51 +56,51 @@ def test_each_regex_tests_each_topic_only_once(monkeypatch: pytest.MonkeyPatch) 
 
 def test_regex_subscription_picks_up_new_topics() -> None:
     async def scenario() -> None:
-        rig = Rig()
-        one = Consumer(rig, "one", subscribed_topic_regex="t1|new.*")
-        await one.beat()
-        assert one.reads == {"t1": {0, 1, 2}}
-        rig.topics.ids["new-1"] = Uuid(b"n" * 16)
-        await one.beat()
-        assert "new-1" not in one.reads, "the regex has not been refreshed yet"
-        await rig.pass_time(REFRESH_MS)
-        await one.beat()
-        assert one.reads == {"t1": {0, 1, 2}, "new-1": {0, 1, 2}}
-        (member,) = (await describe_group(rig)).members
+        harness = CoordinatorHarness()
+        one = Consumer(harness, "one", subscribed_topic_regex="t1|new.*")
+        await one.heartbeat()
+        assert one.owned == {"t1": {0, 1, 2}}
+        harness.topics.ids["new-1"] = Uuid(b"n" * 16)
+        await one.heartbeat()
+        assert "new-1" not in one.owned, "the regex has not been refreshed yet"
+        await harness.advance_time(REFRESH_MS)
+        await one.heartbeat()
+        assert one.owned == {"t1": {0, 1, 2}, "new-1": {0, 1, 2}}
+        (member,) = (await describe_group(harness)).members
         assert (member.subscribed_topic_regex, member.subscribed_topic_names) == ("t1|new.*", ())
-        rig.close()
+        harness.close()
 
     run(scenario())
 
 
 def test_names_and_regex_combine_until_regex_is_removed() -> None:
     async def scenario() -> None:
-        rig = Rig()
-        one = Consumer(rig, "one", "t1", subscribed_topic_regex="t2")
-        await one.beat()
-        assert set(one.reads) == {"t1", "t2"}
+        harness = CoordinatorHarness()
+        one = Consumer(harness, "one", "t1", subscribed_topic_regex="t2")
+        await one.heartbeat()
+        assert set(one.owned) == {"t1", "t2"}
         assert await one.error(subscribed_topic_regex="(") == ErrorCode.INVALID_REGULAR_EXPRESSION
-        await one.beat(subscribed_topic_regex="")
-        await one.beat(subscribed_topic_regex=None)
-        assert set(one.reads) == {"t1"}
-        rig.close()
+        await one.heartbeat(subscribed_topic_regex="")
+        await one.heartbeat(subscribed_topic_regex=None)
+        assert set(one.owned) == {"t1"}
+        harness.close()
 
     run(scenario())
 
 
 def test_regex_subscription_survives_restart_without_rebalance() -> None:
     async def scenario() -> None:
-        rig = Rig()
-        one, two = (Consumer(rig, name, subscribed_topic_regex="t.") for name in ("one", "two"))
+        harness = CoordinatorHarness()
+        one, two = (Consumer(harness, name, subscribed_topic_regex="t.") for name in ("one", "two"))
         for _ in range(3):
-            await one.beat()
-            await two.beat()
-        before = (one.epoch, one.reads), (two.epoch, two.reads)
-        one.rig = two.rig = rig.restart()
-        await two.beat(subscribed_topic_regex=None)
-        await one.beat(subscribed_topic_regex=None)
-        assert ((one.epoch, one.reads), (two.epoch, two.reads)) == before
-        assert sum(map(len, [*one.reads.values(), *two.reads.values()])) == 6
-        one.rig.close()
+            await one.heartbeat()
+            await two.heartbeat()
+        before = (one.epoch, one.owned), (two.epoch, two.owned)
+        one.harness = two.harness = harness.restart()
+        await two.heartbeat(subscribed_topic_regex=None)
+        await one.heartbeat(subscribed_topic_regex=None)
+        assert ((one.epoch, one.owned), (two.epoch, two.owned)) == before
+        assert sum(map(len, [*one.owned.values(), *two.owned.values()])) == 6
+        one.harness.close()
 
     run(scenario())

@@ -43,7 +43,7 @@ class Simulation:
         self.state = state
         assert self.replay.groups["g"] == state, "replaying the log gives the same state"
 
-    def beat(self, member_id: str, *, lose_answer: bool = False) -> None:
+    def heartbeat(self, member_id: str, *, lose_answer: bool = False) -> None:
         """Report the member's partitions and apply the response."""
         epoch = self.epochs[member_id]
         topics = self.subscribed[member_id] if epoch == JOINING else None
@@ -70,7 +70,7 @@ class Simulation:
         member_id = f"m{self._count}"
         self.reading[member_id], self.epochs[member_id] = NO_PARTITIONS, JOINING
         self.subscribed[member_id] = frozenset(self.random.sample(TOPICS, self.random.randint(1, 3)))
-        self.beat(member_id)
+        self.heartbeat(member_id)
 
     def leave(self, member_id: str) -> None:
         self.reading[member_id] = NO_PARTITIONS
@@ -98,14 +98,14 @@ class Simulation:
             topic = self.random.choice(TOPICS)
             self.partitions[topic] = self.partitions.get(topic, 0) + self.random.randint(1, 3)
         elif what < 0.20:
-            self.beat(self.random.choice(known), lose_answer=True)
+            self.heartbeat(self.random.choice(known), lose_answer=True)
         else:
-            self.beat(self.random.choice(known))
+            self.heartbeat(self.random.choice(known))
 
     def settle(self) -> None:
         for _ in range(12):
             for member_id in sorted(self.epochs):
-                self.beat(member_id)
+                self.heartbeat(member_id)
 
 
 @pytest.mark.parametrize("seed", range(60))

@@ -9,12 +9,12 @@ from broker.network.sasl.harness import Pair, sasl_broker
 
 
 @pytest.fixture(scope="module")
-def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
+def sasl_setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     with sasl_broker(tmp_path_factory.mktemp("sasl")) as pair:
         yield pair
 
 
 @pytest.fixture
-def client(rig: Pair) -> Iterator[Client]:
-    with Client(rig[0].address) as connected:
+def client(sasl_setup: Pair) -> Iterator[Client]:
+    with Client(sasl_setup[0].address) as connected:
         yield connected

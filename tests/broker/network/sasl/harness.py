@@ -14,7 +14,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from broker.client import Client
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from tierd.broker.network.sasl.scram import Mechanism, new_credential
 from tierd.config.authorization import AccessSettings
@@ -54,7 +54,7 @@ class Issuer:
         return jwt.encode(given, self.keys[key], algorithm, headers={"kid": key, **(header or {})})
 
 
-Pair = tuple[Running, Issuer]
+Pair = tuple[RunningBroker, Issuer]
 
 
 def bearer(token: str, authzid: str = "") -> bytes:
@@ -64,14 +64,14 @@ def bearer(token: str, authzid: str = "") -> bytes:
 @contextmanager
 def sasl_broker(
     root: Path, clock: FakeClock | None = None, *, access: AccessSettings | None = None, **sasl: Any
-) -> Iterator[tuple[Running, Issuer]]:
+) -> Iterator[tuple[RunningBroker, Issuer]]:
     """Run a broker that has users and a SASL_PLAINTEXT listener."""
     issuer = Issuer(root / "jwks.json")
     oauth = OAuth(jwks=issuer.file, issuer="https://issuer", audience="other, tierd")
     asked = {"mechanisms": frozenset(MECHANISMS), "failure_delay_ms": 1, "oauth": oauth, **sasl}
     listener = Listener(address=HostPort("127.0.0.1", 0), security_protocol="SASL_PLAINTEXT", sasl=Sasl(**asked))
     config = settings(root).model_copy(update={"listener": listener, "access": access or AccessSettings()})
-    broker = Running(config, None, clock or FakeClock())
+    broker = RunningBroker(config, None, clock or FakeClock())
     broker.start()
     try:
         users = broker.broker.components.users

@@ -108,7 +108,7 @@ def _converse(client: Client, talk: Conversation) -> Iterator[Any]:
         key, version, fields = step
         try:
             client.send(key, version, **fields)
-            answer = client.answer(key, version)
+            answer = client.receive(key, version)
         except ConnectionError:
             yield "closed"
             return

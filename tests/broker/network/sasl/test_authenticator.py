@@ -7,7 +7,7 @@ import pytest
 
 from broker.client import Client
 from broker.network.sasl.harness import PASSWORD, Pair, Scram, authenticate, bearer, handshake, log_in, sasl_broker
-from broker.running import Running
+from broker.running import RunningBroker
 from kit.fakes.clock import FakeClock
 from tierd.broker.network.sasl.scram import Mechanism
 from tierd.broker.network.server import AUTHENTICATION_TIMEOUT_MS
@@ -15,7 +15,7 @@ from tierd.broker.network.server import AUTHENTICATION_TIMEOUT_MS
 METADATA, VERSIONS = 3, 18
 
 
-def principals(broker: Running) -> list[str]:
+def principals(broker: RunningBroker) -> list[str]:
     return broker.call(lambda: [str(one.session.principal) for one in broker.broker.server._connections])
 
 
@@ -24,25 +24,25 @@ def works(client: Client) -> bool:
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_correct_password_authenticates(rig: Pair, client: Client, mechanism: str) -> None:
+def test_correct_password_authenticates(sasl_setup: Pair, client: Client, mechanism: str) -> None:
     answer = log_in(client, mechanism)
     assert (answer.error_code, answer.error_message, answer.session_lifetime.total_seconds()) == (0, "", 0)
     assert works(client)
-    assert "User:alice" in principals(rig[0])
+    assert "User:alice" in principals(sasl_setup[0])
 
 
-def test_escaped_user_name_works_with_its_stored_mechanism(rig: Pair) -> None:
+def test_escaped_user_name_works_with_its_stored_mechanism(sasl_setup: Pair) -> None:
     for mechanism in ("PLAIN", "SCRAM-SHA-512"):
-        with Client(rig[0].address) as client:
+        with Client(sasl_setup[0].address) as client:
             assert log_in(client, mechanism, "bob,=").error_code == 0
             assert works(client)
-    with Client(rig[0].address) as client:
+    with Client(sasl_setup[0].address) as client:
         assert log_in(client, "SCRAM-SHA-256", "bob,=").error_code == 58
 
 
 @pytest.mark.parametrize("key", ["rsa", "ec"])
-def test_valid_token_authenticates(rig: Pair, client: Client, key: str) -> None:
-    broker, issuer = rig
+def test_valid_token_authenticates(sasl_setup: Pair, client: Client, key: str) -> None:
+    broker, issuer = sasl_setup
     handshake(client, "OAUTHBEARER")
     exp = broker.clock.now_ms() // 1000 + 10**9
     answer = authenticate(client, bearer(issuer.token(key, exp=exp), "carol"))
@@ -55,7 +55,7 @@ def test_valid_token_authenticates(rig: Pair, client: Client, key: str) -> None:
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
 @pytest.mark.parametrize("user", ["alice", "nobody", "User:alice", "alice\n"])
 def test_failure_does_not_reveal_whether_the_user_exists(
-    rig: Pair, client: Client, mechanism: str, user: str, caplog: pytest.LogCaptureFixture
+    sasl_setup: Pair, client: Client, mechanism: str, user: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     answer = log_in(client, mechanism, user, "guess me")
     assert answer.error_code == 58
@@ -70,10 +70,10 @@ def test_failure_does_not_reveal_whether_the_user_exists(
     assert "guess me" not in str(logged.__dict__)
 
 
-def test_unknown_user_gets_the_same_salt_each_time(rig: Pair) -> None:
+def test_unknown_user_gets_the_same_salt_each_time(sasl_setup: Pair) -> None:
     salts = []
     for _ in range(2):
-        with Client(rig[0].address) as client:
+        with Client(sasl_setup[0].address) as client:
             handshake(client, "SCRAM-SHA-256")
             answer = authenticate(client, Scram("nobody", "x", "sha256").first()).auth_bytes.decode()
             salts.append(answer.split(",", 1)[1])
@@ -143,11 +143,11 @@ def test_invalid_scram_final_message_is_rejected(client: Client, change: str) ->
     assert client.closed()
 
 
-def test_scram_exchange_cannot_be_replayed(rig: Pair) -> None:
+def test_scram_exchange_cannot_be_replayed(sasl_setup: Pair) -> None:
     scram = Scram("alice", PASSWORD, "sha256")
     heard = []
     for attempt in range(2):
-        with Client(rig[0].address) as client:
+        with Client(sasl_setup[0].address) as client:
             handshake(client, "SCRAM-SHA-256")
             answer = authenticate(client, scram.first())
             heard.append(scram.final(answer.auth_bytes))
@@ -176,24 +176,24 @@ NOW = 1_900_000_000
         {"header": {"kid": "rsa"}},
     ],
 )
-def test_token_with_invalid_claims_is_rejected(rig: Pair, client: Client, claims: dict[str, object]) -> None:
+def test_token_with_invalid_claims_is_rejected(sasl_setup: Pair, client: Client, claims: dict[str, object]) -> None:
     handshake(client, "OAUTHBEARER")
-    answer = authenticate(client, bearer(rig[1].token(**claims)))  # type: ignore[arg-type]
+    answer = authenticate(client, bearer(sasl_setup[1].token(**claims)))  # type: ignore[arg-type]
     assert (answer.error_code, answer.auth_bytes) == (0, b'{"status":"invalid_token"}')
     answer = authenticate(client, b"\x01")
     assert (answer.error_code, answer.error_message) == (58, '{"status":"invalid_token"}')
     assert client.closed()
 
 
-def test_malformed_or_unsigned_token_is_rejected(rig: Pair) -> None:
-    good = rig[1].token()
+def test_malformed_or_unsigned_token_is_rejected(sasl_setup: Pair) -> None:
+    good = sasl_setup[1].token()
     head, body, signature = good.split(".")
     for token in (f"{head}.{body}.", f"{head}.{body}.{'A' * len(signature)}", "a.b.c", "x" * 400_000, UNSIGNED):
-        with Client(rig[0].address) as client:
+        with Client(sasl_setup[0].address) as client:
             handshake(client, "OAUTHBEARER")
             assert authenticate(client, bearer(token)).auth_bytes == b'{"status":"invalid_token"}'
     for message in (b"", b"\x01", b"n,,", bearer(good)[:-1], bearer(good, "dave"), b"auth=Bearer " + good.encode()):
-        with Client(rig[0].address) as client:
+        with Client(sasl_setup[0].address) as client:
             handshake(client, "OAUTHBEARER")
             assert authenticate(client, message).error_code == 58
             assert client.closed()
@@ -202,8 +202,8 @@ def test_malformed_or_unsigned_token_is_rejected(rig: Pair) -> None:
 UNSIGNED = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJjYXJvbCIsImV4cCI6NDAwMDAwMDAwMCwiaWF0IjoxfQ."
 
 
-def test_reloaded_keys_apply_immediately(rig: Pair) -> None:
-    broker, issuer = rig
+def test_reloaded_keys_apply_immediately(sasl_setup: Pair) -> None:
+    broker, issuer = sasl_setup
     (listener,) = broker.broker.listeners._listeners
     assert listener.sasl is not None
     assert listener.sasl.tokens is not None
@@ -217,35 +217,35 @@ def test_reloaded_keys_apply_immediately(rig: Pair) -> None:
     listener.sasl.tokens.renew()
 
 
-def test_other_requests_before_authentication_close_the_connection(rig: Pair) -> None:
-    with Client(rig[0].address) as client:
+def test_other_requests_before_authentication_close_the_connection(sasl_setup: Pair) -> None:
+    with Client(sasl_setup[0].address) as client:
         assert client.call(VERSIONS, 3, client_software_name="a", client_software_version="1").error_code == 0
         client.send(METADATA, 9, topics=None)
         assert client.closed()
-    with Client(rig[0].address) as client:
+    with Client(sasl_setup[0].address) as client:
         handshake(client, "SCRAM-SHA-256")
         client.send(METADATA, 9, topics=None)
         assert client.closed()
-    with Client(rig[0].address) as client:
+    with Client(sasl_setup[0].address) as client:
         client.send(36, 2, auth_bytes=b"\0alice\0x")
         assert client.closed()
-    with Client(rig[0].address) as client:
+    with Client(sasl_setup[0].address) as client:
         client.call(VERSIONS, 0)
         client.send(VERSIONS, 0)
         assert client.closed()
-    with Client(rig[0].address) as client:
+    with Client(sasl_setup[0].address) as client:
         client.send_raw((600_000).to_bytes(4, "big"))  # above sasl.server.max.receive.size
         assert client.closed()
 
 
-def test_disabled_mechanism_is_rejected(rig: Pair, client: Client) -> None:
+def test_disabled_mechanism_is_rejected(sasl_setup: Pair, client: Client) -> None:
     answer = handshake(client, "GSSAPI")
     assert answer.error_code == 33
     assert answer.mechanisms == ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
     assert client.closed()
 
 
-def test_handshake_v0_uses_raw_tokens(rig: Pair, client: Client) -> None:
+def test_handshake_v0_uses_raw_tokens(sasl_setup: Pair, client: Client) -> None:
     handshake(client, "SCRAM-SHA-512", version=0)
     scram = Scram("alice", PASSWORD, "sha512")
     client.send_raw(len(scram.first()).to_bytes(4, "big") + scram.first())
@@ -273,8 +273,8 @@ def test_request_size_limit_is_raised_after_authentication(client: Client) -> No
     assert len(answer.topics) == len(names)
 
 
-def test_deleting_a_users_last_credential_closes_its_connections(rig: Pair) -> None:
-    broker, issuer = rig
+def test_deleting_a_users_last_credential_closes_its_connections(sasl_setup: Pair) -> None:
+    broker, issuer = sasl_setup
     users = broker.broker.components.users
     kept = broker.run(users.credential("alice", Mechanism.SCRAM_SHA_256))
     assert kept is not None
@@ -300,7 +300,7 @@ def test_failure_response_is_delayed(tmp_path: Path) -> None:
         with Client(broker.address) as other:
             log_in(other, "PLAIN")
             assert works(other)
-        assert not client.has_answer()
+        assert not client.has_response()
 
 
 def test_session_expires_without_reauthentication(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ def test_mutated_requests_do_not_break_the_listener(tmp_path: Path, seed: int) -
             talk[spoiled] = len(body).to_bytes(4, "big") + body
             with Client(broker.address) as client:
                 client.send_raw(b"".join(talk))
-                client.hear_all()
+                client.read_until_closed()
         with Client(broker.address) as client:
             assert log_in(client, "SCRAM-SHA-256").error_code == 0
 
@@ -61,15 +61,15 @@ def test_mutated_requests_do_not_break_the_listener(tmp_path: Path, seed: int) -
 def test_mutated_tokens_never_authenticate(tmp_path: Path) -> None:
     random = Random(5)
     with sasl_broker(tmp_path) as (broker, issuer):
-        (entrance,) = broker.broker.listeners._listeners
-        assert entrance.sasl is not None
-        assert entrance.sasl.tokens is not None
+        (listener,) = broker.broker.listeners._listeners
+        assert listener.sasl is not None
+        assert listener.sasl.tokens is not None
         good = bearer(issuer.token())
         head, middle = good.index(b"eyJ"), good.rindex(b".")
         for _ in range(2_000):
             at = random.randrange(head, middle)  # the signature's last character has unused bits
             bad = good[:at] + bytes([good[at] ^ 1 << random.randrange(7)]) + good[at + 1 :]
-            exchange = OAuthBearerExchange(entrance.sasl.tokens)
+            exchange = OAuthBearerExchange(listener.sasl.tokens)
             with suppress(AuthenticationFailed):  # the message itself may be malformed
                 assert broker.run(exchange.step(bad)) == b'{"status":"invalid_token"}'
             assert exchange.user is None

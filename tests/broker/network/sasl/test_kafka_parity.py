@@ -9,7 +9,7 @@ import pytest
 
 from broker.client import Client
 from broker.network.sasl import recorded_cases
-from broker.running import Running, settings
+from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from tierd.broker.network.sasl.scram import Mechanism
 from tierd.config.listeners import MECHANISMS, Endpoint, Sasl
@@ -19,18 +19,18 @@ RECORDED: dict[str, Any] = json.loads(recorded_cases.RECORDING.read_text())
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningBroker]:
     root: Path = tmp_path_factory.mktemp("users")
     sasl = Sasl(mechanisms=frozenset(MECHANISMS[:3]), max_reauth_ms=60_000, failure_delay_ms=1)
     asking = Endpoint(address=HostPort("127.0.0.1", 0), security_protocol="SASL_PLAINTEXT", sasl=sasl)
-    broker = Running(settings(root, listeners={"SASL": asking}), None, FakeClock())
+    broker = RunningBroker(settings(root, listeners={"SASL": asking}), None, FakeClock())
     broker.start()
     yield broker
     broker.stop()
 
 
 @pytest.fixture(scope="module")
-def responses(broker: Running) -> dict[str, Any]:
+def responses(broker: RunningBroker) -> dict[str, Any]:
     return recorded_cases.run_cases(broker.address, broker.broker.listeners.addresses["SASL"])
 
 
@@ -39,7 +39,7 @@ def test_response_matches_kafka_recording(responses: dict[str, Any], case: str) 
     assert responses[case] == RECORDED[case]
 
 
-def test_both_mechanisms_of_a_user_can_be_set_in_one_request(broker: Running, responses: dict[str, Any]) -> None:
+def test_both_mechanisms_of_a_user_can_be_set_in_one_request(broker: RunningBroker, responses: dict[str, Any]) -> None:
     """Kafka rejects this as a duplicate, although its own tool sends such requests."""
     with Client(broker.address) as client:
         wanted = [recorded_cases._upsertion("flo", mechanism) for mechanism in Mechanism]
@@ -51,7 +51,7 @@ def test_both_mechanisms_of_a_user_can_be_set_in_one_request(broker: Running, re
         assert client.call(recorded_cases.DESCRIBE, 0, users=[{"name": "gus"}]).results[0].error_code == 91
 
 
-def test_each_listener_advertises_its_own_address(broker: Running, responses: dict[str, Any]) -> None:
+def test_each_listener_advertises_its_own_address(broker: RunningBroker, responses: dict[str, Any]) -> None:
     addresses = broker.broker.listeners.addresses
     with Client(broker.address) as client:
         (row,) = client.call(3, 9, topics=()).brokers

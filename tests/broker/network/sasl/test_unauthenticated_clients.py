@@ -17,62 +17,64 @@ from tierd.broker.network.sasl.credential_store import CredentialStore
 from tierd.broker.network.sasl.scram import Mechanism, new_credential
 
 
-def test_first_bearer_token_is_used_and_parsing_is_linear(rig: Pair) -> None:
-    good = rig[1].token()
+def test_first_bearer_token_is_used_and_parsing_is_linear(sasl_setup: Pair) -> None:
+    good = sasl_setup[1].token()
     for rest, answered in ((b"", b""), (b"auth=Bearer x\x01", b"")):
-        with Client(rig[0].address) as client:
+        with Client(sasl_setup[0].address) as client:
             handshake(client, "OAUTHBEARER")
             message = b"n,,\x01more=1\x01auth=Bearer " + good.encode() + b"\x01" + rest + b"\x01"
             assert authenticate(client, message).auth_bytes == answered
-    with Client(rig[0].address) as client:
+    with Client(sasl_setup[0].address) as client:
         handshake(client, "OAUTHBEARER")
         # A message of the maximum size. A backtracking regex would block the event loop for minutes.
         assert authenticate(client, b"n,,\x01" + b"auth=Bearer x\x01" * 35_000).error_code == 58
 
 
 @pytest.mark.parametrize("algorithm", [[], {}, None, 1, ["ES256"]])
-def test_invalid_alg_header_is_rejected(rig: Pair, client: Client, algorithm: object) -> None:
+def test_invalid_alg_header_is_rejected(sasl_setup: Pair, client: Client, algorithm: object) -> None:
     header = base64.urlsafe_b64encode(json.dumps({"alg": algorithm, "kid": "ec"}).encode()).decode().rstrip("=")
     handshake(client, "OAUTHBEARER")
-    answer = authenticate(client, bearer(f"{header}.{rig[1].token().partition('.')[2]}"))
+    answer = authenticate(client, bearer(f"{header}.{sasl_setup[1].token().partition('.')[2]}"))
     assert answer.auth_bytes == b'{"status":"invalid_token"}'
 
 
 @pytest.fixture
-def eve(rig: Pair) -> CredentialStore:
+def eve(sasl_setup: Pair) -> CredentialStore:
     """The credential store, with a user eve that the test deletes."""
-    users = rig[0].broker.components.users
+    users = sasl_setup[0].broker.components.users
     kept = new_credential(Mechanism.SCRAM_SHA_256, PASSWORD)
-    rig[0].run(users.change({("eve", Mechanism.SCRAM_SHA_256): kept}, ()))
+    sasl_setup[0].run(users.change({("eve", Mechanism.SCRAM_SHA_256): kept}, ()))
     return users
 
 
 EVE = [("eve", Mechanism.SCRAM_SHA_256)]
 
 
-def test_user_deleted_during_scram_is_rejected(rig: Pair, client: Client, eve: CredentialStore) -> None:
+def test_user_deleted_during_scram_is_rejected(sasl_setup: Pair, client: Client, eve: CredentialStore) -> None:
     handshake(client, "SCRAM-SHA-256")
     scram = Scram("eve", PASSWORD, "sha256")
     final = scram.final(authenticate(client, scram.first()).auth_bytes)
-    rig[0].run(eve.change({}, EVE))
+    sasl_setup[0].run(eve.change({}, EVE))
     assert authenticate(client, final).error_code == 58
     assert client.closed()
 
 
-def test_user_deleted_during_password_hashing_is_rejected(rig: Pair, client: Client, eve: CredentialStore) -> None:
+def test_user_deleted_during_password_hashing_is_rejected(
+    sasl_setup: Pair, client: Client, eve: CredentialStore
+) -> None:
     handshake(client, "PLAIN")
     hashes = threading.Event()
     eve._hashing.submit(hashes.wait, 60)
     client.send(36, 2, auth_bytes=b"\0eve\0" + PASSWORD.encode())
     until("the password waits to be hashed", lambda: eve._hashing._work_queue.qsize() or None)
-    rig[0].run(eve.change({}, EVE))
+    sasl_setup[0].run(eve.change({}, EVE))
     hashes.set()
-    assert client.answer(36, 2).error_code == 58
+    assert client.receive(36, 2).error_code == 58
     assert client.closed()
 
 
 def test_deleted_user_is_disconnected_even_if_the_request_is_cancelled(
-    rig: Pair, client: Client, eve: CredentialStore
+    sasl_setup: Pair, client: Client, eve: CredentialStore
 ) -> None:
     log_in(client, "SCRAM-SHA-256", "eve")
 
@@ -81,7 +83,7 @@ def test_deleted_user_is_disconnected_even_if_the_request_is_cancelled(
         await asyncio.sleep(0)
         task.cancel()
 
-    rig[0].run(begun())
+    sasl_setup[0].run(begun())
     assert client.closed()
 
 

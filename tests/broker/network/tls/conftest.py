@@ -11,5 +11,5 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
 
 
 @pytest.fixture(scope="module")
-def own(authority: CertificateAuthority) -> IssuedCertificate:
+def server_certificate(authority: CertificateAuthority) -> IssuedCertificate:
     return authority.sign("server")

@@ -20,8 +20,8 @@ from tierd.config.listeners import Tls
 logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # silence its messages about aborted clients
 
 
-def tls_config(own: IssuedCertificate, **more: object) -> TlsListenerConfig:
-    return TlsListenerConfig(Tls(certificate=own.certificate, key=own.key, **more))  # type: ignore[arg-type]
+def tls_config(server_certificate: IssuedCertificate, **more: object) -> TlsListenerConfig:
+    return TlsListenerConfig(Tls(certificate=server_certificate.certificate, key=server_certificate.key, **more))  # type: ignore[arg-type]
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.network.tls.harness import logged_reasons, serving, tls_client, tls_config
-from broker.serving import answer_of, echo, framed, run, until
+from broker.serving import echo, framed, read_response, run, until
 from kit.builders.certificates import CertificateAuthority, IssuedCertificate
 from tierd.base.errors import StartRefused
 from tierd.broker.network.connection import Connection, HandlerResult
@@ -17,7 +17,7 @@ from tierd.config.listeners import Tls
 
 @pytest.mark.parametrize("least", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_client_certificate_determines_the_principal(
-    authority: CertificateAuthority, own: IssuedCertificate, least: ssl.TLSVersion
+    authority: CertificateAuthority, server_certificate: IssuedCertificate, least: ssl.TLSVersion
 ) -> None:
     async def scenario() -> None:
         seen = []
@@ -27,14 +27,14 @@ def test_client_certificate_determines_the_principal(
             return framed(b"")
 
         rules = "RULE:^CN=(.*?),OU=tests$/$1/U"
-        tls = tls_config(own, ca=authority.file, client_auth="requested", mapping_rules=rules)
+        tls = tls_config(server_certificate, ca=authority.file, client_auth="requested", mapping_rules=rules)
         async with serving(handler, tls) as (served, _, port):
             for shown in (authority.sign("alice"), None):
                 context = authority.client(shown)
                 context.maximum_version = least
                 async with tls_client(port, context) as (reader, writer):
                     writer.write(framed(b""))
-                    await answer_of(reader)
+                    await read_response(reader)
             other = authority.client(authority.sign("bob", unit="others"))
             async with tls_client(port, other) as (reader, writer):
                 assert await reader.read() == b""
@@ -46,17 +46,20 @@ def test_client_certificate_determines_the_principal(
 
 
 def test_missing_untrusted_or_expired_certificate_is_rejected(
-    authority: CertificateAuthority, own: IssuedCertificate, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    authority: CertificateAuthority,
+    server_certificate: IssuedCertificate,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def scenario() -> None:
-        tls = tls_config(own, ca=authority.file, client_auth="required")
+        tls = tls_config(server_certificate, ca=authority.file, client_auth="required")
         foreign = CertificateAuthority(tmp_path / "other").sign("eve")
         async with serving(echo, tls) as (served, _, port):
             for shown in (None, foreign, authority.sign("old", days=-1)):
                 with pytest.raises((ssl.SSLError, ConnectionError, asyncio.IncompleteReadError)):  # noqa: PT012
                     async with tls_client(port, authority.client(shown)) as (reader, writer):
                         writer.write(framed(b"x"))
-                        await answer_of(reader)
+                        await read_response(reader)
             await until(lambda: served.counters.handshakes_failed == 3)
             assert served.connections == 0
 
@@ -69,30 +72,32 @@ def test_missing_untrusted_or_expired_certificate_is_rejected(
 
 def test_reloaded_certificate_applies_to_new_connections(authority: CertificateAuthority, tmp_path: Path) -> None:
     async def scenario() -> None:
-        own = authority.sign("first", file="renewed")
-        tls = tls_config(own)
+        server_certificate = authority.sign("first", file="renewed")
+        tls = tls_config(server_certificate)
         async with serving(echo, tls) as (_, _, port), tls_client(port, authority.client()) as (reader, writer):
             authority.sign("second", file="renewed")
             tls.renew()
             async with tls_client(port, authority.client()) as (_, later):
                 assert subject(writer) == "first"
                 assert subject(later) == "second"
-            own.key.write_text("nothing")
+            server_certificate.key.write_text("nothing")
             with pytest.raises(CertificateError, match=r"renewed\.key: contains no valid PEM private key"):
                 tls.renew()
             async with tls_client(port, authority.client()) as (_, later):
                 assert subject(later) == "second"
             writer.write(framed(b"still there"))
-            assert await answer_of(reader) == b"still there"
+            assert await read_response(reader) == b"still there"
 
     run(scenario())
 
 
-def test_mapping_rules_are_ignored_on_sasl_listeners(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_mapping_rules_are_ignored_on_sasl_listeners(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     async def scenario() -> None:
         settings = Tls(
-            certificate=own.certificate,
-            key=own.key,
+            certificate=server_certificate.certificate,
+            key=server_certificate.key,
             ca=authority.file,
             client_auth="required",
             mapping_rules="RULE:^nobody$/x/",
@@ -113,19 +118,27 @@ def subject(writer: asyncio.StreamWriter) -> str:
     return str(dict(pair for row in rows for pair in row)["commonName"])
 
 
-def test_error_names_the_unusable_file(authority: CertificateAuthority, own: IssuedCertificate, tmp_path: Path) -> None:
+def test_error_names_the_unusable_file(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate, tmp_path: Path
+) -> None:
     locked = authority.sign("locked", password="secret")
     (tmp_path / "empty.pem").touch()
     for files, reason in (
-        (IssuedCertificate(own.certificate, locked.key), "the key is encrypted"),
+        (IssuedCertificate(server_certificate.certificate, locked.key), "the key is encrypted"),
         (
-            IssuedCertificate(own.certificate, authority.sign("third").key),
+            IssuedCertificate(server_certificate.certificate, authority.sign("third").key),
             "the key does not match the first certificate",
         ),
-        (IssuedCertificate(tmp_path / "none.pem", own.key), "No such file"),
-        (IssuedCertificate(tmp_path / "empty.pem", own.key), "empty.pem: contains no valid PEM certificate"),
-        (IssuedCertificate(own.key, own.key), "contains no valid PEM certificate"),
-        (IssuedCertificate(own.certificate, own.certificate), "contains no valid PEM private key"),
+        (IssuedCertificate(tmp_path / "none.pem", server_certificate.key), "No such file"),
+        (
+            IssuedCertificate(tmp_path / "empty.pem", server_certificate.key),
+            "empty.pem: contains no valid PEM certificate",
+        ),
+        (IssuedCertificate(server_certificate.key, server_certificate.key), "contains no valid PEM certificate"),
+        (
+            IssuedCertificate(server_certificate.certificate, server_certificate.certificate),
+            "contains no valid PEM private key",
+        ),
     ):
         with pytest.raises(StartRefused, match=reason):
             tls_config(files)
@@ -133,11 +146,11 @@ def test_error_names_the_unusable_file(authority: CertificateAuthority, own: Iss
         tls_config(locked, key_password="wrong")
     tls_config(locked, key_password="secret")
     with pytest.raises(StartRefused, match="no valid PEM CA certificate"):
-        tls_config(own, ca=own.key)
+        tls_config(server_certificate, ca=server_certificate.key)
 
 
-def test_missing_file_error_omits_unset_paths(own: IssuedCertificate, tmp_path: Path) -> None:
+def test_missing_file_error_omits_unset_paths(server_certificate: IssuedCertificate, tmp_path: Path) -> None:
     missing = tmp_path / "none.pem"
     with pytest.raises(StartRefused) as raised:
-        tls_config(IssuedCertificate(missing, own.key))
-    assert str(raised.value) == f"cannot enable TLS: {missing} or {own.key}: No such file or directory"
+        tls_config(IssuedCertificate(missing, server_certificate.key))
+    assert str(raised.value) == f"cannot enable TLS: {missing} or {server_certificate.key}: No such file or directory"

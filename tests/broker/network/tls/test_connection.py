@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from broker.network.tls.harness import logged_reasons, serving, tls_client, tls_config
-from broker.serving import READERS, answer_of, client, echo, framed, limited, run, until
+from broker.serving import READERS, client, echo, framed, limited, read_response, run, until
 from kit.builders.certificates import CertificateAuthority, IssuedCertificate
 from kit.fakes.clock import FakeClock
 from tierd.broker.network import server
@@ -24,26 +24,28 @@ from tierd.storage.view import FileSpan, LogSlice
 MIB = 1024 * 1024
 
 
-def test_requests_and_responses_of_all_sizes(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_requests_and_responses_of_all_sizes(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     async def scenario() -> None:
         async with (
-            serving(echo, tls_config(own)) as (served, _, port),
+            serving(echo, tls_config(server_certificate)) as (served, _, port),
             tls_client(port, authority.client()) as (reader, writer),
         ):
             for size in (0, 1, 100, 16_383, 16_384, 16_385, 70_000, 3 * MIB, 5):
                 body = os.urandom(size)
                 writer.write(framed(body))
-                assert await answer_of(reader) == body
+                assert await read_response(reader) == body
             writer.write(b"".join(framed(bytes([n]) * (n * 300)) for n in range(200)))
             for n in range(200):
-                assert await answer_of(reader) == bytes([n]) * (n * 300)
+                assert await read_response(reader) == bytes([n]) * (n * 300)
             assert served.connections == 1
 
     run(scenario())
 
 
 def test_large_response_is_sent_from_a_file(
-    authority: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+    authority: CertificateAuthority, server_certificate: IssuedCertificate, tmp_path: Path
 ) -> None:
     data = os.urandom(9 * MIB)
     (tmp_path / "log").write_bytes(data)
@@ -59,20 +61,22 @@ def test_large_response_is_sent_from_a_file(
                 return reply
 
             async with (
-                serving(handler, tls_config(own)) as (_, _, port),
+                serving(handler, tls_config(server_certificate)) as (_, _, port),
                 tls_client(port, authority.client()) as (reader, writer),
             ):
                 for _ in range(2):
                     writer.write(framed(b"?") * 2)
                     for _ in range(2):
-                        assert await answer_of(reader) == data[10 : 10 + 5 * MIB] + data[6 * MIB : 9 * MIB] + b"tail"
+                        assert (
+                            await read_response(reader) == data[10 : 10 + 5 * MIB] + data[6 * MIB : 9 * MIB] + b"tail"
+                        )
 
     run(scenario())
     assert len(released) == 4
 
 
 def test_slow_reader_receives_the_whole_response(
-    authority: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+    authority: CertificateAuthority, server_certificate: IssuedCertificate, tmp_path: Path
 ) -> None:
     data = os.urandom(4 * MIB)
     (tmp_path / "log").write_bytes(data)
@@ -84,7 +88,7 @@ def test_slow_reader_receives_the_whole_response(
                 slice_ = LogSlice((FileSpan(file.fileno(), 0, len(data)),), len(data), ())
                 return [len(data).to_bytes(4, "big"), slice_]
 
-            async with serving(handler, tls_config(own)) as (_, _, port):
+            async with serving(handler, tls_config(server_certificate)) as (_, _, port):
                 sock = socket.socket()
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
                 sock.setblocking(False)
@@ -114,10 +118,13 @@ def test_slow_reader_receives_the_whole_response(
     ],
 )
 def test_non_tls_data_fails_the_handshake(
-    own: IssuedCertificate, sent: bytes, reason: str, caplog: pytest.LogCaptureFixture
+    server_certificate: IssuedCertificate, sent: bytes, reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
-        async with serving(echo, tls_config(own)) as (served, host, port), client(host, port) as (reader, writer):
+        async with (
+            serving(echo, tls_config(server_certificate)) as (served, host, port),
+            client(host, port) as (reader, writer),
+        ):
             writer.write(sent)
             writer.write_eof()
             with suppress(ConnectionResetError):
@@ -145,7 +152,7 @@ def test_tls_on_a_plaintext_port_is_diagnosed(
 
 
 def test_old_tls_versions_are_rejected(
-    authority: CertificateAuthority, own: IssuedCertificate, caplog: pytest.LogCaptureFixture
+    authority: CertificateAuthority, server_certificate: IssuedCertificate, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
         context = authority.client()
@@ -154,7 +161,7 @@ def test_old_tls_versions_are_rejected(
         with pytest.warns(DeprecationWarning, match="TLSv1_1"):
             context.maximum_version = ssl.TLSVersion.TLSv1_1
         context.set_ciphers("DEFAULT:@SECLEVEL=0")
-        async with serving(echo, tls_config(own)) as (served, _, port):
+        async with serving(echo, tls_config(server_certificate)) as (served, _, port):
             with pytest.raises((ssl.SSLError, ConnectionError)):
                 async with tls_client(port, context):
                     pass
@@ -164,10 +171,12 @@ def test_old_tls_versions_are_rejected(
     assert "does not support TLS 1.2" in logged_reasons(caplog)
 
 
-def test_unfinished_handshake_times_out(own: IssuedCertificate, caplog: pytest.LogCaptureFixture) -> None:
+def test_unfinished_handshake_times_out(
+    server_certificate: IssuedCertificate, caplog: pytest.LogCaptureFixture
+) -> None:
     async def scenario() -> None:
         clock = FakeClock()
-        async with serving(echo, tls_config(own), clock, max_connections=3) as (served, host, port):
+        async with serving(echo, tls_config(server_certificate), clock, max_connections=3) as (served, host, port):
             async with client(host, port) as (silent, _), client(host, port) as (half, writer):
                 writer.write(bytes.fromhex("160301020001"))
                 await until(lambda: served.accepted == 2)
@@ -184,7 +193,9 @@ def test_unfinished_handshake_times_out(own: IssuedCertificate, caplog: pytest.L
     assert logged_reasons(caplog).count("timed out after 10 s") == 2  # repeats are logged at each doubling: 1, 2, 4
 
 
-def test_request_memory_limit_applies_to_tls(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_request_memory_limit_applies_to_tls(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     async def scenario() -> None:
         most = 0
 
@@ -194,7 +205,7 @@ def test_request_memory_limit_applies_to_tls(authority: CertificateAuthority, ow
             return framed(bytes(frame[:1]))
 
         limits = {"max_in_flight_bytes": 2 * MIB, "max_frame_bytes": MIB}
-        async with serving(measured, tls_config(own), **limits) as (served, _, port):
+        async with serving(measured, tls_config(server_certificate), **limits) as (served, _, port):
 
             async def one(number: int) -> None:
                 async with tls_client(port, authority.client()) as (reader, writer):
@@ -202,7 +213,7 @@ def test_request_memory_limit_applies_to_tls(authority: CertificateAuthority, ow
                         body = bytes([number]) * size
                         writer.write(framed(body))
                         await writer.drain()
-                        assert await answer_of(reader) == bytes([number])
+                        assert await read_response(reader) == bytes([number])
 
             await asyncio.gather(*map(one, range(12)))
             assert most <= served.memory_pool.bound_bytes
@@ -211,10 +222,12 @@ def test_request_memory_limit_applies_to_tls(authority: CertificateAuthority, ow
     run(scenario())
 
 
-def test_stalled_request_is_closed_and_releases_memory(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_stalled_request_is_closed_and_releases_memory(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     async def scenario() -> None:
         clock = FakeClock()
-        async with serving(echo, tls_config(own), clock) as (served, _, port):
+        async with serving(echo, tls_config(server_certificate), clock) as (served, _, port):
             async with tls_client(port, authority.client()) as (reader, writer):
                 writer.write((90 * MIB).to_bytes(4, "big") + bytes(40_000))
                 await until(lambda: served.buffered_bytes > 0)
@@ -228,7 +241,9 @@ def test_stalled_request_is_closed_and_releases_memory(authority: CertificateAut
     run(scenario())
 
 
-def test_disconnect_cancels_the_running_handler(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_disconnect_cancels_the_running_handler(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     async def scenario() -> None:
         begun = asyncio.Event()
         gone = asyncio.Event()
@@ -241,7 +256,7 @@ def test_disconnect_cancels_the_running_handler(authority: CertificateAuthority,
                 gone.set()
             return b""
 
-        async with serving(lambda *_: forever(), tls_config(own)) as (served, _, port):
+        async with serving(lambda *_: forever(), tls_config(server_certificate)) as (served, _, port):
             async with tls_client(port, authority.client()) as (_, writer):
                 writer.write(framed(b""))
                 await begun.wait()
@@ -250,7 +265,9 @@ def test_disconnect_cancels_the_running_handler(authority: CertificateAuthority,
     run(scenario())
 
 
-def test_requests_buffered_in_openssl_are_served(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_requests_buffered_in_openssl_are_served(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     """One TLS record holds many requests with asynchronous handlers, so the rest waits in OpenSSL's buffer."""
 
     async def scenario() -> None:
@@ -259,24 +276,26 @@ def test_requests_buffered_in_openssl_are_served(authority: CertificateAuthority
             return framed(body)
 
         context = authority.client()
-        serve = serving(lambda frame, _: later(bytes(frame)), tls_config(own))
+        serve = serving(lambda frame, _: later(bytes(frame)), tls_config(server_certificate))
         async with serve as (_, _, port), tls_client(port, context) as (reader, writer):
             for _ in range(5):
                 writer.write(b"".join(framed(b"%05d" % n) for n in range(1500)))
                 for n in range(1500):
-                    assert await answer_of(reader) == b"%05d" % n
+                    assert await read_response(reader) == b"%05d" % n
 
     run(scenario())
 
 
-def test_shutdown_closes_tls_connections_cleanly(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_shutdown_closes_tls_connections_cleanly(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     async def scenario() -> None:
         async with (
-            serving(echo, tls_config(own)) as (served, _, port),
+            serving(echo, tls_config(server_certificate)) as (served, _, port),
             tls_client(port, authority.client()) as (reader, writer),
         ):
             writer.write(framed(b"a"))
-            assert await answer_of(reader) == b"a"
+            assert await read_response(reader) == b"a"
             await served.stop(0)
             assert await reader.read() == b""
 
@@ -284,7 +303,7 @@ def test_shutdown_closes_tls_connections_cleanly(authority: CertificateAuthority
 
 
 def test_mutated_client_hellos_do_not_break_the_listener(
-    authority: CertificateAuthority, own: IssuedCertificate
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
 ) -> None:
     hello = ssl.MemoryBIO()
     side_of_client = authority.client().wrap_bio(ssl.MemoryBIO(), hello, server_hostname="localhost")
@@ -301,7 +320,7 @@ def test_mutated_client_hellos_do_not_break_the_listener(
 
     async def scenario() -> None:
         clock = FakeClock()
-        async with serving(echo, tls_config(own), clock) as (served, host, port):
+        async with serving(echo, tls_config(server_certificate), clock) as (served, host, port):
             for _ in range(20):
                 async with AsyncExitStack() as stack:
                     for _ in range(20):
@@ -312,23 +331,28 @@ def test_mutated_client_hellos_do_not_break_the_listener(
             served._sweep()
             async with tls_client(port, authority.client()) as (reader, writer):
                 writer.write(framed(b"well"))
-                assert await answer_of(reader) == b"well"
+                assert await read_response(reader) == b"well"
             assert served.counters.handshakes_failed == 400
 
     run(scenario())
 
 
-def test_one_byte_records_do_not_starve_other_clients(authority: CertificateAuthority, own: IssuedCertificate) -> None:
+def test_one_byte_records_do_not_starve_other_clients(
+    authority: CertificateAuthority, server_certificate: IssuedCertificate
+) -> None:
     async def scenario() -> None:
         context = authority.client()
-        async with serving(echo, tls_config(own)) as (_, _, port), tls_client(port, context) as (slow, crumbs):
+        async with (
+            serving(echo, tls_config(server_certificate)) as (_, _, port),
+            tls_client(port, context) as (slow, crumbs),
+        ):
             body = os.urandom(20_000)
             for byte in framed(body):
                 crumbs.write(bytes([byte]))
             async with tls_client(port, context) as (reader, writer):
                 for _ in range(20):
                     writer.write(framed(b"x"))
-                    assert await answer_of(reader) == b"x"
-            assert await answer_of(slow) == body
+                    assert await read_response(reader) == b"x"
+            assert await read_response(slow) == body
 
     run(scenario())

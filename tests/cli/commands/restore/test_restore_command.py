@@ -35,9 +35,9 @@ class RestoreCommand:
 
     def __call__(self, *arguments: str | Path) -> CliResult:
         self.remote.mirror(self.bucket)
-        with self.remote.only_read():
+        with self.remote.assert_unchanged():
             return tierd(
-                self.capsys, "restore", "--remote", self.remote.url, *self.remote.sets, "--to", self.to, *arguments
+                self.capsys, "restore", "--remote", self.remote.url, *self.remote.set_args, "--to", self.to, *arguments
             )
 
     @property
@@ -46,8 +46,8 @@ class RestoreCommand:
 
 
 @pytest.fixture
-def restore(capsys: pytest.CaptureFixture[str], tmp_path: Path, remotely: BucketFixture) -> RestoreCommand:
-    return RestoreCommand(capsys, tmp_path, remotely)
+def restore(capsys: pytest.CaptureFixture[str], tmp_path: Path, remote_bucket: BucketFixture) -> RestoreCommand:
+    return RestoreCommand(capsys, tmp_path, remote_bucket)
 
 
 def test_restores_every_topic_without_changing_the_bucket(restore: RestoreCommand) -> None:

@@ -16,7 +16,7 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote import crc
 from tierd.remote.errors import WrongBucket
 from tierd.remote.metadata.archive_id import Archive, create_archive
-from tierd.remote.metadata.heads import HEAD, Head, update_head
+from tierd.remote.metadata.heads import HEAD, Gap, Head, update_head
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile, put_topic
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
@@ -318,3 +318,18 @@ def test_scan_by_heads_skips_partitions_with_an_unchanged_head(harness: Inventor
     assert all(key.startswith(KEYS.own_folder) for key in requested)
     harness.put(key, HEAD.encode(replace(head, log_start=60)))
     assert harness.inventory.scan(incremental=True)[PLAIN].partitions[0].log_start == 60
+
+
+@pytest.mark.parametrize("is_in_head", [False, True])
+def test_segment_in_an_accepted_gap_is_served_only_if_the_head_lists_it(harness, is_in_head):
+    harness.scan()
+    head = head_of(harness)
+    lost = head.entries[1]
+    gap = Gap(start=lost.base, stop=lost.next_base, reason="bit rot")
+    entries = tuple(entry for entry in head.entries if is_in_head or entry is not lost)
+    accepted = replace(head, gaps=(gap,), entries=entries)
+    update_head(harness.store, KEYS, lambda _: accepted, topic="plain", topic_id=PLAIN, partition=0)
+    partition = harness.partition()
+    assert partition.remote.lost == (() if is_in_head else ((lost.base, lost.next_base),))
+    assert (harness.catalog.covering(PART, lost.base) is not None) is is_in_head
+    assert partition.readable_to == END

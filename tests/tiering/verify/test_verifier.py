@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from kit.builders import aiven_buckets
 from kit.harnesses.own_tierer import KEYS, TiererHarness
 from kit.harnesses.verify import DEEP, FRESH, VerifyHarness, flip, reasons, replaced, verdicts, with_copy
 from tierd.remote import crc
 from tierd.remote.metadata.heads import HEAD, Gap, read_head
 from tierd.remote.segment.manifest import encode_manifest, parse_manifest
+from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.verify.checkpoint import VerifyCheckpoint
 from tierd.tiering.verify.findings import Verdict
@@ -144,6 +146,36 @@ def test_accepted_gap_is_a_warning(tmp_path: Path) -> None:
         assert "the disk burnt" in reasons(report)
 
     with_copy(tmp_path, work)
+
+
+@pytest.mark.parametrize("fresh", [FRESH, DEEP], ids=["default", "deep"])
+def test_accepted_gap_is_a_warning_although_the_corrupt_objects_remain(tmp_path, fresh):
+    def work(harness, verify, rows):
+        lost = rows[2]
+        replaced(harness.store, lost.log_key, flip)
+        head = read_head(harness.store, KEYS, lost.topic, lost.part.topic_id, 0).head
+        gap = Gap(start=lost.base, stop=lost.next_base, reason="bit rot")
+        entries = tuple(entry for entry in head.entries if entry.segment_id != lost.segment_id)
+        HEAD.put(
+            harness.store, KEYS.head(lost.topic, lost.part.topic_id, 0), replace(head, gaps=(gap,), entries=entries)
+        )
+        report = verify(fresh)
+        assert [found for found in verdicts(report) if found[0] is not Verdict.OK] == [
+            (Verdict.WARNING, lost.base, lost.next_base)
+        ]
+        assert reasons(report) == "accepted as lost: bit rot"
+        assert report.checkpoint.reports[0].segments == len(rows) - 1
+
+    with_copy(tmp_path, work)
+
+
+@pytest.mark.parametrize("percent", [100.0, 99.0])
+def test_segments_without_their_key_are_not_counted_as_checked(percent):
+    store, rows = aiven_buckets.recorded_bucket("enc")
+    report = VerifyHarness(Bucket(store, aiven_buckets.KEYS, "memory:"))(replace(DEEP, percent=percent))
+    (partition,) = report.checkpoint.reports
+    assert (partition.segments, partition.looked_into) == (len(rows.segments), 0)
+    assert {verdict for verdict, _, _ in verdicts(report)} == {Verdict.WARNING}
 
 
 @pytest.mark.parametrize("which", ["head", "topic", "claim", "archive"])

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.ids import Uuid
+from tierd.base.offset_ranges import covers
 from tierd.remote.metadata.heads import Head
 from tierd.tiering.catalog.schema import CatalogSegment
 
@@ -60,6 +61,22 @@ def resolve_overlaps(segments: Iterable[CatalogSegment], criteria: OverlapCriter
         else:
             superseded.append(segment)
     return OverlapResolution(tuple(winners), tuple(sorted(superseded, key=_base)))
+
+
+def without_accepted_losses(segments: Iterable[CatalogSegment], head: Head | None) -> list[CatalogSegment]:
+    """Drop the segments that lie in an accepted gap and that the head no longer lists.
+
+    Their objects stay in the bucket. They are not superseded, because superseded segments are deleted.
+    """
+    if head is None or not head.gaps:
+        return list(segments)
+    in_head = {entry.segment_id for entry in head.entries}
+    accepted = [(gap.start, gap.stop) for gap in head.gaps]
+    return [
+        row
+        for row in segments
+        if row.remote.segment_id in in_head or not covers(accepted, row.remote.base, row.remote.next_base)
+    ]
 
 
 def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> bool:

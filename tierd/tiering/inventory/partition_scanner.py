@@ -20,7 +20,12 @@ from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.view import LogSeed
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.lost_segments import describe_fault
-from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, RunStart, resolve_overlaps
+from tierd.tiering.catalog.overlap_resolution import (
+    OverlapCriteria,
+    RunStart,
+    resolve_overlaps,
+    without_accepted_losses,
+)
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import ListedSegment, load_row, row_from_head
@@ -150,7 +155,7 @@ class PartitionScanner:
         # A segment in the head keeps its range even if its objects are missing: no other segment replaces it.
         missing = [self._row_from_head(head, entry) for entry in entries if head and entry.segment_id not in rows]
         criteria = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
-        chosen = resolve_overlaps([*rows.values(), *missing], criteria).authoritative
+        chosen = resolve_overlaps(without_accepted_losses([*rows.values(), *missing], head), criteria).authoritative
         authoritative = [row for row in chosen if row.remote.segment_id in rows]
         last = newest_segment(row for row in authoritative if row.remote.size_bytes)
         return authoritative, LogHistory() if last is None else self._history(part, authoritative, last)

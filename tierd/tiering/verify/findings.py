@@ -24,6 +24,9 @@ class Verdict(StrEnum):
 
 _ORDER = tuple(Verdict)
 
+NOT_CHECKED = "not checked"
+"""Begins the reason of a finding for a segment that cannot be read now: its key is missing, or it is in Glacier."""
+
 
 @dataclass(frozen=True, slots=True)
 class Finding:

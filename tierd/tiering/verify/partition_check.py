@@ -12,7 +12,12 @@ from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.manifest import Manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store import ObjectInfo
-from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, RunStart, resolve_overlaps
+from tierd.tiering.catalog.overlap_resolution import (
+    OverlapCriteria,
+    RunStart,
+    resolve_overlaps,
+    without_accepted_losses,
+)
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.verify.findings import Finding, Verdict
 
@@ -95,7 +100,8 @@ def check_partition(listing: PartitionListing, committed: Span | None = None) ->
     by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
     damaged = (segment_id for segment_id, segment in by_id.items() if segment.missing_object_reason())
     criteria = OverlapCriteria.of(head, listing.runs, damaged)
-    rows = resolve_overlaps([segment.row for segment in listing.segments], criteria).authoritative
+    candidates = without_accepted_losses((segment.row for segment in listing.segments), head)
+    rows = resolve_overlaps(candidates, criteria).authoritative
     start = head.log_start if head else rows[0].remote.base if rows else None
     if head is None and committed is not None:
         start = committed[0] if start is None else min(start, committed[0])

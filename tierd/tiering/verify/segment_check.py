@@ -15,7 +15,7 @@ from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store_factory import Bucket
 from tierd.storage.segment.sparse_index import TimeEntries
 from tierd.tiering.verify.content_check import ExpectedSegment, check_content
-from tierd.tiering.verify.findings import Finding, Verdict
+from tierd.tiering.verify.findings import NOT_CHECKED, Finding, Verdict
 from tierd.tiering.verify.listing import read_manifest
 from tierd.tiering.verify.missing_offsets import Coverage, LossEvidence, check_coverage, check_record_count
 from tierd.tiering.verify.partition_check import SegmentToVerify
@@ -45,7 +45,7 @@ def check_segment(
     try:
         manifest, extras = segment.manifest or read_manifest(bucket, segment.stem)
     except ObjectArchived as error:
-        return [_warning(segment, f"not checked: {error}"), *check_count(segment, evidence)]
+        return [_warning(segment, f"{NOT_CHECKED}: {error}"), *check_count(segment, evidence)]
     except (NotFound, CorruptFile) as error:
         return [_failure(segment, str(error))]
     findings = compare_with_manifest(segment, manifest)
@@ -159,7 +159,7 @@ def _check_bytes(
         files = _read_indexes(bucket, segment, manifest, decoder, crcs, findings)
         findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
-        return [_warning(segment, f"not checked: {error}")], None
+        return [_warning(segment, f"{NOT_CHECKED}: {error}")], None
     except (NotFound, RequestRefused, CorruptFile) as error:
         return [*findings, _failure(segment, str(error))], None
     if crcs.log is not None and stream.ended and stream.crc != crcs.log:

@@ -11,7 +11,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.rate_limits import RequestPriority, set_thread_priority
 from tierd.tiering.verify.checkpoint import Cursor, PartitionReport, VerifyCheckpoint
-from tierd.tiering.verify.findings import Finding, Verdict, is_in_sample, range_verdicts, worst_verdict
+from tierd.tiering.verify.findings import NOT_CHECKED, Finding, Verdict, is_in_sample, range_verdicts, worst_verdict
 from tierd.tiering.verify.listing import BucketListing, PartitionKey, list_bucket, list_partition
 from tierd.tiering.verify.local_state import LocalState
 from tierd.tiering.verify.missing_offsets import LossEvidence
@@ -127,7 +127,7 @@ class Verifier:
     def _ensure_sample(self, listing: BucketListing, pool: ThreadPoolExecutor) -> None:
         """Check one segment if the sample selected none. Successive passes choose different partitions or segments."""
         reports = self._checkpoint.reports
-        if self._checkpoint.percent >= 100 or any(report.looked_into for report in reports):
+        if self._checkpoint.percent >= 100 or self._admitted or any(report.looked_into for report in reports):
             return
         keys = sorted({_key_of(report) for report in reports if report.segments} & set(listing.partitions))
         for number in range(len(keys)):
@@ -181,7 +181,8 @@ class Verifier:
                 is_complete = False
                 break
             findings += result
-            looked_into += segment.name.segment_id in sample
+            was_skipped = any(finding.reason.startswith(NOT_CHECKED) for finding in result)
+            looked_into += segment.name.segment_id in sample and not was_skipped
             offset = segment.next_base
             self._set_cursor(key, offset, findings, looked_into)
             self._record_progress(key)

@@ -137,7 +137,8 @@ def _check_keys(encryption: Encryption) -> Iterator[SettingProblem]:
             yield SettingProblem("remote.encryption.key.files", quote_value(key_id), why)
     active = encryption.active
     if active is not None and active not in ids:
-        why = "no file in remote.encryption.key.files has this key id"
+        known = ", ".join(map(quote_value, ids)) or "none"
+        why = f"no file in remote.encryption.key.files has this key id (the name without its extension); ids: {known}"
         yield SettingProblem("remote.encryption.key.active", quote_value(active), why)
 
 

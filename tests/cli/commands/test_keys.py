@@ -94,5 +94,7 @@ def test_add_prints_json_and_rejects_invalid_paths(capsys: pytest.CaptureFixture
     document = json.loads(result.out)
     assert document == {"id": "k", "file": str(tmp_path / "k.pem"), "public": str(tmp_path / "k.pem.pub")}
     assert tierd(capsys, "keys", "add", tmp_path / "a:b.pem").code == 2
-    assert tierd(capsys, "keys", "add", tmp_path / "nowhere" / "k.pem").code == 1
+    no_directory = tierd(capsys, "keys", "add", tmp_path / "nowhere" / "k.pem")
+    assert no_directory.code == 1
+    assert f"directory {tmp_path / 'nowhere'} does not exist" in no_directory.err
     assert Encryption().active is None

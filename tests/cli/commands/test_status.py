@@ -164,3 +164,11 @@ def test_log_end_is_after_the_last_valid_batch(capsys: pytest.CaptureFixture[str
     assert 0 < rows(capsys, "--data", data)["codec-none-0"]["log_end"] < intact_end
     log.with_suffix(".index").write_bytes(b"\xff" * 80)
     assert 0 < rows(capsys, "--data", data)["codec-none-0"]["log_end"] < intact_end
+
+
+def test_directory_without_logs_or_id_is_pointed_out(capsys, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "notes.txt").write_text("not a log")
+    result = tierd(capsys, "status", "--data", tmp_path / "data")
+    assert result.code == 0
+    assert f"{tmp_path / 'data'} has no partitions and no directory id" in result.out

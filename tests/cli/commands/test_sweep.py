@@ -42,7 +42,7 @@ def test_sweep_lists_orphans_and_unrecognized_objects(capsys: pytest.CaptureFixt
         "orphan: p/a.indexes and 1 more, 2.0 KiB: never committed",
         "deleted: 1 of 2 leftovers, 2.0 KiB",
     ]
-    assert output.err == "kept 1 unrecognized object\n"
+    assert output.err == "kept 1 unexplained leftover for you to review\n"
 
 
 def test_dry_run_counts_unlisted_objects_and_json_lists_rows(

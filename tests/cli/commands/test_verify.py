@@ -28,7 +28,7 @@ def test_url_alone_is_enough(capsys: pytest.CaptureFixture[str], bucket: Path) -
     assert result.code == 0, result
     *ranges, summary = result.out.splitlines()
     assert ranges == ["plain-0: OK: offsets 0 to 239"]
-    assert summary.startswith("OK: 1 partition, 4 of 4 segments checked with their records, ")
+    assert summary.startswith("OK: 1 partition, 4 of 4 segments checked in full, ")
     assert result.err == ""
 
 

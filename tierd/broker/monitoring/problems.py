@@ -122,7 +122,8 @@ def _describe_remote_loss(start: int, stop: int, partition: Partition) -> str:
     if partition.archived:
         return f"{describe_lost_offsets(start, stop)} in the bucket: consumers skip them"
     on_disk = start >= partition.log.local_start
-    outcome = "they will be copied again from the disk" if on_disk else "the disk does not have them either"
+    remedy = "the disk does not have them either; restore the objects from a backup, or run `tierd gaps accept`"
+    outcome = "they will be copied again from the disk" if on_disk else remedy
     return f"offsets {start} to {stop - 1} were copied but are now missing or damaged in the bucket: {outcome}"
 
 

@@ -59,6 +59,8 @@ def add(file: Path, as_json: bool) -> int:
     public = file.with_name(f"{file.name}.pub")
     if ":" in file.stem:
         raise UsageError(f"{file.stem!r}: a key id must not contain a colon")
+    if not file.parent.is_dir():
+        raise FileNotFoundError(f"cannot create {file}: directory {file.parent} does not exist; create it first")
     key = rsa.generate_private_key(public_exponent=65537, key_size=KEY_BITS)
     _create_file(file, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
     _create_file(public, key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo), 0o644)

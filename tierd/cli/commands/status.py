@@ -64,6 +64,8 @@ def _print_status(document: Mapping[str, Any]) -> None:
         if directory["state"] == "offline":
             partitions = counted(directory["partitions"], "partition")
             click.echo(f"{directory['path']} is offline, with {partitions}: {directory['reason']}")
+        elif not document["running"] and directory["id"] is None and not document["partitions"]:
+            click.echo(f"{directory['path']} has no partitions and no directory id; check that it is a data directory")
     for node in document.get("fleet") or ():
         click.echo(_format_node(node, time.time_ns() // 1_000_000))
     rows = [_partition_cells(row) for row in document["partitions"]]

@@ -47,7 +47,7 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
     label = "would be deleted" if dry_run else "deleted"
     click.echo(f"{label}: {result['deleted']} of {counted(result['found'], 'leftover')}, {size(result['bytes'])}")
     if result["unexplained"]:
-        click.echo(f"kept {counted(result['unexplained'], 'unrecognized object')}", err=True)
+        click.echo(f"kept {counted(result['unexplained'], 'unexplained leftover')} for you to review", err=True)
     if result["versions"] and not purge:
         summary = f"{counted(result['versions'], 'noncurrent version')}, {size(result['version_bytes'])}"
         click.echo(f"the bucket holds {summary}: delete them with --purge-versions")

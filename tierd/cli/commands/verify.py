@@ -234,7 +234,7 @@ def _print_report(report: VerifyReport, *, resumable: bool) -> None:
             click.echo(f"{partition.topic}-{partition.partition}{suffix}: {_format_range(checked)}")
     segments = sum(partition.segments for partition in checkpoint.reports)
     checked_count = sum(partition.looked_into for partition in checkpoint.reports)
-    scope = "checked with their records" if checkpoint.deep else "checked by metadata only (--deep reads the records)"
+    scope = "checked in full" if checkpoint.deep else "checked by metadata only (--deep reads the records)"
     click.echo(
         f"{report.verdict}: {counted(len(checkpoint.reports), 'partition')},"
         f" {checked_count} of {counted(segments, 'segment')} {scope},"

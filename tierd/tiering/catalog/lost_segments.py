@@ -71,7 +71,7 @@ class LostSegments:
                 continue
             self._add(row, why)
             if (times := self._log_throttle.failed(row.remote.segment_id)) is not None:
-                fields = {"partition": name, "base": row.remote.base, "next_base": row.remote.next_base, "looks": times}
+                fields = {"partition": name, "base": row.remote.base, "next_base": row.remote.next_base, "times": times}
                 log.error("a remote segment is missing or corrupt: %s", why, extra=fields)
         return self._save_if_changed(part, before)
 

@@ -160,7 +160,7 @@ class Sweeper:
         context.refusals.record_sweep(_summarize_refusals(rows, context.now_ms()))
         context.catalog.put(_SWEPT_MS, str(context.now_ms()))
         if result.gone or result.unexplained:
-            fields = {"gone": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
+            fields = {"deleted": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
             log.info("sweep completed", extra=fields)
 
     def _not_owned(self, result: SweepResult) -> SweepResult:

@@ -122,7 +122,7 @@ class Heartbeat:
         self._health = ping.result()
         if self._health.oldest_call_ms >= self._timeouts.bucket_kill_after_ms:
             log.error(
-                "a bucket request is stuck; killing the tierer",
+                "a bucket request is stuck; the broker is restarting the tierer process",
                 extra={"since_ms": self._health.oldest_call_ms},
             )
             self._kill()

@@ -17,7 +17,8 @@ ALIVE_MS = 120_000
 
 _TAKEOVER_HINT = (
     "take over the archive with `tierd serve --take-over`, after which the other one must not write again (renaming "
-    "a data directory within its file system keeps its identity)"
+    "a data directory within its file system keeps its identity); if this directory was restored without "
+    "--keep-ids, use a new prefix in --remote instead"
 )
 _IMPORT_HINT = (
     "to resume an import, use its original --state directory, not a copy; otherwise import into another prefix "

@@ -119,7 +119,7 @@ def test_nonempty_or_used_target_is_rejected(restore: RestoreCommand) -> None:
     assert "is not empty" in result.err
     (restore.to / "something").unlink()
     assert restore().code == 0
-    assert "state directory of a daemon: use another --to or --state" in restore().err
+    assert "or to a completed restore: use another --to or --state" in restore().err
     assert tierd(restore.capsys, "restore", "--to", restore.to).code == 2
 
 

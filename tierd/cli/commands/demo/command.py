@@ -182,8 +182,8 @@ def _print_report(report: dict[str, Any]) -> None:
     for row in report["partitions"]:
         table.add_row(
             f"{row['topic']}-{row['partition']}",
-            f"{row['log_start']} to {row['local_start']}",
-            f"{row['local_start']} to {row['log_end']}",
+            _format_offsets(row["log_start"], row["local_start"]),
+            _format_offsets(row["local_start"], row["log_end"]),
             size(row["local_bytes"]),
             size(row["remote_bytes"]),
         )
@@ -197,3 +197,7 @@ def _print_report(report: dict[str, Any]) -> None:
 
 def _print_stderr(text: str) -> None:
     stderr_console().print(text, highlight=False, soft_wrap=True)
+
+
+def _format_offsets(start: int, stop: int) -> str:
+    return f"{start} to {stop - 1}" if start < stop else "none"

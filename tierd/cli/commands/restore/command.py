@@ -156,7 +156,9 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
         entries -= FORMATTED
     if saved is None:
         if (settings.state_dir / REGISTRY).exists():
-            raise StartRefused(f"{settings.state_dir} is the state directory of a daemon: use another --to or --state")
+            raise StartRefused(
+                f"{settings.state_dir} belongs to a daemon or to a completed restore: use another --to or --state"
+            )
         if entries - _IGNORED_FILES:
             raise StartRefused(f"{to} is not empty: restore to another directory")
         return RestoreJournal(asked=request)

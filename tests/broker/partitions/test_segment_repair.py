@@ -15,7 +15,7 @@ from kit.fakes.slow_disk import SlowDisk
 from kit.harnesses.daemon_ops import until
 from tierd.base.clock import SystemClock
 from tierd.broker.maintenance import housekeeping
-from tierd.tiering.core.tiering_policy import log_start_target
+from tierd.tiering.core.retention_policy import log_start_target
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 

@@ -12,9 +12,9 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote.status.views import ClaimState, Waiting
 from tierd.storage.view import PartitionView
 from tierd.tiering.admin.why import Explanation, explain_local_segment, explain_upload
-from tierd.tiering.core.tiering_policy import why_waiting
+from tierd.tiering.core.upload_policy import why_waiting
 from tierd.tiering.service.admin_handlers import explain_partition
-from tiering.core.test_tiering_policy import HELD, NOW_MS, settings, view
+from tiering.core.test_policies import HELD, NOW_MS, settings, view
 
 ALL = [(0, 1000)]
 

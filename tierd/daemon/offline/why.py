@@ -10,7 +10,7 @@ from tierd.config.model import Settings
 from tierd.daemon.offline.state_reader import STOPPED, StoredState, open_catalog
 from tierd.tiering.admin.why import explain_local_segment, explain_remote_segment, explain_upload, explanation_document
 from tierd.tiering.catalog.lost_segments import LostSegments
-from tierd.tiering.core.tiering_policy import uncopied
+from tierd.tiering.core.upload_policy import uncopied
 from tierd.tiering.retention import preview
 
 

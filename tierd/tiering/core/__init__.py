@@ -1,1 +1,1 @@
-"""What the tierer's components share: the context, fencing, the upload and retention policy, and failure reports."""
+"""What the tierer's components share: the context, fencing, the upload and retention policies, and failure reports."""

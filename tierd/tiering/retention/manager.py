@@ -1,6 +1,6 @@
 """Applies retention: evicts local segments that are safely uploaded, and advances the log start offset.
 
-`tiering_policy` makes the decisions. New offsets are persisted before any data is removed, and the remote objects are
+`retention_policy` makes the decisions. New offsets are persisted before any data is removed, and the remote objects are
 listed before every eviction. Everything is suspended while the claim is not held or the clock is untrusted.
 """
 
@@ -20,7 +20,7 @@ from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.bucket_probe import require_ranged_reads
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
-from tierd.tiering.core.tiering_policy import local_start_target, log_start_target, truncated_segments_end
+from tierd.tiering.core.retention_policy import local_start_target, log_start_target, truncated_segments_end
 from tierd.tiering.integrity.checker import IntegrityChecker
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.retention.preview import (

@@ -19,11 +19,11 @@ from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.failure_tracker import is_reportable
-from tierd.tiering.core.tiering_policy import (
+from tierd.tiering.core.retention_policy import log_start_target
+from tierd.tiering.core.upload_policy import (
     UploadInputs,
     UploadPlan,
     as_if_rolled,
-    log_start_target,
     plan_repairs,
     plan_uploads,
     uncopied,

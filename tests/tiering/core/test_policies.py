@@ -1,4 +1,4 @@
-"""The tiering policy: safety properties for arbitrary partitions, and examples of uploads and retention."""
+"""The upload and retention policies: safety properties for arbitrary partitions, and examples of uploads and retention."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -11,15 +11,8 @@ from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import ClaimState
 from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.core.tiering_policy import (
-    UploadInputs,
-    local_start_target,
-    log_start_target,
-    plan_uploads,
-    truncated_segments_end,
-    uncopied,
-    why_waiting,
-)
+from tierd.tiering.core.retention_policy import local_start_target, log_start_target, truncated_segments_end
+from tierd.tiering.core.upload_policy import UploadInputs, plan_uploads, uncopied, why_waiting
 
 NOW_MS = 1_700_000_000_000
 HELD = UploadInputs(claim=ClaimState.HELD, copied_to=None, loaded=True)

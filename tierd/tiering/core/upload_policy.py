@@ -1,14 +1,9 @@
-"""Decides which segments to upload, which to evict, and how far the log start offset may advance. Performs no I/O.
+"""Decides which closed segments to upload next, and why the others must wait. Performs no I/O."""
 
-The rules follow Kafka's. A segment's age is based on the earlier of its largest timestamp and its append time, so a
-timestamp in the future cannot prevent deletion.
-"""
-
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.remote.status.views import ClaimState, Waiting, WaitReason
-from tierd.storage.retention import plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView, SegmentView
 
 HUNG_MS = 10_000
@@ -187,39 +182,3 @@ def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView]) -> Waiting
     if ready or view.active_bytes == 0:
         return None
     return Waiting(WaitReason.ACTIVE, f"segment {view.active_base} is still active ({view.active_bytes} bytes)")
-
-
-def truncated_segments_end(view: PartitionView, remote: Iterable[SegmentView]) -> int:
-    """Return the end of the last local segment that is smaller than its remote copy, or else the local start offset.
-
-    A segment never shrinks after upload, so a smaller file means that the disk has lost records.
-    """
-    copies = {copy.base: copy for copy in remote}
-    end = view.local_start
-    for segment in view.closed:
-        offset, size_bytes = segment.base, 0
-        while offset < segment.next_base and offset in copies:
-            size_bytes += copies[offset].size_bytes
-            offset = copies[offset].next_base
-        if offset == segment.next_base and segment.size_bytes < size_bytes:
-            end = offset
-    return end
-
-
-def local_start_target(
-    view: PartitionView,
-    committed: Iterable[tuple[int, int]],
-    *,
-    now_ms: int,
-    everything: bool = False,
-    truncated_end: int = 0,
-) -> int:
-    """Return the local start offset after the evictions that local retention allows now."""
-    evictions, _ = plan_local_retention(view, committed, now_ms=now_ms, everything=everything, given_up=truncated_end)
-    return max(view.local_start, evictions[-1].segment.next_base if evictions else 0)
-
-
-def log_start_target(view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int) -> int:
-    """Return the log start offset after the deletions that total retention allows now."""
-    expired = plan_total_retention(view, remote, now_ms=now_ms)
-    return expired[-1].segment.next_base if expired else view.log_start

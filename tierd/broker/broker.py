@@ -150,7 +150,8 @@ class Broker:
         parts.lookup_threads.shutdown(wait=False, cancel_futures=True)
 
     async def _stop_exports(self) -> None:
-        """Cancel backups in flight, so that an unresponsive bucket cannot delay shutdown."""
+        """Cancel the backups of group offsets, ACLs and quotas, so that an unresponsive bucket cannot delay
+        shutdown."""
         for export in self.components.exports:
             if export in self._background:
                 self._background[export].cancel()

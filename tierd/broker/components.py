@@ -49,7 +49,7 @@ class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):
 
 
 class BrokerComponents:
-    """Only constructs the components. `Broker` starts and stops them."""
+    """Constructs and holds all components of the broker. `Broker` starts and stops them."""
 
     def __init__(
         self,
@@ -217,7 +217,10 @@ class BrokerComponents:
 
 
 def _audit(settings: Settings, clock: Clock) -> Auditor | None:
-    """Return None if auditing is disabled. Raise StartRefused if the audit file cannot be opened."""
+    """Create the audit log writer, or return None if auditing is disabled.
+
+    Raise StartRefused if the audit file cannot be opened.
+    """
     sinks: list[AuditFileSink | AuditLogSink] = [AuditLogSink()] if settings.access.audit_log else []
     if settings.access.audit_file is not None:
         try:

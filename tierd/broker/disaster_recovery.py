@@ -51,8 +51,11 @@ def _mark_restored(topic: Topic) -> None:
 
 
 async def clear_adopted_flags(partitions: PartitionManager, topic_ids: Iterable[Uuid], tier: RemoteTier) -> None:
-    """Unmark topics that were adopted after the registry was lost, but that tierd created according to the bucket.
-    Their unset settings then use the normal defaults again."""
+    """Clear the "adopted" flag of topics that, according to the bucket, tierd created itself.
+
+    A topic is adopted if it is found on disk but not in the registry, as happens after the registry is lost. Without
+    the flag, its unset settings use the normal defaults again.
+    """
     for topic in filter(None, map(partitions.topic_by_id, topic_ids)):
         if topic.row.adopted and not topic.read_only:
             await asyncio.to_thread(partitions.registry.clear_adopted, topic.id)
@@ -62,7 +65,11 @@ async def clear_adopted_flags(partitions: PartitionManager, topic_ids: Iterable[
 
 
 def _with_valid_config(partitions: PartitionManager, row: TopicRow) -> TopicRow:
-    """Invalid settings are all ignored, and the topic is treated as adopted so that retention deletes nothing."""
+    """Return the topic *row* with its settings validated.
+
+    If any setting is invalid, all are ignored, and the topic is marked as adopted (not created by tierd) so that
+    retention deletes nothing.
+    """
     try:
         return replace(row, config=partitions.defaults.check(row.name, row.config, adopted=row.adopted))
     except TopicConfigError as error:
@@ -102,7 +109,7 @@ async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partiti
 
 
 async def abort_inherited_transactions(partitions: PartitionManager, markers: MarkerChannel) -> None:
-    """Durably abort the open transactions of restored logs (`INHERITED`), before any client is served.
+    """Durably abort the open transactions of logs restored from the bucket, before any client is served.
 
     They have no coordinator, so they would block consumers and uploads forever. Raise TierdError or OSError.
     """

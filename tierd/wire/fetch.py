@@ -64,7 +64,7 @@ class FetchPartition(NamedTuple):
 
 
 class FetchRequest(NamedTuple):
-    """A decoded request. These types are tuples instead of dataclasses because they are created on the hot path."""
+    """A decoded Fetch request. It is a tuple instead of a dataclass because it is created on the hot path."""
 
     max_wait_ms: int
     min_bytes: int

@@ -37,7 +37,10 @@ class FetchVariables(NamedTuple):
 
 
 class FetchTemplate:
-    """The template of one client's requests for one partition. A connection keeps the most recent one."""
+    """The constant bytes of a client's repeated single-partition Fetch, used to match the next one without decoding it.
+
+    A connection keeps the most recent template.
+    """
 
     __slots__ = ("_constant", "_fields", "_head", "_length", "_response", "_rest_bytes", "request", "topic", "want")
 

@@ -21,7 +21,7 @@ _SHRINK_AFTER_FRAMES: Final = 32
 
 
 class FrameBuffer:
-    """The receive side of one connection. Not thread-safe."""
+    """The receive buffer of one connection, which splits its bytes into length-prefixed frames. Not thread-safe."""
 
     def __init__(self, max_frame_bytes: int) -> None:
         self._max = max_frame_bytes

@@ -125,7 +125,10 @@ def check_tag_count(count: int) -> int:
 
 
 def deduct_rows(left: int, count: int) -> int:
-    """Subtract one topic and its *count* partitions from the request's row budget *left*, and return the rest."""
+    """Subtract one topic and its *count* partitions from *left*, the entries that a request may still contain.
+
+    Return the remainder. Raise BadFrame if the limit is exceeded.
+    """
     left -= count + 1
     if left < 0:
         raise BadFrame("too many topics and partitions in one request")

@@ -49,7 +49,7 @@ MAX_ROWS: Final = 20_000
 
 
 class ProduceRequest(NamedTuple):
-    """A decoded request. These types are tuples instead of dataclasses because they are created on the hot path."""
+    """A decoded Produce request. It is a tuple instead of a dataclass because it is created on the hot path."""
 
     transactional_id: str | None
     acks: int

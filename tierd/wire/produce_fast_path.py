@@ -54,7 +54,7 @@ class ProduceTemplate:
 
 
 class ProduceTemplateCache:
-    """The bounded set of templates of one connection."""
+    """A bounded cache of one connection's Produce request templates, used to match requests without decoding them."""
 
     __slots__ = ("_size_at", "_templates")
 

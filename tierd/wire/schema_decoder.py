@@ -87,7 +87,7 @@ _I64: Final = _fixed_reader(">q")
 
 
 def _read_uuid(source: DecodeCursor) -> uuid.UUID | None:
-    """The zero id means null."""
+    """Read a UUID. Return None for the all-zero id, which means null."""
     value = uuid.UUID(bytes=bytes(source.take(_UUID_BYTES)))
     return value if value.int else None
 

@@ -18,7 +18,10 @@ _ZERO_MINIMUM_FROM: Final = 4
 
 
 def api_versions(version: int, error: ErrorCode = ErrorCode.NONE) -> dict[str, object]:
-    """Return the response fields. No other feature is advertised, so clients rely on the API table alone."""
+    """Return the fields of the ApiVersions response: the supported API versions and features.
+
+    Only the features in `FEATURES` are advertised; for everything else, clients rely on the API versions.
+    """
     supported = [{"name": name, "min_version": 0, "max_version": level} for name, level in FEATURES.items()]
     return {
         "error_code": error,

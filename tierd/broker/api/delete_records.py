@@ -1,7 +1,7 @@
 """The DeleteRecords handler: moves log start offsets durably, then waits until the bucket has recorded them.
 
-In the bucket, only the partition's head stores the log start offset. Without it, a recovered host would serve the
-deleted records again.
+In the bucket, only the partition's head (its metadata object) stores the log start offset. Without it, a recovered host
+would serve the deleted records again.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ _RETRY_DELAY_S = 5.0
 
 
 class DeleteRecords:
-    """Handles DeleteRecords requests. `close` cancels the head updates that are still pending."""
+    """Handles DeleteRecords requests. `close` cancels the pending writes of the new log start offsets to the bucket."""
 
     def __init__(self, partitions: PartitionManager, tier: RemoteTier | None) -> None:
         self._partitions = partitions
@@ -85,7 +85,10 @@ class DeleteRecords:
         return errors
 
     async def _publish(self, moved: list[Partition], timeout_s: float) -> None:
-        """Wait up to the request timeout for the heads. Later updates continue in the background and show in status."""
+        """Wait up to the request timeout until the bucket has recorded the new log start offsets.
+
+        Writes that take longer continue in the background and show in `tierd status`.
+        """
         if self._tier is None:
             return
         waiting = [self._publish_task(partition, self._tier) for partition in moved if partition.tiered]

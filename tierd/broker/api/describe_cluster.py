@@ -22,7 +22,7 @@ _MAX_PARTITIONS: Final = 2_000
 
 
 class DescribeCluster:
-    """Describes a single broker that is also the controller."""
+    """Handles DescribeCluster. It reports a single broker that is also the controller."""
 
     def __init__(self, *, node_id: int, cluster_id: str, advertised: AdvertisedAddress) -> None:
         self._node_id = node_id

@@ -36,7 +36,7 @@ _PRODUCE, _FETCH, _API_VERSIONS = int(ApiKey.PRODUCE), int(ApiKey.FETCH), int(Ap
 
 
 class RequestDispatcher:
-    """Implements `FrameHandler` for all APIs."""
+    """The `FrameHandler` for all APIs: decodes a request, calls its API's handler and encodes the response."""
 
     def __init__(
         self,

@@ -38,7 +38,7 @@ _METADATA: Final = int(ApiKey.METADATA)
 
 
 class LargeResponseLimiter:
-    """Holds one semaphore for each limited API. Event loop thread only."""
+    """Limits how many large responses are built at once, with one semaphore per API. Event loop thread only."""
 
     def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions

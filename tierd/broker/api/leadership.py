@@ -17,7 +17,7 @@ _PARTITIONS_PER_YIELD: Final = 200
 
 
 class ElectLeaders:
-    """No election is ever needed, because this node leads every partition that it has."""
+    """Handles ElectLeaders. No election is ever needed, because this node leads every partition that it has."""
 
     def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
@@ -85,7 +85,10 @@ class OffsetForLeaderEpoch:
 
 
 def _epoch_end(partition: Partition, epoch: int) -> tuple[int, int]:
-    """Return the largest epoch up to *epoch* and its end offset; below the first known epoch, that epoch's start."""
+    """Return the largest leader epoch up to *epoch*, and the offset at which it ends.
+
+    If *epoch* is older than every known epoch, the offset is the start of the first known one.
+    """
     log = partition.log
     if not 0 <= epoch <= log.leader_epoch:
         return _UNDEFINED, _UNDEFINED

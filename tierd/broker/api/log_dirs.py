@@ -110,7 +110,8 @@ class AlterReplicaLogDirs:
 
 
 class AlterPartitionReassignments:
-    """There is only one node, so an assignment to it changes nothing and any other is rejected."""
+    """Handles AlterPartitionReassignments. There is only one node, so an assignment to it changes nothing and any other
+    is rejected."""
 
     def __init__(self, partitions: PartitionManager, node_id: int) -> None:
         self._partitions = partitions
@@ -139,7 +140,7 @@ class AlterPartitionReassignments:
 
 
 class ListPartitionReassignments:
-    """Always empty, because partitions never move to another node."""
+    """Handles ListPartitionReassignments. The list is always empty, because partitions never move to another node."""
 
     async def __call__(self, header: RequestHeader, request: Any) -> Row:
         return {"error_code": 0, "error_message": None, "topics": ()}

@@ -22,7 +22,7 @@ _BUMPS_EPOCH_FROM = 2
 
 
 class WriteTxnMarkers:
-    """Writes the markers that an admin client requests."""
+    """Handles WriteTxnMarkers: writes the commit or abort markers that an admin client requests."""
 
     def __init__(self, markers: MarkerWriter) -> None:
         self._markers = markers

@@ -32,7 +32,10 @@ class BatchValidator(Protocol):
 
 
 class RemoteTier(Protocol):
-    """The tierer as the broker sees it. Event loop thread only. Any call may raise RemoteUnavailable or CorruptFile."""
+    """The broker's interface to the tierer, the child process that accesses the bucket.
+
+    Event loop thread only. Any call may raise RemoteUnavailable or CorruptFile.
+    """
 
     @property
     def claim(self) -> Claim: ...
@@ -58,7 +61,8 @@ class RemoteTier(Protocol):
         """Return the producer snapshot and the leader epochs at the remote end offset."""
 
     async def publish_head(self, part: PartitionId) -> None:
-        """Wait until the head in the bucket has the log start offset of the last `partition_changed`."""
+        """Wait until the partition's head (its metadata object in the bucket) has the log start offset that the last
+        `partition_changed` reported."""
 
     async def verify_remote_range(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether a fresh LIST shows intact copies of all offsets in [start, stop)."""
@@ -67,9 +71,9 @@ class RemoteTier(Protocol):
         """Explain why the object store cannot hold a topic with this name, or return None if it can."""
 
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
-        """Wait until no upload of *part* is in progress, then return its remote state.
+        """Suspend uploads for compaction: wait until no upload of *part* is in progress, then return its remote state.
 
-        First report `cleaning` through `partition_changed`. No upload starts until that is cleared.
+        The caller must first report `cleaning` through `partition_changed`. No upload starts until that is cleared.
         """
 
     def partition_changed(self, view: PartitionView) -> None:
@@ -82,9 +86,12 @@ class RemoteTier(Protocol):
     def topic_changed(
         self, topic: str, topic_id: Uuid, partitions: int, config: dict[str, str], created_ms: int
     ) -> None:
-        """Report a new topic or changed settings. The tierer writes the topic file."""
+        """Report a new topic or changed settings. The tierer writes them to the topic's object in the bucket."""
 
     def topic_deleted(self, topic: str, topic_id: Uuid, partitions: int, deleted_ms: int) -> None:
-        """Report a durable deletion. The tierer writes the tombstone, calls `tombstone_written`, and deletes later."""
+        """Report a topic deletion that is durable locally.
+
+        The tierer writes a tombstone to the bucket, calls `tombstone_written`, and deletes the topic's objects later.
+        """
 
     async def status(self) -> dict[PartitionId, RemoteStatus]: ...

@@ -55,5 +55,6 @@ class Pattern:
 
 
 def _encode(text: str) -> bytes:
-    """Matching bytes is faster than matching `str`, for which re2 converts every offset back to characters."""
+    """Encode *text* as UTF-8. Matching bytes is faster than matching `str`, for which re2 converts every offset back to
+    characters."""
     return text.encode(errors="surrogatepass")

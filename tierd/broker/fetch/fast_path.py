@@ -19,7 +19,7 @@ _NO_SESSION = -1  # The session epoch of a sessionless request.
 
 
 class FetchFastPath:
-    """Holds the request shape and the partition of one connection's repeated Fetch. Event loop thread only."""
+    """Serves a connection's repeated single-partition Fetch without fully decoding it. Event loop thread only."""
 
     __slots__ = (
         "_authorizer",

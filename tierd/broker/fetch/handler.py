@@ -92,7 +92,10 @@ class FetchHandler:
         return self._handle_async(header, context)
 
     def _authorize(self, context: FetchContext, auth: RequestAuth) -> FetchContext:
-        """Attach the read ACL check. A replica id gives session priority only with the CLUSTER_ACTION permission."""
+        """Return *context* with the topic READ check attached.
+
+        A replica id gives a fetch session a follower's priority, so it is dropped unless the client has CLUSTER_ACTION.
+        """
         request = context.request
         as_follower = context.creates_session and request.replica_id is not None
         if as_follower and not auth.cluster(Operation.CLUSTER_ACTION, quiet=True):
@@ -141,7 +144,10 @@ class FetchHandler:
         return self._with_records(chunks, read_pass)
 
     async def _poll(self, context: FetchContext, read_pass: ReadPass, deadline: float) -> ReadPass:
-        """Read again on each wakeup until there is enough data or time is up. No slices are held while waiting."""
+        """Long-poll: read the partitions again on each wakeup, until there is enough data or *deadline* passes.
+
+        No log slices are held while waiting.
+        """
         event = asyncio.Event()
         if context.request.rows > PARTITIONS_PER_YIELD:
             event.set()  # Something may have been appended during the long pass.

@@ -71,7 +71,10 @@ class DescriptorBudget:
         return bool(self._waiting)
 
     async def acquire(self) -> None:
-        """Wait for and reserve DESCRIPTORS_PER_READ. One read is always admitted, however low the limit."""
+        """Wait until the file descriptors for one remote read (DESCRIPTORS_PER_READ) are available, and reserve them.
+
+        One read is always admitted, however low the limit.
+        """
         while not self._has_capacity():
             if self._reclaim():
                 continue

@@ -177,7 +177,10 @@ class PartitionReader:
         committed: bool,
         records: LogSlice,
     ) -> PartitionFetched:
-        """Add *records* unless they exceed the budget, which only the first data of a response may do."""
+        """Return the partition's response entry, with *records* unless they exceed the fetch's byte limits.
+
+        Only the first records of a response may exceed the limits.
+        """
         over_budget = state.read_bytes > 0 and records.length > min(want.max_bytes, state.remaining_bytes)
         if records.length == 0 or over_budget:
             records.release()

@@ -49,7 +49,10 @@ class RemoteReadManager:
         self.descriptor_budget = DescriptorBudget(fd_limits.max_remote_read_files(), self._release_oldest)
 
     def begin(self, want: RemoteReadRequest) -> "asyncio.Task[LogSlice]":
-        """Return a matching detached read, or start a new one. The caller must take its result or `detach` it."""
+        """Return a task that reads *want* from the bucket, reusing one that an earlier fetch left behind if possible.
+
+        The caller must take the task's result or `detach` it.
+        """
         detached = self._detached.pop(_key(want), None)
         if detached is not None and not (detached.done() and (detached.cancelled() or detached.exception())):
             want.partition.remote_attempt_ms = self._clock.monotonic_ms()  # Counts as a new attempt.
@@ -89,7 +92,7 @@ class RemoteReadManager:
         return slice_
 
     def _account_descriptors(self, slice_: LogSlice) -> None:
-        """Return the unused part of the reservation now, and the rest when the slice is released."""
+        """Release the reserved file descriptors that *slice_* does not use now, and the rest when it is released."""
         held, on_release = len({span.fd for span in slice_.spans}), slice_.on_release
         self.descriptor_budget.release(DESCRIPTORS_PER_READ - held)
         if on_release is None:

@@ -115,7 +115,7 @@ class FetchSession:
 
 
 class FetchContext(NamedTuple):
-    """A Fetch request resolved against the session cache."""
+    """A Fetch request together with its fetch session, if it has one."""
 
     request: FetchRequest
     """Includes the session's partitions that this request did not name."""

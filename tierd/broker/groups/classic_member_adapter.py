@@ -28,7 +28,10 @@ from tierd.wire.errors import ErrorCode
 
 
 class ClassicMemberAdapter:
-    """Every method requires that *group_id* is a KIP-848 group in *shard*. Event loop thread only."""
+    """Serves the requests of classic-protocol members that belong to a KIP-848 group.
+
+    Every method requires that *group_id* is a KIP-848 group in *shard*. Event loop thread only.
+    """
 
     def __init__(self, coordinator: GroupCoordinator, groups: ConsumerGroupManager, topics: TopicLookup) -> None:
         self._coordinator = coordinator
@@ -38,7 +41,10 @@ class ClassicMemberAdapter:
     def join(
         self, shard: Shard, group_id: str, request: JoinRequest, is_visible: Callable[[str], bool]
     ) -> JoinResult | None:
-        """Return None if the group was downgraded and is rebalancing; the caller then joins the classic group."""
+        """Handle JoinGroup for a classic member of a KIP-848 group.
+
+        Return None if the group was downgraded and is rebalancing; the caller then joins the classic group.
+        """
         group = shard.consumers[group_id]
         member_id = request.member_id or request.new_id
         shared = set(shared_protocols(group.state, excluding=member_id))

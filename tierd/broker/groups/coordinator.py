@@ -64,7 +64,10 @@ class OffsetsLog(ReplayableLog, Protocol):
 
 
 class GroupCoordinator:
-    """Owns the shards and carries out the actions of the group state machines. Event loop thread only."""
+    """The group coordinator: persists groups and offsets, and carries out the actions of the group state machines.
+
+    It holds one `Shard` for each loaded partition of `__consumer_offsets`. Event loop thread only.
+    """
 
     def __init__(
         self, offsets: OffsetsLog, clock: Clock, *, limits: GroupLimits | None = None, legacy_values: bool = False
@@ -94,7 +97,10 @@ class GroupCoordinator:
         return self._clock.now_ms()
 
     async def shard(self, group_id: str) -> Shard:
-        """Return the shard of *group_id*, loading it if necessary. Raise CoordinatorNotAvailable on failure."""
+        """Return the state of the `__consumer_offsets` partition that holds *group_id*, loading it if necessary.
+
+        Raise CoordinatorNotAvailable on failure.
+        """
         try:
             partitions = await self._log.ensure()
         except (TierdError, OSError) as error:
@@ -105,15 +111,18 @@ class GroupCoordinator:
         return shard
 
     async def load(self, index: int) -> Shard:
-        """Return the shard of partition *index*, loading it if necessary. Raise CoordinatorNotAvailable on failure."""
+        """Return the groups and offsets of `__consumer_offsets` partition *index*, loading them if necessary.
+
+        Raise CoordinatorNotAvailable on failure.
+        """
         return await self._shards.get(index)
 
     def loaded(self, index: int) -> Shard | None:
-        """Return the shard of partition *index* if it is already loaded."""
+        """Return the groups and offsets of `__consumer_offsets` partition *index* if they are already loaded."""
         return self._shards.ready.get(index)
 
     async def load_all(self) -> list[Shard]:
-        """Load and return all shards. There are none until the topic exists."""
+        """Load and return the state of every `__consumer_offsets` partition. There is none until the topic exists."""
         return [await self._shards.get(index) for index in range(self._log.count() or 0)]
 
     async def _load(self, index: int) -> Shard:

@@ -15,7 +15,10 @@ from tierd.storage.format.records import Record
 
 @dataclass(slots=True)
 class GroupReplay:
-    """Call `feed` with complete batches in log order. The fields then hold the partition's current state."""
+    """Rebuilds the groups and offsets of one `__consumer_offsets` partition from its records.
+
+    Call `feed` with complete batches in log order. The fields then hold the partition's current state.
+    """
 
     where: str
     groups: dict[str, GroupRecord] = field(default_factory=dict)

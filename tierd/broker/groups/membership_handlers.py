@@ -95,7 +95,7 @@ class GroupHandlers:
         return {"error_code": ErrorCode.NONE, "error_message": "", "node_id": node_id, "host": host, "port": port}
 
     async def join_group(self, header: RequestHeader, request: Any) -> Fields:
-        """Respond when the join phase of the rebalance completes."""
+        """Handle JoinGroup. The response is sent when the join phase of the rebalance completes."""
         result = self._validate_join(request) or await self._join(header, request)
         missing = None if header.version >= 7 else ""
         return {
@@ -199,7 +199,7 @@ class GroupHandlers:
         return shard if group_id in shard.consumers else ErrorCode.UNKNOWN_MEMBER_ID
 
     async def sync_group(self, header: RequestHeader, request: Any) -> Fields:
-        """Respond when the leader has sent the assignment."""
+        """Handle SyncGroup. The response is sent when the leader has provided the assignment."""
         if header.version >= _SYNC_PROTOCOL_VERSION and None in (request.protocol_type, request.protocol_name):
             return {"error_code": ErrorCode.INCONSISTENT_GROUP_PROTOCOL}
         lookup = await self._find(request.group_id)
@@ -243,7 +243,8 @@ class GroupHandlers:
         return {"error_code": error}
 
     async def leave_group(self, header: RequestHeader, request: Any) -> Fields:
-        """Before version 3, one member leaves per request. Later versions return an error code for each member."""
+        """Handle LeaveGroup. Before version 3, one member leaves per request. Later versions return an error code for
+        each member."""
         lookup = await self._find(request.group_id)
         if header.version < 3:
             leaving = [(request.member_id, None)]

@@ -30,7 +30,8 @@ class GroupMemory:
         self._reclaim = reclaim
 
     def reserve(self, growth_bytes: int, group_id: str) -> None:
-        """Charge *growth_bytes* for *group_id*. Raise GroupMemoryFull, charging nothing, if that exceeds the limit."""
+        """Count *growth_bytes* of *group_id* against the memory limit. Raise GroupMemoryFull, charging nothing, if that
+        exceeds the limit."""
         max_bytes = self._limits.memory_bytes
         if growth_bytes > 0 and self.held_bytes + growth_bytes > max_bytes:
             self._reclaim(group_id)
@@ -45,7 +46,7 @@ class GroupMemory:
         self.held_bytes -= more_bytes
 
     def recount(self, group: MeasuredGroup) -> None:
-        """Replace the group's charge with its current estimate, for example after members have left."""
+        """Update the memory counted for *group* to its current estimate, for example after members have left."""
         now_bytes = group.held_bytes()
         self.held_bytes += now_bytes - group.counted_bytes
         group.counted_bytes = now_bytes

@@ -28,7 +28,7 @@ _RESTORE_BATCH_OFFSETS = 100
 
 
 class OffsetBackupStore(Protocol):
-    """The part of the tierer's interface that the backup uses."""
+    """The tierer calls that store a backup of the committed offsets in the bucket."""
 
     @property
     def claim(self) -> Claim: ...
@@ -58,7 +58,7 @@ class OffsetBackup:
             await self.step()
 
     async def step(self) -> TierdError | None:
-        """Export the offsets if they have changed. Return the error if that fails; the next call retries."""
+        """Upload the offsets if they have changed. Return the error if that fails; the next call retries."""
         if self._tier.claim.state is not ClaimState.HELD:
             return None
         try:

@@ -144,7 +144,10 @@ class OffsetHandlers:
         return fields
 
     async def _fetch_group(self, request: Any, *, stable: bool) -> Fields:
-        """If *stable* is set, a partition with a pending transactional commit gets UNSTABLE_OFFSET_COMMIT."""
+        """Return the OffsetFetch response entry of one group.
+
+        If *stable* is set, a partition with a pending transactional commit gets UNSTABLE_OFFSET_COMMIT.
+        """
         group_id, topics = request.group_id, request.topics
         error = ErrorCode.NONE
         try:

@@ -68,7 +68,10 @@ def encode_group_key(group: str) -> bytes:
 
 
 def encode_commit(commit: OffsetCommit, *, legacy: bool = False) -> bytes:
-    """*legacy* selects version 3, which has no topic id. Kafka before 3.5 cannot load a later version."""
+    """Encode the record value of an offset commit.
+
+    *legacy* selects version 3, which has no topic id. Kafka before 3.5 cannot load a later version.
+    """
     if commit.expire_ms is not None:
         times = _I64.pack(commit.commit_ms) + _I64.pack(commit.expire_ms)
         return I16.pack(1) + _I64.pack(commit.offset) + string(commit.metadata) + times
@@ -82,7 +85,7 @@ def encode_commit(commit: OffsetCommit, *, legacy: bool = False) -> bytes:
 
 
 def encode_group(group: GroupRecord, changed_ms: int) -> bytes:
-    """*changed_ms* is the wall-clock time of the state change."""
+    """Encode the record value of a classic group. *changed_ms* is the wall-clock time of the state change."""
     head = [
         I16.pack(3),
         string(group.protocol_type),
@@ -124,7 +127,10 @@ def decode_key(raw: bytes, where: str) -> CommitKey | str | None:
 
 
 def decode_commit(raw: bytes, where: str, record_offset: int = 0) -> OffsetCommit:
-    """Raise CorruptFile if the value is malformed or has an unknown version, so that no offset is silently lost."""
+    """Decode the record value of an offset commit.
+
+    Raise CorruptFile if the value is malformed or has an unknown version, so that no offset is silently lost.
+    """
     try:
         source = _VersionedInput(raw)
         if source.version > _NEWEST_COMMIT:
@@ -150,7 +156,8 @@ def _none_if_negative(value: int) -> int | None:
 
 
 def decode_group(raw: bytes, where: str) -> GroupRecord:
-    """Raise CorruptFile if the value is malformed or has an unknown version."""
+    """Decode the record value of a classic group. Raise CorruptFile if the value is malformed or has an unknown
+    version."""
     try:
         source = _VersionedInput(raw)
         if source.version > _NEWEST_GROUP:

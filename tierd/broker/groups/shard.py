@@ -12,7 +12,7 @@ from tierd.wire.errors import ErrorCode
 
 @dataclass(slots=True)
 class Shard:
-    """All groups whose id hashes to partition *index*."""
+    """The groups and offsets of one `__consumer_offsets` partition: those whose group id hashes to *index*."""
 
     index: int
     groups: dict[str, ClassicGroup] = field(default_factory=dict)

@@ -10,7 +10,10 @@ Item = TypeVar("Item")
 
 
 class TimerQueue(Generic[Item]):
-    """Entries cannot be cancelled; the caller ignores stale ones when they are due. Event loop thread only."""
+    """A queue of deadlines that shares one event loop timer. Event loop thread only.
+
+    Entries cannot be cancelled; the caller ignores stale ones when they are due.
+    """
 
     def __init__(self, now_ms: Callable[[], int], on_due: Callable[[], None]) -> None:
         """*on_due* is called when the earliest deadline passes, and must exhaust `due`."""

@@ -86,7 +86,7 @@ class TxnOffsetCommitHandler:
         self._verifier = verifier
 
     async def __call__(self, header: RequestHeader, request: Any) -> Fields:
-        """Commit offsets. An error from the group or the transaction applies to every valid partition."""
+        """Handle TxnOffsetCommit. An error from the group or the transaction applies to every valid partition."""
         validated = await self._offsets.validate(request)
         errors = validated.errors
         if validated.valid:

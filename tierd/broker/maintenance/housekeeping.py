@@ -34,7 +34,10 @@ _PARTITIONS_PER_YIELD = 100
 
 
 class Housekeeping:
-    """Runs as a single task, which `appended` wakes. Event loop thread only."""
+    """The background task that flushes, rolls and checkpoints local logs, and applies retention to untiered ones.
+
+    It runs periodically, and `appended` also wakes it. Event loop thread only.
+    """
 
     def __init__(
         self,
@@ -181,7 +184,7 @@ class Housekeeping:
                 self._dirty[partition] = None
 
     async def _roll_expired(self) -> None:
-        """Retention removes only closed segments, so close the active ones that it is due for."""
+        """Roll the active segments that retention is due to delete, because retention removes only closed segments."""
         now_ms = self._clock.now_ms()
         rolled = []
         async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
@@ -203,7 +206,8 @@ class Housekeeping:
             partition.log.expire_producers(now_ms, self._producer_expiry_ms)
 
     def _exceeds_archive_age(self, partition: Partition, now_ms: int) -> bool:
-        """Return whether tierd.archive.max.age.ms requires a roll. It does not while a closed segment awaits upload."""
+        """Return whether tierd.archive.max.age.ms requires a roll. No roll is required while a closed segment still
+        awaits upload."""
         limit_ms, copied_to = partition.log.settings.tierd_archive_max_age_ms, partition.copied_to
         if self._tier is None or not partition.tiered or limit_ms is None or copied_to == partition.log.log_end:
             return False

@@ -114,7 +114,7 @@ class LogCleaner:
             return None
 
     def _can_clean(self, partition: Partition) -> bool:
-        """A tiered partition can be cleaned only while its remote end offset can be determined."""
+        """Return whether the partition can be compacted now. A tiered one requires a known remote end offset."""
         if self._tier is None or not partition.tiered:
             return True
         return self._tier.claim.state is ClaimState.HELD and partition.id not in self._partitions.waiting
@@ -141,7 +141,7 @@ class LogCleaner:
             partition.notify_tierer(self._tier)
 
     async def _handle_missing_txn_index(self, partition: Partition, error: CorruptFile) -> bool:
-        """If *error* was caused by a missing `.txnindex`, register that so that the next attempt succeeds."""
+        """Return whether a missing `.txnindex` caused *error*. If so, record that so that the next attempt succeeds."""
         check = partition.log.compaction.unindexed(error)
         if check is None:
             return False

@@ -37,7 +37,7 @@ _BUSY_POLL_S = 1.0
 
 @dataclass(slots=True, eq=False)
 class Move:
-    """A move that is in progress or queued."""
+    """A move of a partition to another data directory, in progress or queued."""
 
     partition: Partition
     target: DataDir
@@ -50,7 +50,7 @@ class Move:
 
 
 class LogDirMover:
-    """Queues and runs the moves. Event loop thread only; the copy rounds run in a thread."""
+    """Queues and runs partition moves between data directories. Event loop thread only; copying runs in a thread."""
 
     def __init__(self, partitions: PartitionManager, tier: RemoteTier | None, *, swap_bytes: int = SWAP_BYTES) -> None:
         self._partitions = partitions

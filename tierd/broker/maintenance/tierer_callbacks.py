@@ -26,7 +26,11 @@ BACKOFF = Backoff(1_000, 10_000)
 
 
 class TiererCallbacks:
-    """Event loop thread only. Offset calls for a deleted partition return the requested offset: no data is left."""
+    """Handles the tierer's calls into the broker, such as evicting segments and advancing the log start offset.
+
+    For a deleted partition, these two calls return the requested offset, because no data is left. Event loop thread
+    only.
+    """
 
     def __init__(self, partitions: PartitionManager, clock: Clock) -> None:
         self._partitions = partitions
@@ -39,7 +43,10 @@ class TiererCallbacks:
         self._begin_task: asyncio.Task[None] | None = None
 
     def _check_online(self, part: PartitionId) -> None:
-        """An offline partition still has its data, so it must stay unchanged until its directory is back."""
+        """Raise StorageFailed if the partition is offline.
+
+        An offline partition still has its data, so it must stay unchanged until its directory is back.
+        """
         outage = self._partitions.offline_partitions.get(part)
         if outage is not None:
             raise StorageFailed(outage.reason)
@@ -69,9 +76,10 @@ class TiererCallbacks:
         return partition.log.log_start
 
     async def _is_plan_current(self, partition: Partition, log_start: int) -> bool:
-        """Validate the local-only segments below *log_start*, and return whether they are as the tierer saw them.
+        """Return whether the tierer's decision to delete the segments below *log_start* still holds.
 
-        Uploaded segments need no validation, because the upload read them in full.
+        The segments that are only local are validated first, which may repair and so change them. Uploaded segments
+        need no validation, because the upload read them in full.
         """
         before = partition.view().closed
         local_only = [segment for segment in before if (partition.copied_to or 0) < segment.next_base <= log_start]
@@ -80,7 +88,10 @@ class TiererCallbacks:
         return partition.deleted or partition.offline or partition.view().closed == before
 
     async def _move(self, partition: Partition, log_start: int) -> None:
-        """Raise DiskFull or OSError, or StorageFailed if the partition goes offline meanwhile."""
+        """Durably advance the partition's log start offset.
+
+        Raise DiskFull or OSError, or StorageFailed if the partition goes offline meanwhile.
+        """
         failed = await self._partitions.log_starts.move({partition: log_start})
         self._check_online(partition.id)
         if partition in failed:
@@ -99,7 +110,10 @@ class TiererCallbacks:
         self.begin_waiting()
 
     def begin_waiting(self) -> None:
-        """If the claim is held, initialize the partitions that wait for the bucket, retrying until they succeed."""
+        """Start a task that makes writable the partitions whose startup had to wait for the bucket.
+
+        It retries until it succeeds. Nothing is started unless this instance holds the claim (owns the bucket prefix).
+        """
         tier, in_progress = self.tier, self._begin_task is not None and not self._begin_task.done()
         if tier is not None and tier.claim.state is ClaimState.HELD and self._partitions.waiting and not in_progress:
             self._begin_task = self._tasks.spawn(self._begin_waiting(tier))

@@ -16,7 +16,7 @@ _NO_ID = (
 
 
 class ProblemKind(StrEnum):
-    """Each kind needs a different remedy. The values appear in JSON and in metric labels."""
+    """The kinds of partition problem. Each needs a different remedy. The values appear in JSON and in metric labels."""
 
     OFFLINE = "offline"
     FAILED = "failed"
@@ -88,7 +88,7 @@ def gap_problems(partition: Partition) -> Iterator[Problem]:
 
 
 def permanent_gaps(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
-    """Yield *gaps* without the unresolved gaps *found*, which the bucket may still have."""
+    """Yield the lost offset ranges in *gaps*, minus the unresolved ranges *found*, which the bucket may still have."""
     for start, stop in gaps:
         for begin, end in sorted(found):
             if start <= begin < stop:
@@ -100,7 +100,10 @@ def permanent_gaps(gaps: Iterable[Gap], found: Iterable[Gap]) -> Iterator[Gap]:
 
 
 def _describe_unresolved(start: int, stop: int, partition: Partition) -> str:
-    """Describe an unresolved gap and what blocks it, because its readers may wait for a long time."""
+    """Describe a range of offsets that is missing locally and may be in the bucket, and what delays that check.
+
+    Consumers of that range may wait for a long time.
+    """
     begin, remote = partition.log.local_start, partition.remote
     reason = f"the disk has lost offsets {start} to {stop - 1}, and reads there wait until the bucket is checked"
     below = [] if remote is None else [lost for lost in remote.lost if lost[0] < stop and begin < lost[1]]

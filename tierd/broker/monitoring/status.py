@@ -101,7 +101,10 @@ def _directory(partitions: PartitionManager, data_dir: DataDir) -> dict[str, obj
 def _offline_rows(
     partitions: PartitionManager, remote_statuses: Mapping[PartitionId, RemoteStatus], *, has_tier: bool
 ) -> list[dict[str, object]]:
-    """Offsets are those at the time of the failure, or None if the directory was already offline at startup."""
+    """Return the status rows of the offline partitions.
+
+    Offsets are those at the time of the failure, or None if the directory was already offline at startup.
+    """
     rows = []
     for topic in partitions.topics():
         for number, outage in topic.offline.items():
@@ -187,7 +190,7 @@ def _compaction(partition: Partition) -> dict[str, object] | None:
 
 
 def _remote_bytes(remote: RemotePartition | None, tiered: bool) -> int | None:
-    """Without remote state, the size is unknown for a tiered partition and 0 for any other."""
+    """Return the partition's size in the bucket. Without remote state, it is None if *tiered* and otherwise 0."""
     if remote is not None:
         return remote.size_bytes
     return None if tiered else 0

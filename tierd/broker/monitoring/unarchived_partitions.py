@@ -8,7 +8,10 @@ from tierd.remote.status.failures import Failure, Operation
 
 
 def unarchived_partitions(partitions: PartitionManager) -> Iterator[Failure]:
-    """Event loop thread only. Yields nothing without a bucket, because no topic is tiered then."""
+    """Yield a failure for each tiered partition that cannot be uploaded because it is offline or has no topic id.
+
+    Without a bucket, no topic is tiered, so nothing is yielded. Event loop thread only.
+    """
     for topic in partitions.topics():
         if topic.settings.remote_storage_enable:
             for number, outage in topic.offline.items():
@@ -20,7 +23,7 @@ def unarchived_partitions(partitions: PartitionManager) -> Iterator[Failure]:
 
 
 def _has_tiered_records(partitions: PartitionManager, name: TopicPartition, *, opened: bool) -> bool:
-    """A directory that was not opened is assumed to contain records."""
+    """Return whether the partition is tiered and has records. One that was not *opened* is assumed to have some."""
     partition = partitions.get(name.topic, name.partition) if opened else None
     if partition is not None and partition.log.log_end == partition.log.log_start:
         return False

@@ -89,7 +89,10 @@ class Acceptor:
             self._on_accept(sock, address[0], address[1], self._security)
 
     def _pause(self, error: OSError) -> None:
-        """Without file descriptors the socket stays readable, so stop polling it for a second instead of spinning."""
+        """Stop accepting connections for a second after `accept` failed.
+
+        When file descriptors run out, the socket stays readable, so polling it would spin.
+        """
         log.error("cannot accept connections", extra={"why": str(error), "listener": self._security.name})
         assert self._listener is not None
         self._loop.remove_reader(self._listener.fileno())
@@ -101,7 +104,7 @@ class Acceptor:
 
 
 def _set_client_options(listener: socket.socket) -> None:
-    """Accepted sockets inherit these options from the listening socket."""
+    """Enable TCP_NODELAY and keepalive on the listening socket, from which accepted sockets inherit them."""
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE.items():

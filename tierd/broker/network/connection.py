@@ -36,7 +36,7 @@ class Sock(Protocol):
 
 
 class ConnectionHost(Protocol):
-    """The server as a connection sees it."""
+    """The interface through which a connection calls the server that owns it."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop: ...
@@ -64,7 +64,8 @@ class ConnectionHost(Protocol):
 
 @dataclass(slots=True)
 class SweepState:
-    """Per-connection state for the server's periodic sweep. Times are monotonic, and None before the first sweep."""
+    """Per-connection state for the server's periodic check for idle and slow clients. Times are monotonic, and None
+    before the first check."""
 
     first_seen_ms: int | None = None
     transferred_bytes: int = 0
@@ -85,7 +86,11 @@ class SweepState:
 
 
 class FrameHandler(Protocol):
-    """Handles a frame, which is valid only during the call; after `hold_frame`, until `release_frame` or the reply."""
+    """A callable that handles one request frame.
+
+    The frame is valid only during the call. If the handler calls `hold_frame`, it stays valid until `release_frame` or
+    the reply.
+    """
 
     def __call__(self, frame: memoryview, connection: "Connection") -> HandlerResult: ...
 
@@ -102,7 +107,7 @@ class CloseQuietly(Exception):
 
 
 class Connection:
-    """Owns the socket. Event loop thread only."""
+    """One client connection. It owns the socket and handles requests one at a time. Event loop thread only."""
 
     __slots__ = (
         "_close_when_sent",
@@ -209,7 +214,7 @@ class Connection:
         self._pause_s = max(self._pause_s, delay_s)
 
     def resume_reading(self) -> None:
-        """Called when memory has been granted for the request that is being received."""
+        """Resume reading the socket after memory has been granted for the request that is being received."""
         if self.open:
             self.incoming.resume()
             if not self.busy:
@@ -306,7 +311,10 @@ class Connection:
                 self.close()
 
     def _handle_frames(self) -> None:
-        """Responses that are plain bytes are coalesced into one send."""
+        """Pass the buffered frames to the handler in order.
+
+        Responses that are plain bytes are coalesced into one send.
+        """
         ready: list[bytes] = []
         self._yielded = False
         try:

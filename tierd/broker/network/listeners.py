@@ -23,7 +23,10 @@ log = logging.getLogger(__name__)
 
 
 class Listeners:
-    """Event loop thread only, except that changed certificate and key files are reloaded in other threads."""
+    """The broker's configured listeners, with their TLS and SASL setup and their addresses.
+
+    Event loop thread only, except that changed certificate and key files are reloaded in other threads.
+    """
 
     def __init__(
         self, settings: Settings, users: CredentialStore, clock: Clock, counters: Counters, audit: Auditor | None

@@ -33,7 +33,10 @@ class ReceiveResult(Enum):
 
 
 class Receiver(Generic[Owner]):
-    """Owns the frame buffer of a connection, which *Owner* identifies in the memory pool. Event loop thread only."""
+    """Reads one connection's socket into its frame buffer, as far as the request memory pool allows.
+
+    *Owner* identifies the connection in the pool. Event loop thread only.
+    """
 
     has_buffered_input = False
     """Whether input is buffered in user space, where it triggers no socket event."""

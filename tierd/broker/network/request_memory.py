@@ -32,7 +32,10 @@ class _Demand(NamedTuple):
 
 
 class RequestMemoryPool(Generic[Owner]):
-    """Does the accounting only. An owner is any hashable value that identifies a connection."""
+    """Decides how much receive buffer memory each connection may use, within one limit for all of them.
+
+    It only does the accounting and allocates nothing. An owner is any hashable value that identifies a connection.
+    """
 
     def __init__(self, limit_bytes: int, max_frame_bytes: int) -> None:
         self._large_bytes = max_frame_bytes + LENGTH_BYTES
@@ -44,7 +47,10 @@ class RequestMemoryPool(Generic[Owner]):
 
     @property
     def bound_bytes(self) -> int:
-        """The most that is granted: the limit, or a little more than the largest request if the limit is below that."""
+        """The most memory that the pool ever grants.
+
+        This is the configured limit, or a little more than the largest request if the limit is below that.
+        """
         return self._shared_bytes + self._reserved_bytes + self._large_bytes
 
     @property

@@ -40,7 +40,7 @@ _TRIM_EVERY_S = 1.0
 
 
 class Server:
-    """Owns the listening sockets and the connections. Event loop thread only."""
+    """The network server, which owns the listening sockets and the client connections. Event loop thread only."""
 
     def __init__(
         self,
@@ -214,7 +214,7 @@ class Server:
         self._sweep_batch(iter(list(self._connections)), now_ms, _SweepResult([], {}))
 
     def _sweep_batch(self, remaining: Iterator[Connection], now_ms: int, result: "_SweepResult") -> None:
-        """Sweep in batches, because ten thousand connections at once would stall the event loop."""
+        """Check the next batch of connections for timeouts. Ten thousand at once would stall the event loop."""
         for number, connection in enumerate(remaining, 1):
             if connection.open:
                 self._check_connection(connection, now_ms)
@@ -257,7 +257,11 @@ class Server:
             self._close(connection, "a request arrived too slowly")
 
     def _is_too_slow(self, connection: Connection, now_ms: int) -> bool:
-        """Check the receive rate of a partial request: over STALLED_MS if it holds contended memory, else idle_ms."""
+        """Return whether a partly received request is arriving more slowly than MIN_RECEIVE_BYTES_S.
+
+        The rate is measured over STALLED_MS if the connection holds memory while others wait for some, and otherwise
+        over the idle timeout.
+        """
         state = connection.sweep_state
         if state.window_start_ms is not None:
             elapsed_ms = now_ms - state.window_start_ms
@@ -277,7 +281,7 @@ class Server:
 
 
 class _SweepResult(NamedTuple):
-    """The findings of one sweep."""
+    """The findings of one periodic check of all connections."""
 
     pending: list[PendingRequest]
     unsent: dict[Connection, int]

@@ -28,7 +28,7 @@ class PendingRequest(NamedTuple):
 
 
 class SlowRequestLog:
-    """Remembers when each kind of wait is due to be logged again. Event loop thread only."""
+    """Logs slow requests, and logs them again each time their wait has doubled. Event loop thread only."""
 
     def __init__(self) -> None:
         self._next_s: dict[tuple[str, str], float] = {}

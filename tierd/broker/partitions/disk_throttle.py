@@ -33,7 +33,7 @@ class _Sample:
 
 
 class DiskThrottle:
-    """Computes the delay for each data directory separately."""
+    """Computes how long to delay producers, separately for each data directory that is low on space."""
 
     def __init__(self, data_dirs: DataDirs, clock: Clock, limit_bytes: int | None, reserve_bytes: int) -> None:
         self._data_dirs = data_dirs

@@ -20,7 +20,7 @@ RETRY_DELAY_S = 5.0
 
 
 class GapResolver:
-    """Resolves the gaps of one partition. Event loop thread only."""
+    """Decides whether the bucket can supply offsets that one partition has lost locally. Event loop thread only."""
 
     def __init__(self, partition: Partition, tier: RemoteTier | None) -> None:
         self._partition = partition
@@ -75,13 +75,19 @@ class GapResolver:
                 log.error("offsets are lost", extra=fields)
 
     def start_watching(self) -> None:
-        """Call after the log has begun: keep resolving the pending gaps, and those that reads find later."""
+        """Keep resolving the known gaps, and those that reads find later.
+
+        Call after the log is initialized at startup.
+        """
         self._partition.log.on_loss = self._schedule
         if self._partition.log.found_gaps:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Without remote data, resolve immediately: a coordinator would take an empty read for the end of the log."""
+        """Resolve the log's gaps in a background task, or immediately if the partition has no remote data.
+
+        A delay in that case would give a coordinator an empty read, which it would take for the end of the log.
+        """
         if self._tier is None or self._partition.remote is None:
             self._decide(self._partition.log.found_gaps, 0, 0)
         elif self._task is None or self._task.done():

@@ -106,10 +106,11 @@ async def flush_to_log_end(partition: Partition) -> None:
 
 
 def resolve_log_start(partition: Partition, *, known: bool) -> None:
-    """Set the log start offset to the larger of the checkpoint's (*known*: it has an entry) and the bucket's.
+    """Set the log start offset to the larger of the checkpoint's and the bucket's.
 
-    A missing entry does not mean the first local segment if the bucket has older ones (FORMAT.md, "Checkpoints"). If
-    there is an entry, segments missing from the bucket count as lost and do not move the log start offset.
+    *known* says whether the checkpoint has an entry. A missing entry does not mean the first local segment if the
+    bucket has older ones (FORMAT.md, "Checkpoints"). If there is an entry, segments missing from the bucket count as
+    lost and do not move the log start offset.
     """
     local_log, remote = partition.log, partition.remote
     start = 0 if remote is None else remote.log_start or 0

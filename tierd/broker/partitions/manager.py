@@ -274,9 +274,10 @@ class PartitionManager:
             self.waiting.add(partition.id)
 
     async def begin_waiting(self, tier: RemoteTier) -> None:
-        """Begin the waiting partitions. Call this once the claim is held and the remote state is known.
+        """Begin the leader epoch in the partitions for which `begin` had to wait for the bucket.
 
-        Try all of them, then raise the first TierdError or OSError. Call again to retry those that failed.
+        Call this once this instance holds the claim (owns the bucket prefix) and the remote state is known. All
+        partitions are tried, and then the first TierdError or OSError is raised. Call again to retry those that failed.
         """
         failed: list[TierdError | OSError] = []
         async with self._begin_lock:
@@ -327,7 +328,7 @@ class PartitionManager:
         ]
 
     def placements_of(self, topic: Topic, logs: Iterable[Log]) -> dict[PartitionId, str]:
-        """Return the registry placements of newly created logs."""
+        """Return the registry entries that record which data directory holds each newly created log."""
         return {PartitionId(topic.id, new.name.partition): self.data_dirs.of(new).id or "" for new in logs}
 
     def add_logs(self, topic: Topic, logs: Iterable[Log], tier: RemoteTier | None) -> None:

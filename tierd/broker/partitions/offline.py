@@ -44,7 +44,8 @@ class OfflinePartitions:
         return found
 
     def forget(self, part: PartitionId) -> None:
-        """Called when the topic is deleted. The next startup that finds the directory removes it."""
+        """Stop tracking an offline partition whose topic was deleted. The next startup that finds its files removes
+        them."""
         self._offline.pop(part, None)
 
     def recover_moves(self) -> None:
@@ -83,7 +84,7 @@ class OfflinePartitions:
         return placement == NO_DIRECTORY or (tiered and placement is not None)
 
     def save_placements(self, parts: Iterable[tuple[PartitionId, Log]]) -> None:
-        """Write the placements of the partitions found to the registry, and remove those that no longer exist."""
+        """Record the data directory of each partition in the registry, and remove the entries that no longer apply."""
         current = {part: self._data_dirs.of(found).id or "" for part, found in parts}
         self._registry.place({part: dir_id for part, dir_id in current.items() if self._placements.get(part) != dir_id})
         lost = [part for part in self._placements if part not in current and part not in self._offline]

@@ -21,7 +21,10 @@ log = logging.getLogger(__name__)
 
 
 class Partition:
-    """Offsets [log_start, local_start) are only remote; [local_start, log_end) are local. Event loop thread only."""
+    """One partition as the broker serves it: its local log, its remote state and the fetches that wait for it.
+
+    Offsets [log_start, local_start) are only remote; [local_start, log_end) are local. Event loop thread only.
+    """
 
     __slots__ = (
         "_reported",
@@ -102,7 +105,11 @@ class Partition:
         return self.log.view()
 
     def evict(self, local_start: int) -> int:
-        """See `Log.evict`. Also resolve evicted gaps, because a repair does not report a gap of a deleted segment."""
+        """Delete the local segments below *local_start* (see `Log.evict`) and return the new local start offset.
+
+        Also resolve the gaps (lost offset ranges) below that offset, because a repair does not report a gap of a
+        deleted segment.
+        """
         new_start = self.log.evict(local_start)
         if self.log.on_loss is not None and any(stop <= new_start for _, stop in self.log.found_gaps):
             self.log.on_loss()

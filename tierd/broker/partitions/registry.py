@@ -128,7 +128,10 @@ _CLOSE_TIMEOUT_S = 5
 
 
 class Registry:
-    """Every write is durable when its method returns, and raises DiskFull if there is no space for it."""
+    """The SQLite database of topics, partition locations, ACLs, quotas and credentials.
+
+    Every write is durable when its method returns, and raises DiskFull if there is no space for it.
+    """
 
     def __init__(self, db: sqlite3.Connection, path: Path) -> None:
         self._db = db
@@ -150,7 +153,7 @@ class Registry:
             ) from error
 
     def close(self) -> None:
-        """Wait for a write in another thread: closing the connection under it would crash the process."""
+        """Close the database after any write in another thread, since closing it during one would crash the process."""
         if self._write.acquire(timeout=_CLOSE_TIMEOUT_S):
             try:
                 self._db.close()
@@ -197,7 +200,10 @@ class Registry:
             )
 
     def clear_adopted(self, topic_id: Uuid) -> None:
-        """Record that tierd created the topic, which was adopted only because an earlier registry was lost."""
+        """Mark the topic as created by tierd.
+
+        It counted as adopted (found on disk) only because a registry was lost.
+        """
         with self._writing():
             self._db.execute("UPDATE topics SET adopted = 0 WHERE id = ?", (topic_id.raw,))
 
@@ -355,7 +361,10 @@ def topic_id_for(registry: Registry) -> Callable[[TopicPartition], Uuid | None]:
 
 
 def _restrict_permissions(path: Path) -> None:
-    """Deny access to other users, who could brute-force the password hashes. Group access may be intentional."""
+    """Make the database files inaccessible to other users, who could brute-force the password hashes.
+
+    Group access is left unchanged, because it may be intentional.
+    """
     if not path.exists():
         with suppress(OSError):  # SQLite reports the problem more clearly when it opens the file.
             os.close(os.open(path, os.O_CREAT | os.O_CLOEXEC, _MODE))

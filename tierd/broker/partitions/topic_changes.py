@@ -19,7 +19,7 @@ _T = TypeVar("_T")
 
 
 class TopicChangeQueue:
-    """Provides the lock, the threads and the tasks for topic changes. Event loop thread only."""
+    """Runs topic changes one at a time, and provides their lock, threads and tasks. Event loop thread only."""
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()

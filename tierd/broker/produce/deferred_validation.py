@@ -34,7 +34,7 @@ class AppendQueueFull(TierdError):
 
 
 class ThreadValidator:
-    """Validates in a thread. It needs no worker process, but competes with the event loop for the GIL."""
+    """Validates batches in a thread. It needs no worker process, but competes with the event loop for the GIL."""
 
     async def validate(self, batch: memoryview, rules: RecordChecks) -> ValidationResult:
         return await asyncio.to_thread(validate_batch_bytes, batch, rules)
@@ -44,7 +44,7 @@ class ThreadValidator:
 
 
 class DeferredAppendQueue(Generic[_Result]):
-    """Holds one chain of pending appends per partition. Event loop thread only."""
+    """Queues batches that await validation, and appends each partition's in arrival order. Event loop thread only."""
 
     def __init__(self, validator: BatchValidator) -> None:
         self._validator = validator

@@ -78,7 +78,7 @@ class ProduceContext:
         return ProduceContext(self.version, self.acks, self.transactional_id, self.now_ms)
 
     def add_flush(self, row: PartitionProduced, committed: Committed, *, always: bool) -> None:
-        """Wait for *committed* if acks=all, or if acks=1 and *always* is set."""
+        """Make the response wait for the fsync *committed* if acks=all, or if acks=1 and *always* is set."""
         if self.acks == _ACKS_ALL or (self.acks and always):
             self.pending_flushes = [*self.pending_flushes, (row, committed)]
 
@@ -304,7 +304,10 @@ class ProduceHandler:
     def _write(
         self, context: ProduceContext, partition: Partition, records: memoryview, validate: RecordValidator
     ) -> PartitionProduced:
-        """Append now. ValidationDeferred propagates; other errors become error entries."""
+        """Append the batch immediately and return the partition's response entry.
+
+        ValidationDeferred propagates; other errors become error entries.
+        """
         local_log, index, transactional = partition.log, partition.id.partition, context.transactional_id is not None
         try:
             done = local_log.append(records, now_ms=context.now_ms, in_transaction=transactional, looking=validate)

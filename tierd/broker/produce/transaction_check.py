@@ -25,7 +25,10 @@ PartitionErrors = Mapping[TopicPartition, ErrorCode]
 
 
 class TransactionCheck:
-    """Decides which batches need the coordinator's confirmation, and gets it. Event loop thread only."""
+    """Verifies with the coordinator that transactional batches belong to an open transaction.
+
+    Event loop thread only.
+    """
 
     def __init__(self, partitions: PartitionManager, verifier: TransactionVerifier) -> None:
         self._partitions = partitions

@@ -35,7 +35,10 @@ class TooManyQuotas(TierdError):
 
 
 class ClientQuotaManager:
-    """A change is durable before it takes effect, and in effect before the call returns. Event loop thread only."""
+    """Stores the client quotas, tracks each client's usage and computes throttle times. Event loop thread only.
+
+    A quota change is durable before it takes effect, and in effect before the call returns.
+    """
 
     def __init__(self, registry: Registry, clock: Clock, *, windows: int, window_s: int) -> None:
         self._registry = registry

@@ -38,7 +38,10 @@ _Pending = Coroutine[Any, Any, Reply | None]
 
 
 class RequestThrottler:
-    """Wraps the request dispatcher. Without quotas or low disk space, it passes requests straight through."""
+    """Wraps the request dispatcher to throttle clients that exceed a quota or produce to a nearly full disk.
+
+    Without quotas or low disk space, it passes requests straight through.
+    """
 
     def __init__(
         self, serve: FrameHandler, quotas: ClientQuotaManager, counters: Counters, disk_throttle: DiskThrottle
@@ -117,8 +120,11 @@ class RequestThrottler:
         return reply if reply is None else with_throttle_time(key, header.version, reply, throttle_ms)
 
     def _mutation_throttle_ms(self, usage: "_Usage") -> int:
-        """Return the throttle time of the mutation quota. A version that can be rejected gets the debt from before the
-        request, and an older one the debt after it. Metadata is throttled only if it created topics."""
+        """Return the throttle time that controller_mutation_rate imposes on a request.
+
+        API versions that can be rejected for this quota get the token bucket's debt from before the request. Older
+        versions get the debt after it. Metadata is throttled only if it created topics.
+        """
         header = usage.header
         if header.version >= STRICT_FROM[header.api_key]:
             return usage.debt_ms

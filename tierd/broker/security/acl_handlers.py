@@ -23,7 +23,7 @@ _NO_AUTHORIZER = "No Authorizer is configured on the broker"
 
 
 class AclHandlers:
-    """Without an authorizer, every request gets SECURITY_DISABLED, as in Kafka."""
+    """Handles the ACL APIs. Without an authorizer, every request gets SECURITY_DISABLED, as in Kafka."""
 
     def __init__(self, authorizer: Authorizer | None) -> None:
         self._authorizer = authorizer

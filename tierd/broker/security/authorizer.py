@@ -24,7 +24,10 @@ class TooManyAcls(TierdError):
 
 
 class Authorizer:
-    """A change is durable before it takes effect, and in effect before the call returns. Event loop thread only."""
+    """Stores the ACLs and provides each client's permissions. Event loop thread only.
+
+    An ACL change is durable before it takes effect, and in effect before the call returns.
+    """
 
     def __init__(
         self,

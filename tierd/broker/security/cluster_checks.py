@@ -70,7 +70,7 @@ async def alter_users(auth: RequestAuth, request: Any, proceed: Proceed) -> Resp
 
 
 async def describe_cluster(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    """Any client may describe the cluster. Only the authorized operations in the response depend on ACLs."""
+    """Authorize DescribeCluster. Any client may call it; only the response's authorized operations depend on ACLs."""
     response = await proceed(request)
     if response["error_code"] or not request.include_cluster_authorized_operations:
         return response

@@ -156,7 +156,7 @@ async def delete_offsets(auth: RequestAuth, request: Any, proceed: Proceed) -> R
 
 
 async def heartbeat(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    """A member may subscribe only to topics that it is authorized to describe."""
+    """Authorize ConsumerGroupHeartbeat: it needs READ on the group and DESCRIBE on each topic subscribed to by name."""
     if not auth.group(Operation.READ, request.group_id):
         return {"error_code": GROUP_DENIED}
     topics = request.subscribed_topic_names or ()
@@ -167,7 +167,7 @@ async def heartbeat(auth: RequestAuth, request: Any, proceed: Proceed) -> Respon
 
 
 async def consumer_describe(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    """A group is described only if the client is authorized to describe all its assigned topics."""
+    """Authorize ConsumerGroupDescribe: it needs DESCRIBE on each group and on all of that group's assigned topics."""
     allowed, rejected = await split(request.group_ids, lambda name: auth.group(Operation.DESCRIBE, name))
     response = await proceed(with_fields(request, group_ids=tuple(allowed)))
     visible = [_check_assigned_topics(auth, row) for row in response["groups"]]

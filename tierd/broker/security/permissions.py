@@ -24,7 +24,8 @@ TXN_DENIED: Final = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
 
 
 class ClientPermissions:
-    """A cache of one client's decisions. Do not keep it beyond a request: it is replaced when ACLs change."""
+    """A cache of one client's authorization decisions. Do not keep it beyond a request: it is replaced when ACLs
+    change."""
 
     def __init__(self, acls: AclIndex, session: Session, *, is_super_user: bool) -> None:
         self._acls = acls
@@ -88,7 +89,10 @@ class RequestAuth:
         self._on_denied = on_denied
 
     def may(self, operation: Operation, kind: ResourceType, name: str, *, quiet: bool = False) -> bool:
-        """With *quiet*, do not report a denial: the client did not name the resource, or another ACL may suffice."""
+        """Return whether *operation* is allowed on the resource, and report a denial unless *quiet* is set.
+
+        Use *quiet* if the client did not name the resource, or if another ACL may suffice.
+        """
         decision = self.permissions.decide(operation, kind, name)
         if not decision.allowed and not quiet:
             self._on_denied(Denial(self.header, operation, kind, name, decision.acl))

@@ -54,7 +54,7 @@ def with_read_only(table: Mapping[ApiKey, Handler], checks: Mapping[ApiKey, ApiC
 
 
 def _auth_for(header: RequestHeader) -> RequestAuth:
-    """These denials are not caused by an ACL, so they are neither audited nor counted."""
+    """Return the read-only permissions for a request. No ACL causes their denials, so none is audited or counted."""
     return RequestAuth(header, _ReadOnlyPermissions(header), lambda denial: None)
 
 

@@ -30,7 +30,7 @@ class _TopicEntry:
 
 
 class TopicChecks:
-    """The checks that depend on which topics exist."""
+    """The authorization checks of the topic APIs, some of which depend on which topics exist."""
 
     def __init__(self, partitions: PartitionManager, *, auto_create: bool) -> None:
         self._partitions = partitions

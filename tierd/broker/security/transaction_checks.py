@@ -68,7 +68,11 @@ def _add_partitions_response(errors: Any) -> Fields:
 
 
 async def init(auth: RequestAuth, request: Any, proceed: Proceed) -> Response:
-    """An idempotent producer needs WRITE on any topic, or IDEMPOTENT_WRITE on the cluster."""
+    """Authorize InitProducerId.
+
+    A transactional producer needs WRITE on its transactional id. An idempotent producer needs WRITE on any topic, or
+    IDEMPOTENT_WRITE on the cluster.
+    """
     if request.transactional_id is not None:
         if not auth.transaction(Operation.WRITE, request.transactional_id):
             return {"error_code": TXN_DENIED, **_NO_PRODUCER}

@@ -127,7 +127,7 @@ def remote_only_log_factory(data_dir: LogDirectory) -> LogFactory:
 
 
 def _must_reopen(known: ArchivedTopic, now: ArchivedTopic) -> bool:
-    """An open topic cannot be renamed or lose partitions."""
+    """Return whether the topic was renamed or lost partitions. Neither change can be applied to an open topic."""
     return known.name != now.name or len(known.partitions) > len(now.partitions)
 
 

@@ -25,7 +25,10 @@ class PartitionNotHosted(TierdError):
 
 
 class InternalTopic:
-    """`__consumer_offsets` or `__transaction_state`. Created on first use, and never tiered."""
+    """Append and replay access to `__consumer_offsets` or `__transaction_state`.
+
+    The topic is created on first use, and is never tiered.
+    """
 
     def __init__(
         self,

@@ -233,7 +233,7 @@ class TopicManager:
             log.info("settings changed", extra={"topic": topic.name, "config": checked})
 
     def _check_tiering_kept(self, topic: Topic, config: Mapping[str, str]) -> None:
-        """Disabling tiering would make the records that are only in the bucket unreadable."""
+        """Raise TopicError if *config* disables tiering, which would make records only in the bucket unreadable."""
         new_settings = self._partitions.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
         if topic.settings.remote_storage_enable and not new_settings.remote_storage_enable:
             raise TopicError(
@@ -249,7 +249,10 @@ class TopicManager:
             self._tier.topic_changed(row.name, row.id, row.partitions, dict(row.config), row.created_ms)
 
     async def _report_deleted(self, row: TopicRow) -> None:
-        """With a bucket, the registry keeps the id until the tierer calls `tombstone_written`."""
+        """Report a deleted topic to the tierer or, without a bucket, remove it from the registry immediately.
+
+        With a bucket, the registry keeps the id until the tierer calls `tombstone_written`.
+        """
         if self._tier is None:
             await self._changes.in_thread(self._partitions.registry.forget, row.id)
         else:

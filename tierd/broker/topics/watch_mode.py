@@ -63,7 +63,10 @@ class TailReaders:
 
 
 class WatchedTopics:
-    """Receives the remote state through `show`, as in archive mode, and Kafka's local files through `follow`."""
+    """The topics served in watch mode, each combining its segments in the bucket with a Kafka broker's local files.
+
+    The remote state arrives through `update_topics`, as in archive mode, and the local files through `follow`.
+    """
 
     def __init__(self, partitions: PartitionManager, data_dir: LogDirectory) -> None:
         """*data_dir* is the data directory of tierd's own internal topics."""
@@ -150,7 +153,10 @@ class WatchedTopics:
         return replace(topic, name=name, partitions=partitions)
 
     def _log(self, topic: ArchivedTopic, number: int, settings: TopicSettings) -> Log:
-        """Reuse the log that is being served, if any, because consumers may be reading its files."""
+        """Return the partition's log, updated with its remote state and Kafka's local files.
+
+        The log that is already being served is reused, because consumers may be reading its files.
+        """
         part, name = PartitionId(topic.topic_id, number), TopicPartition(topic.name, number)
         served = self._partition(part)
         local_log = served.log if served is not None else None

@@ -40,7 +40,10 @@ _FINAL_CODES: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class TransactionLimits:
-    """transaction.max.timeout.ms, transactional.id.expiration.ms and tierd.transactions.memory.bytes."""
+    """The transaction coordinator's limits.
+
+    The fields are transaction.max.timeout.ms, transactional.id.expiration.ms and tierd.transactions.memory.bytes.
+    """
 
     max_timeout_ms: int = 900_000
     unused_ms: int = 604_800_000

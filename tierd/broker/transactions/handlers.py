@@ -162,7 +162,7 @@ class TransactionHandlers:
         return {"error_code": ErrorCode.NONE}
 
     async def end(self, header: RequestHeader, request: Any) -> Fields:
-        """Respond once the commit or abort is durable. The markers may be written later."""
+        """Handle EndTxn. Respond once the commit or abort is durable. The markers may be written later."""
         version = TV2 if header.version >= _TV2_VERSION else 0
         producer = Producer(request.producer_id, request.producer_epoch)
         try:

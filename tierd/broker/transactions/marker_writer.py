@@ -35,7 +35,7 @@ class PendingOffsetCommits(Protocol):
 
 
 class MarkerWriter:
-    """Implements the transaction coordinator's marker protocol. Event loop thread only."""
+    """Appends commit and abort markers to partitions, implementing `MarkerChannel`. Event loop thread only."""
 
     def __init__(
         self,

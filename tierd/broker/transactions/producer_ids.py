@@ -23,8 +23,11 @@ _MARGIN_MS = 3_600_000
 
 
 def skip_earlier_ids(registry: Registry, started_ms: int) -> None:
-    """Skip the ids of an earlier run that started at *started_ms* by its own host's clock. That run's registry is lost,
-    and this host's clock may be behind. Raise DiskFull or OSError on failure."""
+    """Advance the next producer id past those that an earlier run of tierd may have issued.
+
+    That run started at *started_ms* by its own host's clock. Its registry is lost, and this host's clock may be behind.
+    Raise DiskFull or OSError on failure.
+    """
     min_id = (started_ms + _MARGIN_MS) << _TIME_SHIFT
     if int(registry.get(_KEY) or 0) < min_id:
         registry.put(_KEY, str(min_id))

@@ -47,7 +47,10 @@ def decode_key(raw: bytes, where: str) -> str | None:
 
 
 def encode_transaction(txn: TransactionMetadata, *, legacy: bool = False) -> bytes:
-    """*legacy* selects version 0 unless a tagged field is needed. Kafka before 3.5 cannot load a later version."""
+    """Encode the record value of a transaction's metadata.
+
+    *legacy* selects version 0 unless a tagged field is needed. Kafka before 3.5 cannot load a later version.
+    """
     if legacy and txn.previous_producer_id == txn.producer_id:
         txn = replace(txn, previous_producer_id=None)  # it matters only after the producer id has changed
     tags = _tags(txn)
@@ -85,7 +88,10 @@ def _tags(txn: TransactionMetadata) -> bytes:
 
 
 def decode_transaction(raw: bytes, where: str) -> TransactionMetadata:
-    """Raise CorruptFile if the value is malformed or has an unknown version, so that none is silently lost."""
+    """Decode the record value of a transaction's metadata.
+
+    Raise CorruptFile if the value is malformed or has an unknown version, so that no transaction is silently lost.
+    """
     try:
         version, producer_id, epoch, timeout_ms, state = _HEAD.unpack_from(raw, 0)
         if not 0 <= version <= _NEWEST:

@@ -249,7 +249,10 @@ class TransactionStore:
         self._on_changed(entry, value)
 
     def _needs_fsync(self, value: TransactionMetadata) -> bool:
-        """A state change must be as durable as the transaction's data, and an issued epoch must never be reissued."""
+        """Return whether the record of this transaction state must be fsynced.
+
+        A state change must be as durable as the transaction's data, and an issued epoch must never be reissued.
+        """
         return value.state is State.EMPTY or any(map(self._on_disk, value.partitions))
 
     def _append(

@@ -591,11 +591,17 @@ class ClassicGroup:
         return max((member.rebalance_timeout_ms for member in self.members.values()), default=0)
 
     def _is_dead(self, member: Member, now_ms: int) -> bool:
-        """A new member that disconnects is dead at once: it got no response and may not even know its member id."""
+        """Return whether the member must be removed because it timed out or disconnected during its first join.
+
+        Such a new member got no response and may not even know its member id.
+        """
         return (member.disconnected and member.is_new) or (self._can_time_out(member) and member.deadline_ms <= now_ms)
 
     def _can_time_out(self, member: Member) -> bool:
-        """A member that waits for a response cannot time out, except during its first join."""
+        """Return whether the member's session can expire now.
+
+        It cannot while the member waits for a JoinGroup or SyncGroup response, except during its first join.
+        """
         if member.join is not None:
             return member.is_new
         return member.sync is None

@@ -135,7 +135,7 @@ class SyncResult:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Action: respond to the request identified by *ticket*."""
+    """An action that the group state machine returns: respond to the request identified by *ticket*."""
 
     ticket: Ticket
     result: JoinResult | SyncResult
@@ -175,7 +175,7 @@ class GroupRecord:
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Action: write the group's record before carrying out any later action in the list."""
+    """An action that the group state machine returns: write the group's record before any later action in the list."""
 
     group: GroupRecord
 

@@ -110,7 +110,8 @@ class ConsumerGroup:
         return self.counted_bytes + self.growth_bytes(self.state)
 
     def growth_bytes(self, state: ConsumerState) -> int:
-        """Return how much the group's memory usage in *state* exceeds its current charge."""
+        """Return how many bytes the group would use in *state* beyond those already counted against the memory
+        limit."""
         if self._measured is None or self._measured[0] is not state:
             self._measured = state, held_bytes(state)
         return self._measured[1] - self.counted_bytes

@@ -62,7 +62,10 @@ class RegexMatchCache:
             self._names = names
 
     def _resolve(self, pattern: str) -> frozenset[str]:
-        """An invalid regex matches nothing. It can come from a log written by a broker that accepted it."""
+        """Return the topic names that match *pattern*, and cache them.
+
+        An invalid regex matches nothing. It can come from a log written by a broker that accepted it.
+        """
         tested, matched = self._pop(pattern)
         if tested is not self._names:
             untested, program = self._names - tested, _compiled(pattern)

@@ -14,7 +14,10 @@ from tierd.wire.header import RequestHeader
 
 
 class CredentialHandlers:
-    """The error texts are Kafka's."""
+    """Handles the SCRAM credential APIs, and rejects SASL requests sent outside an authentication.
+
+    The error texts are Kafka's.
+    """
 
     def __init__(self, users: CredentialStore) -> None:
         self._users = users

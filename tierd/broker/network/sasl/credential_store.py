@@ -18,7 +18,10 @@ _DECOY_SEED_KEY = "decoys"
 
 
 class CredentialStore:
-    """Call from the event loop only. Registry access and password hashing run in two dedicated threads."""
+    """Reads, checks and changes the users' SCRAM credentials, which are stored in the registry.
+
+    Call from the event loop only. Registry access and password hashing run in two dedicated threads.
+    """
 
     def __init__(self, registry: Registry, on_removed: Callable[[Collection[str]], None] = lambda _: None) -> None:
         """*on_removed* is called with the users whose last credential was deleted."""

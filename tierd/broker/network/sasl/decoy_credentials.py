@@ -33,7 +33,7 @@ class CredentialProfile:
 
 
 class DecoyCredentials:
-    """Generates decoy credentials for one snapshot of the user table."""
+    """Generates fake SCRAM credentials for unknown users, modeled on one snapshot of the real credentials."""
 
     def __init__(self, credentials: Mapping[tuple[str, Mechanism], Credential], secret: bytes) -> None:
         """The decoys stay the same as long as *secret* and the set of credential profiles do."""

@@ -127,7 +127,7 @@ def _key(row: Any) -> jwt.PyJWK | None:
 
 
 class OAuthBearerExchange:
-    """A single-message exchange, with a second message if the token is rejected."""
+    """The server side of an OAUTHBEARER exchange. It takes one client message, or two if the token is rejected."""
 
     def __init__(self, tokens: TokenValidator) -> None:
         self._tokens = tokens

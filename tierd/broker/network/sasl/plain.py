@@ -9,7 +9,7 @@ PasswordCheck = Callable[[str, str], Awaitable[bool]]
 
 
 class PlainExchange:
-    """A single-message exchange. The error texts sent to the client are Kafka's."""
+    """The server side of a PLAIN exchange, which takes one client message. The error texts are Kafka's."""
 
     expires_ms = None
 

@@ -17,7 +17,10 @@ class CertificateError(TierdError):
 
 
 class TlsListenerConfig:
-    """Holds the `context` for new connections. Open connections keep the one that they started with."""
+    """The TLS configuration of one listener.
+
+    New connections use the current `context`. Open connections keep the one that they started with.
+    """
 
     def __init__(self, settings: Tls, *, names: bool = True) -> None:
         """If *names* is set, client certificates determine the principal. Refuse to start if a file is unusable."""

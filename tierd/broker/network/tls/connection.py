@@ -111,7 +111,10 @@ class TlsReceiver(Receiver[Owner]):
         return super().unread_bytes + _MAX_BUFFERED_BYTES >= size_bytes
 
     def _is_frame_complete(self, needed_bytes: int) -> bool:
-        """The decrypted size of pending data is unknown, so the request waits for memory as a large one does."""
+        """Always return False, because the decrypted size of pending data is unknown.
+
+        The request therefore waits for memory as a large one does.
+        """
         return False
 
 

@@ -129,7 +129,7 @@ class Sasl(Section):
 
 
 class Endpoint(Section):
-    """The settings that each listener has of its own."""
+    """The settings of one listener, such as its address and security protocol, without the shared limits."""
 
     address: Annotated[
         HostPort,

@@ -55,7 +55,8 @@ def _apply_archive_defaults(draft: SettingsDraft) -> None:
 
 
 def _apply_read_only_defaults(draft: SettingsDraft) -> None:
-    """In archive and watch mode, all local data is in the state directory, including the internal topics."""
+    """Apply the defaults of archive and watch mode: a bucket is required, topics are not auto-created, and all local
+    data is in the state directory, including the internal topics."""
     if "remote.url" not in draft.daemon:
         draft.wrong("remote.url", None, "no bucket given: pass --remote URL")
     state = draft.daemon["state"]

@@ -31,7 +31,7 @@ class Storage(Section):
 
 
 class Prices(Section):
-    """Prices affect only the displayed estimates."""
+    """The prices of S3 requests, transfer and storage. They affect only the displayed cost estimates."""
 
     currency: Annotated[str, Setting("prices.currency", Text(), "Currency label for prices.")] = "USD"
     write_requests: Annotated[

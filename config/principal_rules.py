@@ -12,7 +12,10 @@ _GROUP_REFERENCE = re.compile(r"\\(.)|\$\{(\w+)\}|\$(\d+)")
 
 @dataclass(frozen=True, slots=True)
 class MappingRule:
-    """Replaces a name that fully matches *pattern* with *into*. Without a pattern (DEFAULT), the name is kept."""
+    """One principal mapping rule.
+
+    It replaces a name that fully matches *pattern* with *into*. Without a pattern (DEFAULT), the name is kept.
+    """
 
     pattern: re.Pattern[str] | None = None
     into: str = ""
@@ -20,7 +23,7 @@ class MappingRule:
     """L or U converts the result to lowercase or uppercase."""
 
     def apply(self, name: str) -> str | None:
-        """Return None if the rule does not match *name*."""
+        """Return the user name for the certificate subject *name*, or None if the rule does not match it."""
         if self.pattern is None:
             return name
         if self.pattern.fullmatch(name) is None:
@@ -30,7 +33,7 @@ class MappingRule:
 
 
 def parse_rules(text: str) -> tuple[MappingRule, ...]:
-    """Raise ValueError for an invalid rule or regular expression."""
+    """Parse `ssl.principal.mapping.rules`. Raise ValueError for an invalid rule or regular expression."""
     rules = []
     position = 0
     while position < len(text):

@@ -27,7 +27,7 @@ class KafkaConfig:
 
 
 def parse_kafka_config(text: str) -> KafkaConfig:
-    """Raise ValueError for values that Kafka would also reject."""
+    """Parse the text of a server.properties. Raise ValueError for values that Kafka would also reject."""
     values = {key: value.strip() for key, value in parse_properties(text).items()}
     chosen = min(_client_listeners(values), key=lambda listener: listener[0] != "PLAINTEXT", default=None)
     return KafkaConfig(
@@ -77,7 +77,7 @@ def _client_listeners(values: Mapping[str, str]) -> Iterator[tuple[str, HostPort
 
 
 def _get_bound_listeners(values: Mapping[str, str]) -> str:
-    """Before Kafka 3.0, `host.name` and `port` apply if `listeners` is not set."""
+    """Return the broker's `listeners` value. If it is not set, use `host.name` and `port`, as Kafka did before 3.0."""
     return values.get("listeners") or f"PLAINTEXT://{values.get('host.name', '')}:{values.get('port', _DEFAULT_PORT)}"
 
 

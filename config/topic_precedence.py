@@ -72,7 +72,10 @@ def is_internal(topic: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicDefaults:
-    """All layers below the client overrides. See `Settings.topic_defaults`."""
+    """The topic settings from tierd.toml and `--set`, which apply wherever a client has not overridden them.
+
+    See `Settings.topic_defaults`.
+    """
 
     tiering: bool
     """Whether a bucket is configured. Without one, no topic is tiered."""
@@ -110,7 +113,8 @@ class TopicDefaults:
     def conflicts(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
     ) -> Iterator[str]:
-        """Yield a message for each conflict. A local limit of lower precedence than the total limit is no conflict."""
+        """Yield a message for each conflict between the topic's settings. A local retention limit above the total limit
+        is no conflict if it comes from a layer of lower precedence."""
         wanted = {**self.topics.get(topic, _NO_OVERRIDES), **created_overrides}.get("remote.storage.enable") == "true"
         if wanted and topic in LOCAL_ONLY_TOPICS:
             yield f"Invalid value true for configuration remote.storage.enable: {topic} is never tiered"

@@ -9,7 +9,7 @@ _DECIMAL_UNITS = frozenset({"K", "KB", "M", "MB", "G", "GB", "T", "TB"})
 
 
 def parse_bytes(text: str) -> int:
-    """Raise ValueError for an unknown unit. Decimal units such as MB are rejected, because sizes are binary."""
+    """Parse a size such as `64MiB` to bytes. Raise ValueError for an unknown unit, or a decimal one such as MB."""
     number, unit = _split(text, "a size such as 64MiB")
     if unit.upper() in _DECIMAL_UNITS:
         raise ValueError(f"sizes use binary units: write {unit[0].upper()}iB")
@@ -17,7 +17,7 @@ def parse_bytes(text: str) -> int:
 
 
 def parse_ms(text: str) -> int:
-    """Raise ValueError for an unknown unit."""
+    """Parse a duration such as `7d` to milliseconds. Raise ValueError for an unknown unit."""
     number, unit = _split(text, "a duration such as 7d or 500ms")
     return number * _factor(MS_UNITS, unit or "ms")
 

@@ -161,7 +161,7 @@ class Price:
         return price
 
     def show(self, value: Value) -> str:
-        """Avoid exponent notation, which small prices would otherwise get."""
+        """Format the price without exponent notation, which small prices would otherwise get."""
         return f"{value:.12f}".rstrip("0").rstrip(".")
 
 

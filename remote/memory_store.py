@@ -61,7 +61,10 @@ class MemoryUpload:
 
 
 class MemoryStore:
-    """Set `before` to count or fail requests, and `after` to simulate a lost response to a request that succeeded."""
+    """An `ObjectStore` that keeps its objects in memory, for tests.
+
+    Set `before` to count or fail requests, and `after` to simulate a lost response to a request that succeeded.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self.before: RequestHook = lambda operation, key: None

@@ -177,7 +177,7 @@ class Keys:
         return f"{self.heads_folder(topic, topic_id)}{partition}/"
 
     def page(self, topic: str, topic_id: Uuid, partition: int, first: int, last: int, page_id: Uuid) -> str:
-        """*last* is the last offset that the page covers."""
+        """Return the key of the head page that lists the segments for offsets *first* to *last*, both inclusive."""
         folder = self.pages_folder(topic, topic_id, partition)
         return f"{folder}{first:0{OFFSET_DIGITS}d}-{last:0{OFFSET_DIGITS}d}-{page_id}.zst"
 
@@ -204,7 +204,8 @@ class Keys:
         return f"{self.numbered_folder(series)}{epoch:0{EPOCH_DIGITS}d}-{sequence:0{SEQUENCE_DIGITS}d}.zst"
 
     def parse(self, key: str) -> Key | None:
-        """Return None for a key that neither tierd nor Aiven's plugin writes."""
+        """Parse an object key into its typed parts. Return None if neither tierd nor Aiven's plugin writes such a
+        key."""
         if not key.startswith(self.prefix):
             return None
         path = key[len(self.prefix) :]

@@ -73,7 +73,7 @@ class Upload(Protocol):
 
 
 class ObjectStore(Protocol):
-    """A bucket. See the module docstring for threading and errors."""
+    """The interface to a bucket. Calls block and are thread-safe; the module docstring lists their errors."""
 
     def put(
         self,

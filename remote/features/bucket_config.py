@@ -51,11 +51,11 @@ class BucketConfigSource(Protocol):
     """A store that can read its bucket's configuration."""
 
     def facts(self) -> BucketConfig:
-        """Raise RemoteUnavailable if the request fails."""
+        """Read the bucket's configuration. Raise RemoteUnavailable if the request fails."""
 
 
 def read_bucket_config(store: ObjectStore) -> BucketConfig | None:
-    """Return None if the backend has no bucket configuration. Raise RemoteUnavailable."""
+    """Return the bucket's configuration, or None if the backend has none. Raise RemoteUnavailable."""
     while isinstance(store, MonitoredStore | ReadOnlyStore):
         store = store.plain
     return store.facts() if isinstance(store, BucketConfigSource) else None

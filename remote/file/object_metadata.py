@@ -53,7 +53,7 @@ def encode_meta(meta: ObjectMeta) -> bytes:
 
 
 def load_meta(path: Path) -> ObjectMeta | None:
-    """Return None if the file is missing or invalid."""
+    """Read an object's CRC and user metadata from its meta file. Return None if that is missing or invalid."""
     try:
         raw = json.loads(path.read_bytes())
         return ObjectMeta(

@@ -89,7 +89,8 @@ class FileStore:
             raise PreconditionFailed(key, f"the object does not have ETag {if_match}")
 
     def _has_etag(self, key: str, path: Path, etag: str) -> bool:
-        """A content ETag also matches after the meta file was lost, if the content still has that CRC."""
+        """Return whether the object at *path* has *etag*. A content ETag also matches after the meta file was lost, if
+        the content still has that CRC."""
         stat = path.stat()
         meta = self._load_current_meta(key, path, stat)
         if meta is not None or etag == stat_etag(stat):
@@ -256,7 +257,7 @@ def _object_info(key: str, stat: os.stat_result, meta: ObjectMeta | None) -> Obj
 
 
 def _is_file(path: Path) -> bool:
-    """False only if the file does not exist. Raises OSError if the file system cannot answer."""
+    """Return whether *path* is an existing file. Raises OSError if the file system cannot answer."""
     try:
         return path.is_file()
     except OSError as error:
@@ -266,7 +267,7 @@ def _is_file(path: Path) -> bool:
 
 
 def _crc_of_version(path: Path, mtime_ns: int, size: int) -> int:
-    """*mtime_ns* and *size* are only part of the cache key, so that changed content is read again."""
+    """Return the file's CRC-32C. *mtime_ns* and *size* only extend the caller's cache key, so changes are reread."""
     return file_crc(path)
 
 

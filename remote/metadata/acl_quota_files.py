@@ -39,7 +39,7 @@ class AccessFile:
 
 
 def encode_access(file: AccessFile) -> bytes:
-    """Thread-safe."""
+    """Encode a backup of the ACLs and quotas as zstd-compressed JSON lines. Thread-safe."""
     return write_lines(_to_lines(file))
 
 
@@ -53,7 +53,7 @@ def _to_lines(file: AccessFile) -> Iterator[object]:
 
 
 def parse_access(raw: bytes, where: str) -> AccessFile:
-    """Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
+    """Parse a backup of the ACLs and quotas. Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
     acls, quotas = list[AclRow](), list[QuotaRow]()
     try:
         lines = read_lines(raw, where)

@@ -11,7 +11,7 @@ from tierd.remote.store import ObjectStore
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Archive:
-    """`tierd/archive.json`."""
+    """The contents of `tierd/archive.json`, which identifies the archive under a bucket prefix by a random id."""
 
     archive_id: Id
     created_ms: int
@@ -23,7 +23,7 @@ ARCHIVE = DocumentCodec(Archive)
 
 
 def read_archive(store: ObjectStore, keys: Keys) -> Archive | None:
-    """Return None if the prefix has no tierd archive: it is new, or was written by Aiven's plugin."""
+    """Read `tierd/archive.json`. Return None if it is missing: the prefix is new, or was written by Aiven's plugin."""
     try:
         return ARCHIVE.get(store, keys.archive)[0]
     except NotFound:

@@ -1,4 +1,5 @@
-"""Claims: the fencing records that decide which run may write to the bucket (LAYOUT.md, "Claims and fencing").
+"""Claims: the fencing records that decide which run of the daemon may write to the bucket (LAYOUT.md, "Claims and
+fencing").
 
 An epoch is claimed once, by creating `tierd/owner/<epoch>.json`. A claim of a higher epoch fences the run. A new run
 may succeed a claim of the same holder, but refuses to start if the newest claim has another holder.
@@ -54,7 +55,8 @@ class OwnerClaim:
 
     @cached_property
     def _first_appends_by_topic(self) -> Mapping[Uuid, Mapping[int, int]]:
-        """Indexed by topic id, because `first_append` is called for every partition in the bucket."""
+        """The offsets of this run's first appends, by topic id and partition. The index is needed because
+        `first_append` is called for every partition in the bucket."""
         return {topic.topic_id: topic.first_append for topic in self.topics}
 
     def describe(self) -> str:
@@ -85,7 +87,7 @@ def list_claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None
 
 
 def read_claim(store: ObjectStore, keys: Keys, epoch: int) -> OwnerClaim | None:
-    """Return None if *epoch* has no claim."""
+    """Return the claim (fencing record) on *epoch* from the bucket, or None if there is none."""
     try:
         return CLAIM.get(store, keys.owner(epoch))[0]
     except NotFound:

@@ -51,7 +51,7 @@ class GroupFile:
 
 
 def encode_groups(taken_ms: int, groups: Iterable[GroupOffsets]) -> bytes:
-    """Return the file's bytes, consuming *groups* lazily. Thread-safe."""
+    """Encode a backup of committed consumer offsets, consuming *groups* lazily. Thread-safe."""
     return write_lines(_to_lines(taken_ms, groups))
 
 
@@ -73,7 +73,8 @@ def _to_row(entry: GroupOffset) -> list[object]:
 
 
 def parse_groups(raw: bytes, where: str) -> GroupFile:
-    """Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
+    """Parse a backup of committed consumer offsets. Raise NewerFormat, or CorruptFile if the file is invalid or
+    truncated."""
     try:
         lines = read_lines(raw, where)
         head = next(lines)

@@ -1,4 +1,5 @@
-"""Head entries, and the pages that hold the older ones so that a head stays small for a log of any length.
+"""The segment entries of a head (a partition's metadata object), and the pages that hold the older entries. Pages are
+separate objects, so that a head stays small for a log of any length.
 
 A page is immutable, and is written before the head that refers to it (LAYOUT.md, "Head pages"). This module does no
 I/O.
@@ -96,7 +97,7 @@ def paginate(
 
 
 def parse_page(raw: bytes, page: Page, where: str) -> tuple[HeadEntry, ...]:
-    """Raise CorruptFile or NewerFormat."""
+    """Return the segment entries in a head page, after checking its SHA-256. Raise CorruptFile or NewerFormat."""
     try:
         with zstandard.ZstdDecompressor().stream_reader(raw) as reader:
             plain = reader.read(_MAX_BYTES)

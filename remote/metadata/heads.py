@@ -38,7 +38,10 @@ class Gap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Head:
-    """`tierd/partitions/<topic>-<id>/<partition>.json`."""
+    """A partition's metadata object, with its committed segments, log start offset, gaps and leader epochs.
+
+    It is stored as `tierd/partitions/<topic>-<id>/<partition>.json`.
+    """
 
     topic: str
     topic_id: Id
@@ -73,7 +76,7 @@ class Head:
         return 0 if self.log_start == self.begun_at else self.log_start
 
     def names(self, segment_id: Uuid) -> bool:
-        """Return whether an entry has *segment_id*."""
+        """Return whether the head lists the segment *segment_id*."""
         return any(entry.segment_id == segment_id for entry in self.entries)
 
 
@@ -89,7 +92,7 @@ HEAD = DocumentCodec(Head)
 
 
 def read_head(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid, partition: int) -> StoredHead | None:
-    """Return None if the partition has no head. Raise CorruptFile or NewerFormat."""
+    """Return the partition's head and its ETag, or None if it has none. Raise CorruptFile or NewerFormat."""
     return _to_stored_head(*load_head(store, keys, keys.head(topic, topic_id, partition)))
 
 

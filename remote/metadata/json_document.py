@@ -58,7 +58,7 @@ class DocumentCodec(Generic[T]):
         return b'{"version":%d,' % VERSION + body[1:]
 
     def parse(self, raw: bytes, where: str) -> T:
-        """Raise NewerFormat, or CorruptFile with the name of the invalid field."""
+        """Parse the document *raw*. Raise NewerFormat, or CorruptFile with the name of the invalid field."""
         check_version(_parse_version(raw, where), where)
         try:
             return self._adapter.validate_json(raw)

@@ -26,7 +26,8 @@ def write_lines(values: Iterable[object]) -> bytes:
 
 
 def read_lines(raw: bytes, where: str) -> Iterator[dict[str, Any]]:
-    """Raise CorruptFile, ValueError or ZstdError for invalid input."""
+    """Decompress *raw* and yield each line's JSON object. Raise CorruptFile, ValueError or ZstdError for invalid
+    input."""
     with zstandard.ZstdDecompressor().stream_reader(raw) as plain:
         text = io.BufferedReader(plain)
         while line := text.readline(_MAX_LINE):

@@ -18,7 +18,7 @@ _TRIES = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicFile:
-    """`tierd/topics/<topic>-<id>.json`."""
+    """A topic's settings, partition count and deletion time, as stored in `tierd/topics/<topic>-<id>.json`."""
 
     topic: str
     topic_id: Id
@@ -38,7 +38,7 @@ TOPIC = DocumentCodec(TopicFile)
 
 
 def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> TopicFile | None:
-    """Return None if the topic has no file."""
+    """Return the topic's settings and partition count from the bucket, or None if it has no topic file."""
     try:
         return TOPIC.get(store, keys.topic_file(topic, topic_id))[0]
     except NotFound:

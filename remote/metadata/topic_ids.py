@@ -28,7 +28,11 @@ class BatchFingerprint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionEvidence:
-    """What a log is compared with to decide whether it continues one partition of a history."""
+    """Sample batches and directory identities of one partition.
+
+    A log without a topic id is compared with them to decide whether it belongs to the same topic, or to a re-created
+    one of the same name.
+    """
 
     batches: tuple[BatchFingerprint, ...] = ()
     """A sample, in ascending offset order."""
@@ -53,7 +57,7 @@ class TopicHistory:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicIdFile:
-    """`tierd/ids/<topic>.json`."""
+    """The ids that tierd has assigned to the topics of one name, as stored in `tierd/ids/<topic>.json`."""
 
     topic: str
     histories: tuple[TopicHistory, ...] = ()

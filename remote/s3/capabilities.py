@@ -17,7 +17,10 @@ class Support(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class S3Features:
-    """The defaults suit AWS, and protect uploads on a server that ignores CRC-32C."""
+    """The checksums and conditional headers to use with one S3 server.
+
+    The defaults suit AWS, and protect uploads on a server that ignores CRC-32C.
+    """
 
     put_checksums: bool = True
     """Send CRC-32C with a single PUT."""

@@ -73,7 +73,7 @@ class ProbeReport:
 
     @property
     def one_writer(self) -> bool:
-        """True when claims hold: without conditional writes two owners cannot be distinguished."""
+        """Whether the server enforces conditional writes, which fencing needs to keep a second writer out."""
         return self.create_if_absent and self.compare_and_swap
 
     @property
@@ -82,7 +82,7 @@ class ProbeReport:
         return self.ranges
 
     def table(self) -> list[tuple[str, bool, str]]:
-        """(feature, supported, consequence if it is not), for printing."""
+        """Return a row for each feature, for printing: (feature, supported, consequence if it is not)."""
         return [(name, getattr(self, field), consequence) for field, name, consequence in _FEATURES]
 
 
@@ -95,7 +95,8 @@ def probe(store: ObjectStore, folder: str) -> ProbeReport:
 
 
 class Prober:
-    """Runs each check until it has a result, and keeps the results. Thread-safe.
+    """Probes which S3 features a server supports. It runs each check until it has a result, and keeps the results.
+    Thread-safe.
 
     Methods that run checks raise RemoteUnavailable, and RequestRefused if the server refuses even a plain PUT.
     """
@@ -138,7 +139,7 @@ class Prober:
         self._require("checksums", *(("conditions",) if conditional else ()))
 
     def prepare_upload(self) -> bool:
-        """Run the checks that decide how a multipart upload is sent. False: they have no result yet."""
+        """Run the checks that decide how a multipart upload is sent. Return False if they have no result yet."""
         self._require("checksums")
         retry_at_ms = self._multipart_retry_at_ms
         if retry_at_ms is None or self._clock.monotonic_ms() >= retry_at_ms:
@@ -313,7 +314,7 @@ def _if_match_support(trial: _Trial, features: S3Features) -> Support:
 
 
 def _succeeds(request: Callable[[], object]) -> bool:
-    """False on a final refusal. Transient errors are raised."""
+    """Run *request*, and return False if the server refuses it permanently. Transient errors are raised."""
     try:
         request()
     except (PreconditionFailed, RequestRefused):

@@ -145,14 +145,14 @@ def parse_time(text: Any) -> datetime:
 
 
 def _addressing_style(options: S3Options) -> Literal["auto", "virtual", "path"]:
-    """Choose explicitly, because botocore's `auto` uses path style for every endpoint that is not AWS."""
+    """Choose path-style or virtual-hosted URLs. botocore's `auto` would use path style for every non-AWS endpoint."""
     if options.path_style:
         return "path"
     return "auto" if options.endpoint is None else "virtual"
 
 
 def _proxies(proxy: str | None) -> dict[str, str] | None:
-    """Return None to use the environment's proxy settings, or {} to use no proxy."""
+    """Return botocore's `proxies` option. None uses the environment's proxy settings, and {} uses no proxy."""
     if proxy is None:
         return None
     return {} if proxy == "none" else {"http": proxy, "https": proxy}

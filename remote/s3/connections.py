@@ -31,7 +31,7 @@ class _LastLineReader:
 
 
 class CompleteHeadersResponse(http.client.HTTPResponse):
-    """Raises RemoteDisconnected if the headers are truncated."""
+    """An HTTP response that raises RemoteDisconnected if its headers are truncated."""
 
     def begin(self) -> None:
         lines = _LastLineReader(self.fp)

@@ -49,7 +49,7 @@ def find_credential_files(options: "S3Options", environment: Mapping[str, str]) 
 
 
 def _expand_home(path: str) -> Path:
-    """Unlike `Path.expanduser`, this does not raise for a user without a home directory."""
+    """Expand `~` in *path*. Unlike `Path.expanduser`, this does not raise for a user without a home directory."""
     return Path(os.path.expanduser(path))
 
 
@@ -57,7 +57,10 @@ _TOKEN_FILES = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKE
 
 
 class CredentialReloader(FileSystemEventHandler):
-    """Calls *renew* once *files* have changed and their events have stopped. Thread-safe."""
+    """Watches credential *files*, and calls *renew* once they have changed and their events have stopped.
+
+    Thread-safe.
+    """
 
     def __init__(
         self,
@@ -116,7 +119,8 @@ class CredentialReloader(FileSystemEventHandler):
             return True
 
     def refused(self) -> bool:
-        """Like `look`, after a refused request. Also reload unchanged files, at most once per MIN_RELOAD_INTERVAL_MS.
+        """Reload the credentials after S3 has refused a request, and return whether that succeeded. If no file has
+        changed, reload at most once per MIN_RELOAD_INTERVAL_MS.
 
         A network provider (instance metadata, token service) may have been unreachable when it was first queried, or
         may have replaced the credentials early.

@@ -40,7 +40,7 @@ class S3Body:
         return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """botocore seeks to find the length, and to rewind for a retry."""
+        """Move the read position. botocore seeks to find the length, and to rewind for a retry."""
         start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self._view)}[whence]
         self._position = start + offset
         return self._position

@@ -15,7 +15,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPolicy:
-    """Delays double from *first_ms* to *longest_ms*, and are quadrupled when throttled. Jitter removes up to half."""
+    """How often and how long a failed S3 request is retried.
+
+    Delays double from *first_ms* to *longest_ms*, and are quadrupled when throttled. Jitter removes up to half.
+    """
 
     tries: int = 5
     first_ms: int = 100

@@ -6,8 +6,9 @@ from tierd.base.clock import Clock
 
 
 class ServerClock:
-    """Uses the median of the last three dates, so that a single wrong one cannot change when data is deleted.
+    """An estimate of the S3 server's time.
 
+    It uses the median of the last three `Date` headers, so that a single wrong one cannot change when data is deleted.
     Thread-safe, because the state is replaced by one tuple assignment.
     """
 

@@ -98,7 +98,7 @@ class PutRequest:
     if_match: str | None = None
 
     def condition_holds(self, current: ObjectInfo | None) -> bool:
-        """*current* is the object that is stored under the key now, if any."""
+        """Return whether the PUT's conditions hold for *current*, the object now stored under the key, if any."""
         if self.if_none_match and current is not None:
             return False
         return self.if_match is None or (current is not None and is_same_etag(current.etag, self.if_match))

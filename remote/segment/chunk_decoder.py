@@ -39,6 +39,7 @@ class ChunkDecoder:
 
 
 def create_chunk_decoder(manifest: Manifest, ring: KeyRing, where: str) -> ChunkDecoder:
-    """*where* is the manifest's key. Raise KeyMissing, or CorruptFile if the data key cannot be unwrapped."""
+    """Return the decoder for a segment's compressed or encrypted `.log` object. *where* is the manifest's key. Raise
+    KeyMissing, or CorruptFile if the data key cannot be unwrapped."""
     secret = None if manifest.encryption is None else ring.open(manifest.encryption, where)
     return ChunkDecoder(manifest.chunks, Transform(manifest.compressed, secret))

@@ -160,7 +160,7 @@ def decode_sizes(text: str, where: str) -> tuple[int, ...]:
 
 
 def _unpack_sizes(packed: bytes) -> tuple[int, ...]:
-    """Raise struct.error or ValueError unless *packed* is exactly one list of sizes."""
+    """Unpack the stored chunk sizes. Raise struct.error or ValueError unless *packed* is exactly one list of them."""
     (count,) = _INT.unpack_from(packed, 0)
     if count < 2:
         if count < 0 or len(packed) != 4 + 4 * count:

@@ -13,7 +13,7 @@ from tierd.remote.byte_range import ByteRange
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IndexFiles:
-    """The exact contents of the trimmed local files."""
+    """The exact contents of a segment's trimmed index files, producer snapshot and leader epoch checkpoint."""
 
     offset: bytes
     timestamp: bytes

@@ -217,7 +217,8 @@ class _ManifestJson(_JsonModel):
 
 
 def parse_manifest(raw: bytes, where: str) -> Manifest:
-    """Raise CorruptFile with the name of a field that is missing, has the wrong type or is out of range."""
+    """Parse a segment's `.rsm-manifest` object. Raise CorruptFile with the name of a field that is missing, has the
+    wrong type or is out of range."""
     try:
         document = _ManifestJson.model_validate_json(raw)
         if document.version != VERSION:

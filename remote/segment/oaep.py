@@ -15,7 +15,7 @@ _NO_LABEL = hashlib.sha3_512(b"").digest()
 
 
 def wrap(key: RSAPublicNumbers, message: bytes) -> bytes:
-    """Raise ValueError if the modulus is too small for *message*."""
+    """Encrypt *message* with RSA-OAEP. Raise ValueError if the modulus is too small for it."""
     size = _size(key)
     padding = size - 2 * HASH_BYTES - 2 - len(message)
     if padding < 0:
@@ -28,7 +28,8 @@ def wrap(key: RSAPublicNumbers, message: bytes) -> bytes:
 
 
 def unwrap(key: RSAPrivateNumbers, wrapped: bytes) -> bytes:
-    """Raise ValueError on failure. The message is always the same, so that it cannot serve as a padding oracle."""
+    """Decrypt *wrapped* with RSA-OAEP. Raise ValueError on failure, always with the same message, so that it cannot
+    serve as a padding oracle."""
     size = _size(key.public_numbers)
     number = int.from_bytes(wrapped, "big")
     if len(wrapped) != size or number >= key.public_numbers.n:

@@ -31,7 +31,7 @@ _FREE_SPACE = (
 
 
 class Operation(StrEnum):
-    """What failed. The values appear in JSON and as metric labels."""
+    """The kind of bucket operation that failed. The values appear in JSON and as metric labels."""
 
     ARCHIVE = "archive"
     """A partition that should be archived is not, for a reason other than a failing request."""
@@ -70,7 +70,7 @@ _SUMMARIES = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """One failure. Without a partition it concerns the whole topic, and without a topic the whole bucket."""
+    """One archiving failure. Without a partition it concerns the whole topic, and without a topic the whole bucket."""
 
     operation: Operation
     error: str
@@ -96,7 +96,7 @@ class Failure:
         return self.topic in (None, topic) and self.partition in (None, partition)
 
     def row(self) -> dict[str, object]:
-        """The JSON form."""
+        """Return the failure in the form used for JSON output."""
         return {
             "operation": self.operation.value,
             "topic": self.topic,

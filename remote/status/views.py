@@ -21,7 +21,7 @@ class ClaimState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claim:
-    """This run's epoch and the state of its claim."""
+    """The epoch of this daemon run, and whether its claim (fencing record) allows it to write to the bucket."""
 
     state: ClaimState
     epoch: int
@@ -85,7 +85,7 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteStatus:
-    """The tierer's part of a partition's status."""
+    """A partition's upload status as the tierer reports it: what the bucket has, and why the next upload is waiting."""
 
     remote: RemotePartition
     oldest_uncopied_ms: int | None

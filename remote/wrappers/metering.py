@@ -70,7 +70,7 @@ def create_topic_resolver(keys: Keys) -> Callable[[str], str]:
 
 
 class UsageMeter:
-    """The usage accumulated since this object was created."""
+    """Counts bucket requests and transferred bytes per topic and operation, from its creation on."""
 
     def __init__(self, topic: Callable[[str], str] = lambda _: NO_TOPIC) -> None:
         self._topic = topic
@@ -98,7 +98,7 @@ class UsageMeter:
 
 @functools.lru_cache(maxsize=100)
 def _to_s3_name(operation: str) -> str:
-    """`list_objects_v2` -> `ListObjectsV2`."""
+    """Convert a boto3 method name such as `list_objects_v2` to the S3 operation name, `ListObjectsV2`."""
     return "".join(word[:1].upper() + word[1:] for word in operation.split("_"))
 
 

@@ -171,7 +171,7 @@ class RateLimits:
         download: int | None = None,
         requests: int | None = None,
     ) -> None:
-        """The limits are in bytes or requests per second. None means unlimited."""
+        """Set the initial limits, in bytes or requests per second. None means unlimited."""
         self._clock = clock
         self._closing = threading.Event()
         self._upload: ByteRateLimit | None = None

@@ -45,7 +45,10 @@ class CleaningRules:
 
 
 class BatchCleaner:
-    """Must be given every batch of the run, in order."""
+    """Decides which records of each batch survive compaction, and rewrites the batch.
+
+    Must be given every batch of the run, in order.
+    """
 
     def __init__(self, offsets: OffsetMap, transactions: TransactionTracker, rules: CleaningRules) -> None:
         self._offsets = offsets
@@ -55,7 +58,8 @@ class BatchCleaner:
         """The `.txnindex` entry for the last batch cleaned, if that is an abort marker."""
 
     def clean(self, batch: memoryview, header: BatchHeader, where: str) -> memoryview | bytes | None:
-        """Return *batch* itself if it is unchanged, its replacement, or None to remove it. Raises CorruptFile."""
+        """Compact one batch. Return *batch* itself if it is unchanged, its replacement, or None to remove it. Raises
+        CorruptFile."""
         self.aborted = None
         if header.control:
             return self._clean_control(batch, header, where)

@@ -42,7 +42,10 @@ class Cleaner:
         self._bytes_after = 0
 
     def run(self) -> CleanReport:
-        """Raises CorruptFile, DiskFull, OSError, CleaningStopped. Groups that were already reported remain valid."""
+        """Compact the job's segments into `.cleaned` files, one group of adjacent segments at a time.
+
+        Raises CorruptFile, DiskFull, OSError, CleaningStopped. Groups already passed to *on_group* remain valid.
+        """
         job = self._job
         remove_cleaned_files(self._disk, job.directory)
         offsets = self._build_offset_map()

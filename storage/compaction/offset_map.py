@@ -41,7 +41,10 @@ class OffsetRanges:
 
 
 class OffsetMap:
-    """Fill it in offset order, call `close`, then query it. It works on whole batches so that the loops run in C."""
+    """Maps each record key to its latest offset, for compaction.
+
+    Fill it in offset order, call `close`, then query it. It works on whole batches so that the loops run in C.
+    """
 
     def __init__(self, memory_bytes: int, start: int = 0) -> None:
         """The map covers the offsets from *start* on; lower ones were compacted before."""

@@ -60,7 +60,8 @@ def skip_records(payload: bytes, begin: int, count: int) -> int:
 
 
 def _parse(payload: bytes, numbers: Iterable[int], found: list[RawRecord]) -> int:
-    """Inline the decoding of one- and two-byte varints, which are nearly all. Raises IndexError, ValueError."""
+    """Add the records with the indexes *numbers* to *found*, and return the position after the last one. One- and
+    two-byte varints, which are nearly all, are decoded inline. Raises IndexError, ValueError."""
     begin, size, add, ahead = 0, len(payload), found.append, 0
     for number in numbers:
         begin = begin if number == ahead else skip_records(payload, begin, number - ahead)

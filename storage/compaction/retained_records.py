@@ -23,7 +23,7 @@ _CONTINUATION: Final = bytes(0x80) + b"\1" * 0x80
 
 @dataclass(slots=True)
 class RetainedRecords:
-    """Parallel lists with one element per retained record."""
+    """The positions and timestamp deltas of the records that compaction keeps from a batch, as parallel lists."""
 
     times: list[int] = field(default_factory=list)
     """Timestamp deltas."""

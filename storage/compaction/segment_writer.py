@@ -15,7 +15,7 @@ _BUFFER_BYTES = 1024 * 1024
 
 
 class CleanedSegmentWriter:
-    """Append the batches in order, then call `finish`."""
+    """Writes one compacted segment as `.cleaned` files. Append the batches in order, then call `finish`."""
 
     def __init__(self, disk: Disk, directory: Path, base: int, interval_bytes: int) -> None:
         self._disk = disk
@@ -30,7 +30,7 @@ class CleanedSegmentWriter:
         self._file = disk.open(self._path(Suffix.LOG))
 
     def append(self, batch: Buffer, header: BatchHeader) -> None:
-        """Raises DiskFull, OSError."""
+        """Append *batch* to the compacted segment and index it. Raises DiskFull, OSError."""
         self._builder.note(
             self.size_bytes, header.size_bytes, header.last_offset, header.max_timestamp_ms, self._interval_bytes
         )

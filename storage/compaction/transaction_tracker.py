@@ -18,7 +18,7 @@ UNINDEXED_ABORT = "an abort marker has no entry in the .txnindex"
 
 
 class _AbortedTransaction:
-    """An aborted transaction that has started at the current offset."""
+    """An aborted transaction whose first offset the compaction pass has reached."""
 
     __slots__ = ("has_data", "marker_offset")
 
@@ -28,7 +28,10 @@ class _AbortedTransaction:
 
 
 class TransactionTracker:
-    """Must be given every batch in offset order. *aborted* lists all aborted transactions that overlap the pass."""
+    """Tracks transactions during a compaction pass, to find aborted batches and removable markers.
+
+    Must be given every batch in offset order. *aborted* lists all aborted transactions that overlap the pass.
+    """
 
     def __init__(self, aborted: Iterable[AbortedEntry]) -> None:
         entries = list(aborted)

@@ -32,7 +32,10 @@ _MAX_SCAN_BYTES = 8 * _INTERVAL_BYTES
 
 
 class ActiveSegmentTail:
-    """`offset` and the segment's `size_bytes` both point just after the last accepted batch."""
+    """The read position in an active segment that a Kafka broker is appending to.
+
+    `offset` and the segment's `size_bytes` both point just after the last accepted batch.
+    """
 
     def __init__(self, segment: Segment) -> None:
         segment.builder, segment.aborted, segment.checked = IndexBuilder(segment.base), AbortedTransactions(), True

@@ -143,7 +143,8 @@ class FollowedLog(Log):
         """Do nothing: `_update_offsets` sets the visible offsets."""
 
     def remote_end(self, offset: int, *, committed: bool) -> int:
-        """Also stop before offsets that are not local and that another broker's tierd has yet to upload."""
+        """Return the offset at which a remote read from *offset* must stop. Unlike `Log.remote_end`, also stop before
+        offsets that are not local and that another broker's tierd has yet to upload."""
         bucket = self._bucket
         ahead = [awaited for awaited in bucket.awaited if awaited.stop > offset] + [
             PendingGap(bucket.end, self.local_start, bucket.last_stable)
@@ -261,7 +262,8 @@ class FollowedLog(Log):
     # -- reading --
 
     def read(self, offset: int, max_bytes: int, *, committed: bool) -> LogSlice:
-        """See `Log.read`. The slice is also empty if Kafka has deleted the files; the bucket has the records then."""
+        """Read batches from Kafka's files, like `Log.read`. The slice is also empty if Kafka has deleted the files; the
+        bucket has the records then."""
         if not self.local_start <= offset <= self.log_end:
             raise OffsetOutOfRange(offset, self.local_start, self.log_end)
         stop = self.last_stable if committed else self.high_watermark
@@ -277,7 +279,8 @@ class FollowedLog(Log):
         return self._with_files(offset, read, EMPTY_SLICE)
 
     def aborted(self, start: int, stop: int) -> tuple[AbortedTxn, ...]:
-        """See `Log.aborted`. Raise ReadFailed if remote records depend on markers that the replica lacks."""
+        """Return the aborted transactions that overlap [start, stop). Raise ReadFailed if remote records depend on
+        markers that the replica lacks."""
 
         def aborted(end: ActiveSegmentTail) -> tuple[AbortedTxn, ...] | None:
             return self._reader.aborted(start, stop) if end.offset >= self.high_watermark else None
@@ -325,7 +328,8 @@ class FollowedLog(Log):
         return super().epoch_at(offset)
 
     def epoch_end(self, epoch: int) -> tuple[int, int] | None:
-        """Without a replica, report the latest epoch as unbounded: it may continue on another broker."""
+        """Return the largest leader epoch <= *epoch* and its end offset, or None. Without a replica, report the latest
+        epoch as unbounded: it may continue on another broker."""
         self._load_epochs()
         if self._files is None and all(known.epoch <= epoch for known in self.epochs):
             return epoch, _NO_END

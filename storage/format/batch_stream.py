@@ -56,7 +56,7 @@ class BatchStream:
     """Splits a byte stream into checked batches, one at a time. The slow path of the copier and the remote reader."""
 
     def __init__(self, where: str, ceiling: int) -> None:
-        """All offsets must be below *ceiling*."""
+        """Start a stream whose offsets must all be below *ceiling*. *where* names its source in errors."""
         self._ceiling = ceiling
         self._where = where
         self._head = bytearray()

@@ -107,7 +107,7 @@ def snapshot_file(offset: int) -> str:
 
 
 def parse_segment_file(name: str) -> SegmentFile | None:
-    """Return None if *name* is not the name of a segment file or snapshot."""
+    """Return the offset and suffixes in *name*, or None if it is not the name of a segment file or snapshot."""
     match = _SEGMENT_FILE.fullmatch(name)
     if not match or not name.isascii():
         return None
@@ -126,7 +126,7 @@ def partition_directory(tp: TopicPartition) -> str:
 
 
 def parse_partition_directory(name: str) -> TopicPartition | None:
-    """Return None unless *name* has the form `<topic>-<partition>`. See also `parse_marked_directory`."""
+    """Parse a name of the form `<topic>-<partition>`, or return None. See also `parse_marked_directory`."""
     topic, dash, number = name.rpartition("-")
     if not dash or not is_topic(topic) or not re.fullmatch("0|[1-9][0-9]{0,9}", number):
         return None

@@ -69,7 +69,8 @@ def iter_messages(batch: Buffer, header: BatchHeader, where: str, limit_bytes: i
 
 
 def _offset_shift(header: BatchHeader, last_inner_offset: int) -> int:
-    """Inner offsets are absolute in v0. In v1 they are relative, and the wrapper has the offset of the last one."""
+    """Return what to add to the offsets inside a compressed wrapper message to make them absolute. Inner offsets are
+    absolute in v0. In v1 they are relative, and the wrapper has the offset of the last one."""
     return header.last_offset - last_inner_offset if header.magic else 0
 
 

@@ -40,7 +40,7 @@ def encode_partition_metadata(topic_id: Uuid) -> bytes:
 
 
 def parse_meta_properties(raw: bytes, where: str = "") -> MetaProperties:
-    """Raise CorruptFile for an unsupported version or a malformed value."""
+    """Parse `meta.properties`. Raise CorruptFile for an unsupported version or a malformed value."""
     values = parse_properties(raw.decode("latin-1"))  # the encoding of Java's Properties.load
     text = values.get("version", "0" if "broker.id" in values else "").strip()
     if text not in ("0", "1"):
@@ -62,7 +62,7 @@ def parse_meta_properties(raw: bytes, where: str = "") -> MetaProperties:
 
 
 def encode_meta_properties(meta: MetaProperties, written: str) -> bytes:
-    """*written* is the date for the comment line that Kafka puts in the file."""
+    """Encode `meta.properties`. *written* is the date for the comment line that Kafka puts in the file."""
     values = {
         _NODE_KEYS[meta.version]: None if meta.node_id is None else str(meta.node_id),
         "directory.id": None if meta.directory_id is None else str(meta.directory_id),
@@ -99,6 +99,6 @@ def _escape(text: str) -> str:
 
 
 def _java_units(char: str) -> str:
-    """Java's properties escape UTF-16 units, not characters."""
+    """Escape *char* for a Java properties file, with one escape sequence per UTF-16 unit."""
     units = char.encode("utf-16-be", "surrogatepass").hex()
     return "".join(f"\\u{units[i : i + 4]}" for i in range(0, len(units), 4))

@@ -97,7 +97,10 @@ class IndexView(ABC, Generic[Entry]):
 
 
 class OffsetIndex(IndexView[IndexEntry]):
-    """Lookups take about 2 us with 100,000 entries. They do not validate the index; `parse_index` does."""
+    """A view of the bytes of a `.index` file, which maps offsets to batch positions in the `.log`.
+
+    Lookups take about 2 us with 100,000 entries. They do not validate the index; `parse_index` does.
+    """
 
     entry_bytes = ENTRY_BYTES
 

@@ -20,7 +20,10 @@ class TimeEntry:
 
 
 class TimeIndex(IndexView[TimeEntry]):
-    """Lookups do not validate the index; `parse_time_index` does. In a closed segment, `last` has the maximum."""
+    """A view of the bytes of a `.timeindex` file, which maps timestamps to offsets.
+
+    Lookups do not validate the index; `parse_time_index` does. In a closed segment, `last` has the largest timestamp.
+    """
 
     entry_bytes = ENTRY_BYTES
 

@@ -26,7 +26,7 @@ class DirectoryIdentity(NamedTuple):
 
 
 def identify_directory(path: Path) -> DirectoryIdentity:
-    """Raises OSError."""
+    """Return an identity that distinguishes this directory from a later one at *path*. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         return identify_open_directory(fd)
@@ -35,14 +35,14 @@ def identify_directory(path: Path) -> DirectoryIdentity:
 
 
 def identify_open_directory(fd: int) -> DirectoryIdentity:
-    """Raises OSError."""
+    """Return the open directory's identity, a hash of its inode number, generation and birth time. Raises OSError."""
     generation, birth_ns = _read_generation(fd), _read_birth_ns(fd)
     digest = hashlib.sha256(f"{os.fstat(fd).st_ino} {generation} {birth_ns}".encode()).hexdigest()[:24]
     return DirectoryIdentity(digest, is_unique=bool(generation or birth_ns))
 
 
 def _read_generation(fd: int) -> int:
-    """Return 0 if the file system does not report one."""
+    """Return the inode's generation number, or 0 if the file system does not report one."""
     try:
         return int.from_bytes(fcntl.ioctl(fd, _FS_IOC_GETVERSION, bytes(8)), "little")
     except OSError:
@@ -50,7 +50,7 @@ def _read_generation(fd: int) -> int:
 
 
 def _read_birth_ns(fd: int) -> int:
-    """Return 0 if the C library, the kernel or the file system does not report one."""
+    """Return the inode's creation time, or 0 if the C library, the kernel or the file system does not report one."""
     result = ctypes.create_string_buffer(_STATX.size)
     if _statx is None or _statx(fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, result) != 0:
         return 0

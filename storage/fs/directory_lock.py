@@ -10,11 +10,13 @@ from tierd.storage.format.file_names import LOCK
 
 
 class DirectoryLock:
-    """Held from construction until `release`. This process must not open the file a second time, because closing any
-    descriptor of it releases the lock."""
+    """An exclusive lock on a data directory, held from construction until `release`.
+
+    This process must not open the `.lock` file a second time, because closing any descriptor of it releases the lock.
+    """
 
     def __init__(self, directory: Path) -> None:
-        """Raise StartRefused if another process holds the lock, or OSError if the directory is unusable."""
+        """Take the lock. Raise StartRefused if another process holds it, or OSError if the directory is unusable."""
         self._path = directory / LOCK
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -29,7 +31,8 @@ class DirectoryLock:
 
     @property
     def is_in_place(self) -> bool:
-        """False once the directory was removed, unmounted or replaced, or its disk has failed."""
+        """Whether the locked file is still at its path. False once the directory was removed, unmounted or replaced, or
+        its disk has failed."""
         try:
             return os.path.samestat(os.fstat(self._fd), os.stat(self._path))
         except OSError:

@@ -23,7 +23,10 @@ def is_low_on_space(free_bytes: int, limit_bytes: int | None, *, before: bool) -
 
 
 class DiskReserve:
-    """Queries the free space about once a second, and subtracts the bytes written in between."""
+    """Rejects appends that would use a data directory's reserved free space.
+
+    It queries the free space about once a second, and subtracts the bytes written in between.
+    """
 
     def __init__(self, directory: Path, disk: Disk, clock: Clock, reserve_bytes: int) -> None:
         self._directory = directory

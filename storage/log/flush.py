@@ -118,7 +118,8 @@ class FlushState:
         return FlushJob(upto, active.base, active.directory, disk, tuple(files), names, self._parent)
 
     def memory_below(self, segments: SegmentList, disk: Disk, offset: int) -> Callable[[], None] | None:
-        """See `Log.memory_below`."""
+        """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
+        None if it is already durable. See `Log.memory_below`."""
         base = segments[segments.find(offset)].base
         if base <= max(self.sealed, self._snapshot_base, segments.first.base):
             return None

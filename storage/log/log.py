@@ -49,8 +49,11 @@ _NO_EPOCH = -1
 
 
 class Log:
-    """Use it only on the event loop; the jobs that it returns for other threads do not touch its state. Assigning
-    `settings` takes effect immediately."""
+    """The local log of one partition: its segments, offsets, producer state and leader epochs.
+
+    Use it only on the event loop; the jobs that it returns for other threads do not touch its state. Assigning
+    `settings` takes effect immediately.
+    """
 
     def __init__(
         self, context: LogContext, name: TopicPartition, topic_id: Uuid, directory: Path, settings: TopicSettings,
@@ -144,7 +147,8 @@ class Log:
 
     @property
     def commit_due(self) -> bool:
-        """Whether a waiting producer needs a flush now. Meaningful only if `commits` is true."""
+        """Whether a waiting producer needs a flush now. Meaningful only if the topic's settings make producers wait for
+        flushes (`commits`)."""
         messages = self._settings.flush_messages
         return self._wait_for_flush or (messages is not None and self.log_end - self._flush_state.point >= messages)
 
@@ -255,7 +259,7 @@ class Log:
 
     @property
     def reserved_end(self) -> int:
-        """See `PartitionView.reserved_end`."""
+        """The offset below which offsets are known to have been assigned, even if the log has lost their records."""
         return self._gaps.reserved_end
 
     def _validate_segment(self, at: int) -> bool:
@@ -574,8 +578,8 @@ class Log:
             self._context.persist_start(self.name, self.log_start)
 
     def memory_below(self, offset: int) -> Callable[[], None] | None:
-        """Return a function that makes the producer snapshot durable which replaces the segments below *offset*, or
-        None if it is durable. Run it, in any thread, before removing them. It raises DiskFull, OSError."""
+        """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
+        None if it is already durable. Run it, in any thread, before removing them. It raises DiskFull, OSError."""
         return self._flush_state.memory_below(self._segments, self._context.disk, offset)
 
     def _flush_snapshot_for(self, offset: int) -> None:

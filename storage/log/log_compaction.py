@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class LogCompaction:
-    """For each run, call `plan`, `job`, `swap_in` for each group, `flush` and `finished`."""
+    """The compaction state of one log.
+
+    For each run, call `plan`, `job`, `swap_in` for each group, `flush` and `finished`.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,8 @@ class LogCompaction:
         return moved
 
     def know(self, cleaned_to: int | None) -> None:
-        """Set `cleaned_to` from the checkpoint, capped because recovery may have truncated the log."""
+        """Restore the offset below which the log is compacted from the checkpoint. It is capped at the log end offset,
+        because recovery may have truncated the log."""
         self.cleaned_to = None if cleaned_to is None else min(cleaned_to, self._log.log_end)
 
     def plan(self, copied_to: int | None, now_ms: int) -> CleanPlan | None:

@@ -46,7 +46,7 @@ class ValidationResult:
     keyless_errors: tuple[RecordError, ...] = ()
 
     def check(self) -> None:
-        """Raises InvalidTimestamp or InvalidRecord."""
+        """Raise InvalidTimestamp or InvalidRecord if the batch has any violation."""
         if self.out_of_range:
             raise InvalidTimestamp("One or more records have been rejected due to invalid timestamp", self.out_of_range)
         if self.broken is not None:

@@ -111,7 +111,8 @@ class TimeLookup:
             yield SegmentTimes(segment.base, segment.size_bytes, largest and largest[0], segment.append_ms)
 
     def _find_hidden(self, segment: Segment, check: TimestampCheck | None) -> Search[None]:
-        """Set `segment.hidden_ms` if *check* calls for it. A corrupt batch ends the check, not the search."""
+        """If *check* calls for it, set `segment.hidden_ms` to the largest record timestamp in batches whose header
+        lacks the max timestamp. A corrupt batch ends the check, not the search."""
         if check is None or segment.hidden_ms is not None:
             return
         if check is TimestampCheck.IF_LAST and not (
@@ -144,7 +145,7 @@ class TimeLookup:
         return segment.base if entry is None or self._lacks_max_timestamp(segment, entry[1]) else entry[1]
 
     def _lacks_max_timestamp(self, segment: Segment, offset: int) -> bool:
-        """Whether the header of the batch at *offset* lacks it, which makes its time index entry meaningless."""
+        """Whether the batch at *offset* has no max timestamp in its header, so its time index entry is meaningless."""
         if segment.hidden_ms is not None:
             return False  # the caller has accounted for all such batches
         fd = segment.handle.acquire()

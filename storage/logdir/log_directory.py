@@ -66,7 +66,10 @@ def _no_topic_id(_: TopicPartition) -> Uuid | None:
 
 
 class LogDirectory:
-    """Create it with `open`, or with `lock` followed by `load`, and release it with `close`."""
+    """A locked data directory with its partition logs and checkpoints.
+
+    Create it with `open`, or with `lock` followed by `load`, and release it with `close`.
+    """
 
     def __init__(
         self, path: Path, disk: Disk, clock: Clock, lock: DirectoryLock, set_aside: Path, reserve: int
@@ -128,7 +131,7 @@ class LogDirectory:
         topic_id_for: TopicIdFor = _no_topic_id,
         reserve_bytes: int = DEFAULT_RESERVE_BYTES,
     ) -> "LogDirectory":
-        """Call `lock`, then `load`."""
+        """Lock the data directory and load its logs. See `lock` and `load`."""
         self = cls.lock(
             path, disk, clock, node_id=node_id, cluster_id=cluster_id, set_aside=set_aside, reserve_bytes=reserve_bytes
         )
@@ -311,7 +314,7 @@ class LogDirectory:
         self.logs[made.name] = made
 
     def create(self, tp: TopicPartition, topic_id: Uuid, settings: TopicSettings) -> Log:
-        """Call `make`, then `adopt`."""
+        """Create an empty log and add it to `logs`. See `make` and `adopt`."""
         created = self.make(tp, topic_id, settings)
         self.adopt(created)
         return created

@@ -75,7 +75,8 @@ class PartitionDeleter:
         return count
 
     def _remove(self, directory: Path) -> int:
-        """Recurse into foreign subdirectories, because a failed unlink would take the data directory offline."""
+        """Delete *directory* and return the number of files removed. Unexpected subdirectories are deleted recursively,
+        because a failed unlink would take the data directory offline."""
         count = 0
         for path in list(directory.iterdir()):
             if path.is_dir() and not path.is_symlink():

@@ -42,7 +42,8 @@ class LogDirectoryListing:
 
 
 def list_log_directory(path: Path) -> LogDirectoryListing:
-    """Raises OSError."""
+    """Classify the subdirectories of a Kafka log directory as partitions, marked (such as `-delete`) or other. Raises
+    OSError."""
     partitions, marked, other = {}, {}, []
     with os.scandir(path) as entries:
         directories = sorted(entry.name for entry in entries if entry.is_dir())
@@ -137,7 +138,8 @@ class _Resolver:
         return any(any(self._path(base, suffix).read_bytes()) for suffix in (Suffix.TIME_INDEX, Suffix.INDEX))
 
     def _resolve_swaps(self) -> None:
-        """`.swap` files replace the segments that they overlap, unless the swap had only begun."""
+        """Resolve an interrupted compaction. `.swap` files replace the segments that they overlap, unless the swap had
+        only begun."""
         swaps: dict[int, set[Suffix]] = {}
         for file in self._marked[Mark.SWAP]:
             swaps.setdefault(file.offset, set()).add(file.suffix)
@@ -177,7 +179,8 @@ class _Resolver:
         return measure_segment(_segment_files(self._directory, self._present, base))
 
     def _resolve_deletions(self) -> None:
-        """`.deleted` files are removed, except for a segment whose removal would leave a hole.
+        """Resolve interrupted deletions: `.deleted` files are removed, except for a segment whose removal would leave a
+        hole.
 
         Retention removes the oldest segment first, but after a power failure a later one may be marked and an older one
         not. Compaction also leaves marked segments between others; then the preceding segment has a marked file too.

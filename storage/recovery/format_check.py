@@ -46,8 +46,8 @@ def check_formats(directory: Path, recover_from: int | None) -> None:
 
 
 def _check_tail(fd: int, index: Path, path: str, base: int, size_bytes: int) -> None:
-    """Walk from the last index entry. A wrong entry may point at bytes that only look like an unknown batch, so a
-    finding is confirmed by a walk from the start of the segment."""
+    """Raise UnknownFormat if a batch from the last index entry on has an unknown format. A wrong entry may point at
+    bytes that only look like an unknown batch, so a finding is confirmed by a walk from the start of the segment."""
     last = OffsetIndex(read_index_tail(index, ENTRY_BYTES), base).last if index.is_file() else None
     position = 0 if last is None else max(last.position, 0)
     if position and _find_unknown(fd, position, path, base, size_bytes) is None:

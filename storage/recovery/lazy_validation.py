@@ -231,7 +231,7 @@ def _remove_next(context: LogContext, name: TopicPartition, segments: SegmentLis
 
 
 class _SegmentRepair:
-    """The repair of one segment. Call `run` in any thread, and its result on the event loop."""
+    """The repair of one segment. Call `run` in any thread, and the function that it returns on the event loop."""
 
     def __init__(
         self,
@@ -258,7 +258,8 @@ class _SegmentRepair:
         self._torn = ending.position < segment.size_bytes
 
     def run(self) -> Callable[[], None]:
-        """After CorruptFile, DiskFull or OSError the repair can be retried."""
+        """Quarantine duplicate segments, save the gaps and truncate a torn tail. Return a function that applies the
+        repair on the event loop. After CorruptFile, DiskFull or OSError the repair can be retried."""
         for duplicate in self._contained:
             for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX):
                 if (path := duplicate.path(suffix)).exists():

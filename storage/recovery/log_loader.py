@@ -389,7 +389,8 @@ class _Loader:
     def _resume_after_hole(
         self, recovery: SegmentRecovery, segments: SegmentList, snapshots: ProducerSnapshots, base: int
     ) -> None:
-        """Continue with the snapshot at *base*, because the missing offsets before it may have ended transactions."""
+        """Reload the producer state from the snapshot at *base*, if there is one, because the missing offsets before it
+        may have ended transactions."""
         producers = snapshots.at(base, self._now_ms)
         if producers is not None:
             load_recent_batches(producers, segments, base)

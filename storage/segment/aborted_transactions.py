@@ -19,7 +19,10 @@ def abort_open_transactions(snapshot: bytes, offset: int, where: str) -> list[Ab
 
 
 class AbortedTransactions:
-    """Entries in marker order. Marker offsets and last stable offsets both ascend, which allows a binary search."""
+    """The aborted transactions of one segment, in marker order.
+
+    Marker offsets and last stable offsets both ascend, which allows a binary search.
+    """
 
     __slots__ = ("_firsts", "_markers", "_producers", "_stables")
 

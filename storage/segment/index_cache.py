@@ -17,7 +17,10 @@ _Key = tuple[Segment, bool]
 
 
 class IndexCache:
-    """A corrupt index is rebuilt from the `.log` on first use. RepairInProgress is raised until that has finished."""
+    """An LRU cache of the indexes of closed segments.
+
+    A corrupt index is rebuilt from the `.log` on first use. RepairInProgress is raised until that has finished.
+    """
 
     def __init__(
         self,
@@ -26,7 +29,8 @@ class IndexCache:
         repairs: RepairQueue,
         limit_bytes: int = DEFAULT_LIMIT_BYTES,
     ) -> None:
-        """Both rebuild functions may run in any thread. *remake* receives the number of bytes to index."""
+        """*remake* rebuilds the offset and time indexes for a given number of a segment's bytes, and *remake_aborted*
+        rebuilds its transaction index. Both may run in any thread."""
         self._remake = remake
         self._remake_aborted = remake_aborted
         self._repairs = repairs

@@ -19,7 +19,11 @@ RepairWork = Callable[[], Callable[[], None]]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RepairTask:
-    """The receiver runs `work` in a thread and its result on the event loop, then calls `RepairQueue.end`."""
+    """A segment repair to run in the background.
+
+    The receiver runs `work` in a thread and the function that it returns on the event loop, then calls
+    `RepairQueue.end`.
+    """
 
     segment: Segment
     work: RepairWork

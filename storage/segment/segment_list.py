@@ -7,7 +7,10 @@ from tierd.storage.segment.segment import Segment
 
 
 class SegmentList:
-    """Never empty; the last segment is the active one. Each segment ends at the base offset of the next."""
+    """A partition's local segments in offset order.
+
+    The list is never empty, and the last segment is the active one. Each segment ends at the base offset of the next.
+    """
 
     def __init__(self, segments: list[Segment]) -> None:
         self._segments = segments

@@ -21,7 +21,10 @@ _SWAP = sys.byteorder == "little"
 
 
 class OffsetEntries:
-    """Pairs of a batch's relative last offset and file position. Both strictly ascend."""
+    """A segment's offset index in memory.
+
+    It holds pairs of a batch's relative last offset and file position. Both strictly ascend.
+    """
 
     __slots__ = ("base", "from_log", "positions", "relatives", "written")
 
@@ -92,7 +95,10 @@ class OffsetEntries:
 
 
 class TimeEntries:
-    """Pairs of a timestamp and the last offset of the batch that first reached it. Timestamps strictly ascend."""
+    """A segment's time index in memory.
+
+    It holds pairs of a timestamp and the last offset of the batch that first reached it. Timestamps strictly ascend.
+    """
 
     __slots__ = ("base", "offsets", "timestamps", "written")
 

@@ -14,7 +14,10 @@ from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 
 
 class LeaderEpochCache:
-    """Epochs and start offsets ascend. Event loop thread only, except for the function that `saving` returns."""
+    """A partition's leader epochs and their start offsets, both ascending.
+
+    Event loop thread only, except for the function that `saving` returns.
+    """
 
     def __init__(self, directory: Path, disk: Disk, entries: list[EpochEntry]) -> None:
         self._path = directory / LEADER_EPOCH_CHECKPOINT

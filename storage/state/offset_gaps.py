@@ -151,7 +151,7 @@ class GapTracker:
 
     @property
     def reserved_end(self) -> int:
-        """See `RecordedGaps.reserved_end`."""
+        """The offset below which offsets are known to have been assigned, even if the log has lost their records."""
         return self._current.reserved_end
 
     def lose_reserved(self, log_end: int) -> None:
@@ -195,7 +195,7 @@ def _pairs(rows: list[list[int]]) -> tuple[Gap, ...]:
 
 
 def _merge_overlapping(gaps: tuple[Gap, ...]) -> tuple[Gap, ...]:
-    """Keep adjacent gaps separate: they belong to two segments, and the bucket may have only one of them."""
+    """Merge overlapping gaps, but not adjacent ones: those belong to two segments, and the bucket may have only one."""
     return merge_gaps(gaps, touching=False)
 
 

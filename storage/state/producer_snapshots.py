@@ -13,7 +13,10 @@ from tierd.storage.state.quarantine import Quarantine
 
 
 class ProducerSnapshots:
-    """`<offset>.snapshot` holds the producer state of all batches below that offset. Event loop thread only."""
+    """The producer snapshot files of one partition.
+
+    `<offset>.snapshot` holds the producer state of all batches below that offset. Event loop thread only.
+    """
 
     def __init__(self, directory: Path, disk: Disk, offsets: Iterable[int]) -> None:
         self._directory = directory

@@ -19,7 +19,10 @@ _CHUNK_BYTES = 1024 * 1024
 
 
 class Quarantine:
-    """Has one subdirectory of *root* per partition. File names show the origin of the bytes. Thread-safe."""
+    """The directory that keeps damaged files and truncated bytes for the operator.
+
+    *root* has one subdirectory per partition. File names show the origin of the bytes. Thread-safe.
+    """
 
     def __init__(self, root: Path, disk: Disk) -> None:
         self._root = root

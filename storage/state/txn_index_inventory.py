@@ -24,7 +24,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class TxnIndexChecksum:
-    """Valid only while the `.log` has `log_bytes`, since compaction changes the index. The field order is stored."""
+    """The size and CRC of a segment's `.txnindex`.
+
+    It is valid only while the `.log` has `log_bytes`, since compaction changes the index. The fields are stored in this
+    order.
+    """
 
     log_bytes: int
     index_bytes: int
@@ -36,7 +40,10 @@ _FIELDS = len(fields(TxnIndexChecksum))
 
 
 class TxnIndexInventory:
-    """The inventory of one log. Event loop thread only, except for the function that `update` returns."""
+    """Records which segments of one log have a `.txnindex`, so that a lost or altered one is detected.
+
+    Event loop thread only, except for the function that `update` returns.
+    """
 
     def __init__(self, path: Path, disk: Disk) -> None:
         self._path = path
@@ -87,7 +94,8 @@ class TxnIndexInventory:
             )
 
     def _save(self, recompute: bool) -> None:
-        """After a write error, the next change retries. Without an inventory, tierd merely behaves like Kafka."""
+        """Write the inventory file if it has changed. A write error is logged, and the next change retries. Without an
+        inventory, a lost index merely goes undetected, as in Kafka."""
         with self._lock:
             try:
                 known = {} if recompute else self._listed
@@ -110,7 +118,8 @@ def _encode(listed: Mapping[int, TxnIndexChecksum | None]) -> bytes:
 
 
 def _load(path: Path) -> dict[int, TxnIndexChecksum | None]:
-    """Also accept the older format, which is a list of base offsets."""
+    """Read the inventory file, or return {} if it is missing or corrupt. The older format, a list of base offsets, is
+    also accepted."""
     try:
         rows = [row if isinstance(row, list) else [row] for row in json.loads(path.read_bytes())]
         return {int(base): TxnIndexChecksum(*map(int, rest)) if len(rest) == _FIELDS else None for base, *rest in rows}

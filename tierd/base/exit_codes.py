@@ -6,7 +6,7 @@ from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError, Usage
 
 
 class Exit(IntEnum):
-    """Scripts depend on these numbers."""
+    """The exit codes of tierd's commands. Scripts depend on these numbers."""
 
     DONE = 0
     FAILED = 1

@@ -24,7 +24,8 @@ class Uuid:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raise ValueError unless *text* is exactly 22 characters of URL-safe base64."""
+        """Parse an id in Kafka's text form. Raise ValueError unless *text* is exactly 22 characters of URL-safe
+        base64."""
         if len(text) != ID_CHARS:
             raise ValueError(f"an id must have {ID_CHARS} characters, got {text!r}")
         try:

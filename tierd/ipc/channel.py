@@ -35,7 +35,10 @@ def socket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 class Channel:
-    """Takes ownership of a non-blocking socket. *on_closed* is called once, when either end closes it."""
+    """One end of a message connection between two processes.
+
+    It takes ownership of a non-blocking socket. *on_closed* is called once, when either end closes it.
+    """
 
     def __init__(self, sock: socket.socket, on_message: OnMessage, on_closed: Callable[[], None]) -> None:
         self._sock = sock

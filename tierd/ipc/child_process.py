@@ -20,9 +20,10 @@ STOP_TIMEOUT_S = 5.0
 
 
 class ChildProcess:
-    """Runs *command* with `--fd N`, the child's end of a socket pair. The child exits when that socket closes.
+    """The parent's handle on a child process, such as the tierer or a worker.
 
-    Calls through `rpc` raise *unavailable* while no child is running. *on_exit* is called when the socket closes.
+    It runs *command* with `--fd N`, the child's end of a socket pair. The child exits when that socket closes. Calls
+    through `rpc` raise *unavailable* while no child is running. *on_exit* is called when the socket closes.
     """
 
     def __init__(

@@ -79,7 +79,10 @@ class CopyAndEvictCommands:
         return await self._dry_run_result(rows, damaged)
 
     async def _dry_run_result(self, rows: list[PlannedRow], left: list[UnfinishedPartition]) -> CommandResult:
-        """An unresponsive bucket changes only the outcome, not the plan."""
+        """Build the result of a dry run from the planned *rows*.
+
+        An unresponsive bucket changes only the outcome, not the plan.
+        """
         outcome, detail = _final_outcome(left)
         if not await self._verify_ownership():
             outcome, detail = Outcome.UNAVAILABLE, self._context.claim_status.why_not_owned
@@ -269,7 +272,10 @@ class CopyAndEvictCommands:
 
 
 def _final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[Outcome, str]:
-    """Do not report success if remote segments are lost, because that prevents the eviction of local ones."""
+    """Return the outcome of a finished command, given the partitions with work *left*.
+
+    It is not DONE if remote segments are lost, because that prevents the eviction of local ones.
+    """
     lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
     return (Outcome.DONE, "") if lost is None else (Outcome.PINNED, lost)
 

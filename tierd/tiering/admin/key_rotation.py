@@ -37,7 +37,7 @@ _MAX_ATTEMPTS = 3
 
 
 class KeyRotation:
-    """Event loop thread only; bucket requests run in threads."""
+    """Implements `tierd keys list` and `tierd keys rotate`. Event loop thread only; bucket requests run in threads."""
 
     def __init__(self, context: TiererContext) -> None:
         self._context = context
@@ -136,7 +136,10 @@ class KeyRotation:
 
     # --- blocking ----------------------------------------------------------------------------------------------------
     def _rewrap(self, row: CatalogSegment, active: str) -> None:
-        """Raises CorruptFile (the manifest is missing or invalid) and RemoteUnavailable."""
+        """Re-encrypt the data key in the segment's manifest with the key *active*, and update the catalog.
+
+        Raises CorruptFile (the manifest is missing or invalid) and RemoteUnavailable.
+        """
         bucket, key = self._context.bucket, row.remote.manifest_key
         for _ in range(_MAX_ATTEMPTS):
             try:

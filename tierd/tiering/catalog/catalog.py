@@ -63,7 +63,10 @@ _INTO_TOPICS = (
 
 
 class Catalog:
-    """Thread-safe: one connection under one lock. Each write is a durable transaction and may raise DiskFull."""
+    """The SQLite database that caches the metadata of the bucket's segments, partitions and topics.
+
+    Thread-safe: one connection under one lock. Each write is a durable transaction and may raise DiskFull.
+    """
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._db = connection
@@ -74,7 +77,7 @@ class Catalog:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Open or create. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
+        """Open or create the catalog. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
         return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog"), path)
 
     def close(self) -> None:
@@ -176,7 +179,7 @@ class Catalog:
         return found[0] if found else None
 
     def last(self, part: PartitionId) -> CatalogSegment | None:
-        """Return the committed segment with the highest base offset, even if it is released."""
+        """Return the committed segment with the highest base offset, even if retention has released it for deletion."""
         found = self._segments(_OF + _READABLE + "ORDER BY base DESC LIMIT 1", _key(part))
         return found[0] if found else None
 
@@ -219,13 +222,13 @@ class Catalog:
             db.execute(query, (etag, *_segment_key(segment)))
 
     def mark_copy_started(self, segment: CatalogSegment) -> None:
-        """Call this before the first byte is uploaded."""
+        """Record the segment as COPY_STARTED. Call this before the first byte is uploaded."""
         segment_lifecycle.check_transition(segment.remote.stem, CopyState.COPY_STARTED, segment.state)
         with self._commit() as db:
             _insert(db, replace(segment, state=CopyState.COPY_STARTED))
 
     def mark_copy_finished(self, *segments: CatalogSegment) -> None:
-        """Insert or update the rows, and advance the remote end offset past them."""
+        """Record the segments as committed (COPY_FINISHED), and advance the remote end offset past them."""
         with self._commit() as db:
             for segment in segments:
                 _check_transition(db, segment, CopyState.COPY_FINISHED)
@@ -233,7 +236,7 @@ class Catalog:
                 _advance_copied_to(db, segment.remote.part, segment.remote.topic, segment.remote.next_base)
 
     def mark_delete_started(self, *segments: CatalogSegment, due_ms: int | None = None) -> None:
-        """Insert or update the rows. Their objects are not deleted before *due_ms*, by the bucket's clock."""
+        """Record the segments as DELETE_STARTED. Their objects are kept until *due_ms*, by the bucket's clock."""
         with self._commit() as db:
             for segment in segments:
                 _check_transition(db, segment, CopyState.DELETE_STARTED)
@@ -246,7 +249,7 @@ class Catalog:
             db.execute(_DELETE_SEGMENT + "AND state = ?", (*_segment_key(segment.remote), int(CopyState.COPY_STARTED)))
 
     def mark_delete_finished(self, *segments: CatalogSegment) -> None:
-        """Remove the rows. All their objects must be confirmed deleted."""
+        """Remove the rows of deleted segments. All their objects must be confirmed deleted."""
         with self._commit() as db:
             for segment in segments:
                 _check_transition(db, segment, CopyState.DELETE_FINISHED)
@@ -344,7 +347,10 @@ class Catalog:
             db.execute("UPDATE partitions SET head_dirty = 1")
 
     def mark_head_clean(self, part: PartitionId) -> None:
-        """Call this before reading the rows for a head, so that later changes mark it dirty again."""
+        """Clear the flag that says that the partition's head (its metadata object) must be rewritten.
+
+        Call this before reading the rows for a head, so that later changes mark it dirty again.
+        """
         with self._commit() as db:
             db.execute(f"UPDATE partitions SET head_dirty = 0 {_OF}", _key(part))  # noqa: S608
 
@@ -428,7 +434,7 @@ class Catalog:
         return found is not None and found[1]
 
     def mark_topic_dirty(self, topic_id: Uuid) -> bool:
-        """Return False if the topic is unknown."""
+        """Flag the topic's file in the bucket for rewriting. Return False if the topic is unknown."""
         with self._commit() as db:
             return db.execute("UPDATE topics SET dirty = 1 WHERE topic_id = ?", (topic_id.raw,)).rowcount > 0
 

@@ -38,7 +38,7 @@ NOTHING_NEW = LoadedPartition((), (), ())
 
 @dataclass(frozen=True, slots=True)
 class PartitionLoader:
-    """Thread-safe. *now_ms* returns the bucket's time."""
+    """Loads partitions from the bucket into the catalog. Thread-safe. *now_ms* returns the bucket's time."""
 
     bucket: Bucket
     catalog: Catalog

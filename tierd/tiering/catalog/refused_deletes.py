@@ -52,7 +52,7 @@ class BatchRefusal:
 
 
 class RefusedDeletes:
-    """Stored in the catalog. Thread-safe."""
+    """Tracks the deletes that the bucket has refused, and when to retry them. Stored in the catalog. Thread-safe."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog

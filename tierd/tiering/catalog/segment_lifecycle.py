@@ -12,7 +12,10 @@ from tierd.base.errors import TierdError
 
 
 class CopyState(IntEnum):
-    """The values are Kafka's and are stored in the catalog. Do not change them."""
+    """The lifecycle state of a remote segment.
+
+    The values are Kafka's and are stored in the catalog. Do not change them.
+    """
 
     COPY_STARTED = 0
     COPY_FINISHED = 1
@@ -29,7 +32,7 @@ TRANSITIONS: dict[CopyState, frozenset[CopyState]] = {
 
 
 class IllegalTransition(TierdError):
-    """Indicates a bug in tierd. The catalog is left unchanged."""
+    """A segment state change that the lifecycle does not allow. It is a bug in tierd; the catalog is left unchanged."""
 
 
 def is_valid_transition(old: CopyState, new: CopyState) -> bool:

@@ -71,7 +71,10 @@ def _log_bytes(entry: HeadEntry) -> int:
 
 
 def row_from_head(keys: Keys, name: SegmentName, entry: HeadEntry) -> CatalogSegment:
-    """Build a row from a head entry alone, for an empty range or a segment that has lost an object."""
+    """Build a catalog row from the segment's entry in the partition's head (its metadata object) alone.
+
+    This is for an empty range, or a segment that has lost an object.
+    """
     nothing = ObjectInfo(key="", size=0, etag="", modified_ms=0)
     return _from_entry(name, keys.stem(name), entry, nothing, replace(nothing, size=sum(entry.index_sizes)), 0)
 

@@ -40,7 +40,7 @@ async def has_conditional_writes(context: TiererContext) -> bool:
 
 
 async def require_ranged_reads(context: TiererContext) -> None:
-    """Call before evicting. Raises RemoteUnavailable unless the server is known to support ranged reads."""
+    """Raise RemoteUnavailable unless the server is known to support ranged reads. Call this before evicting."""
     prober = _own_prober(context.bucket)
     if prober is not None and not prober.result("ranges") and not await context.blocking(prober.has_ranged_reads):
         raise RemoteUnavailable(
@@ -50,7 +50,10 @@ async def require_ranged_reads(context: TiererContext) -> None:
 
 
 async def _complete_probe(context: TiererContext, prober: "Prober") -> bool:
-    """Publish the results so far in the log and in `status`. False if a check has to be repeated."""
+    """Run the remaining capability checks, and publish the results so far in the log and in `status`.
+
+    Return False if a check has to be repeated.
+    """
     failures = []
     try:
         await context.blocking(prober.report)
@@ -93,7 +96,7 @@ def _own_prober(bucket: Bucket) -> "Prober | None":
 
 
 def _prober_of(bucket: Bucket) -> "Prober":
-    """Blocks, because it may import boto3."""
+    """Return the store's capability prober, or a new one if it has none. Blocks, because it may import boto3."""
     from tierd.remote.s3.capability_probe import Prober
 
     store = bucket.store.plain if isinstance(bucket.store, MonitoredStore) else bucket.store

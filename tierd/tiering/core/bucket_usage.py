@@ -63,7 +63,7 @@ def month_of(now_ms: int) -> str:
 
 
 class UsageDatabase:
-    """Thread-safe."""
+    """The SQLite database of request and byte counts by month, topic and operation. Thread-safe."""
 
     def __init__(self, db: sqlite3.Connection, path: Path) -> None:
         self._db = db
@@ -72,7 +72,7 @@ class UsageDatabase:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Raises DatabaseDamaged, DiskFull, OSError, StartRefused."""
+        """Open or create the database. Raises DatabaseDamaged, DiskFull, OSError, StartRefused."""
         return cls(open_database(path, (_SCHEMA,), "usage"), path)
 
     def add(self, month: str, used: UsageTotals) -> None:

@@ -29,7 +29,10 @@ Result = TypeVar("Result")
 
 @dataclass(slots=True)
 class TiererContext:
-    """Passed to every component. Only the event loop thread modifies it."""
+    """The options, catalog, bucket and other state that the tierer's components share.
+
+    Passed to every component. Only the event loop thread modifies it.
+    """
 
     options: TiererOptions
     clock: Clock
@@ -77,14 +80,17 @@ class TiererContext:
 
     @property
     def held(self) -> bool:
-        """Whether the claim was held when last checked. `ownership.verify` checks again."""
+        """Whether the claim (the right to write to the bucket) was held when last checked.
+
+        `ownership.verify` checks again.
+        """
         return self.claim_status.claim.state is ClaimState.HELD
 
     def now_ms(self) -> int:
         return server_time_ms(self.bucket.store, self.clock)
 
     def partition_failed(self, operation: Operation, error: BaseException, part: PartitionId) -> None:
-        """Record a failed attempt under the key *part*."""
+        """Record in the failure tracker that an attempt at *operation* failed for the partition."""
         view, row = self.views.get(part), self.catalog.partition(part)
         topic = view.name.topic if view is not None else row.topic if row is not None else str(part.topic_id)
         self.failures.failed(operation, error, part, topic=topic, partition=part.partition)

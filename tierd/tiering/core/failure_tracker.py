@@ -18,7 +18,7 @@ class _Entry:
 
 
 class FailureTracker:
-    """Collects failures in two ways. Event loop thread only.
+    """Tracks the operations that are currently failing. Event loop thread only.
 
     An operation that is retried calls `failed` and `succeeded`. A component that already keeps the state of its
     failures registers a source, which is polled.
@@ -53,7 +53,10 @@ class FailureTracker:
         self._entries[operation] = {key: entry for key, entry in self._entries[operation].items() if key in keys}
 
     def add_source(self, source: FailureSource) -> None:
-        """*source* is called on the event loop every few seconds. It must be quick and must not access the bucket."""
+        """Register a function that returns a component's current failures.
+
+        *source* is called on the event loop every few seconds. It must be quick and must not access the bucket.
+        """
         self._sources.append(source)
 
     def current(self) -> list[Failure]:

@@ -142,7 +142,10 @@ def _blocked(view: PartitionView, inputs: UploadInputs, *, include_pauses: bool 
 
 
 def _wait_for_expiry(segment: SegmentView, inputs: UploadInputs) -> Waiting | None:
-    """Later segments also wait until the log start offset has advanced, so that uploads stay contiguous."""
+    """Return a reason to wait if the segment has expired and will be deleted without an upload, or else None.
+
+    Later segments also wait until the log start offset has advanced, so that uploads stay contiguous.
+    """
     if segment.next_base > inputs.expired_below:
         return None
     return Waiting(WaitReason.EXPIRED, f"segment {segment.base} has expired and will be deleted without being uploaded")
@@ -158,7 +161,10 @@ def _wait_for_stability(view: PartitionView, segment: SegmentView) -> Waiting | 
 
 
 def _wait_for_compaction(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:
-    """A segment of a compacted topic waits for compaction, but no longer than the topic's limits allow."""
+    """Return a reason to wait if the segment's topic is compacted and the segment is not yet, or else None.
+
+    The upload waits no longer than the topic's limits allow.
+    """
     if not view.settings.compacted or segment.next_base <= (view.cleaned_to or 0):
         return None
     limits = (view.settings.max_compaction_lag_ms, view.settings.tierd_archive_max_age_ms)

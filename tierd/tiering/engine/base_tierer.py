@@ -50,7 +50,10 @@ _THREADS = 8
 
 
 class BaseTierer:
-    """Subclasses acquire write access to the bucket and supply the partition views, then call `schedule`."""
+    """The base class of tierers. It owns the upload, retention, integrity and cleanup components.
+
+    Subclasses acquire write access to the bucket and supply the partition views, then call `schedule`.
+    """
 
     def __init__(
         self,
@@ -158,7 +161,10 @@ class BaseTierer:
             task.result()
 
     def recheck_object(self, part: PartitionId, key: str) -> None:
-        """A read failed on the object *key*. Check it now; a consumer's retries wait for the periodic check."""
+        """Start an integrity check of the object *key*, on which a read has failed.
+
+        Only the first failure starts one at once; those of a consumer's retries wait for the periodic check.
+        """
         if self.integrity.suspect_object(part, key):
             self._spawn(self.retention.apply_now(part))
 

@@ -28,7 +28,10 @@ _FILE_OPERATIONS = {Series.GROUPS: Operation.GROUP_FILE, Series.ACCESS: Operatio
 
 
 class OwnTierer(BaseTierer):
-    """Call `open` once, then report changes. `tierd import` also uses this class, without a broker."""
+    """The tierer of own mode, in which tierd is the broker: it claims the bucket and uploads the broker's logs.
+
+    Call `open` once, then report changes. `tierd import` also uses this class, without a broker.
+    """
 
     _claim_acquirer: ClaimAcquirer | None = None
 

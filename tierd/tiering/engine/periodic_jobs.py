@@ -50,7 +50,9 @@ class MonotonicScheduler(AsyncIOScheduler):  # type: ignore[misc]
 
 
 class PeriodicJobs:
-    """Event loop thread only. Runs of one job never overlap.
+    """Runs the tierer's background jobs, each at its own interval.
+
+    Event loop thread only. Runs of one job never overlap.
 
     An error from the bucket is recorded as a failure and the job runs again. Any unexpected error is fatal.
     """

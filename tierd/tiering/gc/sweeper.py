@@ -47,7 +47,7 @@ MAX_ROWS = 1000
 
 @dataclass(frozen=True, slots=True)
 class SweptRow:
-    """One leftover, and whether it was deleted."""
+    """An unused object, segment or multipart upload that a sweep found, and whether it was deleted."""
 
     kind: str
     keys: tuple[str, ...]
@@ -79,7 +79,10 @@ class SweepResult:
 
 
 class Sweeper:
-    """Runs on the event loop; requests run in threads."""
+    """Deletes orphaned objects and abandoned multipart uploads from the bucket.
+
+    Runs on the event loop; requests run in threads.
+    """
 
     def __init__(self, context: TiererContext, blocking_reason: Callable[[], str | None]) -> None:
         self._context = context
@@ -318,7 +321,7 @@ def _with_refusal(row: SweptRow, refused: DeleteOutcome | None) -> SweptRow:
 
 
 def _result(rows: Sequence[SweptRow]) -> SweepResult:
-    """List unexplained objects first, and refused deletes before successful ones."""
+    """Summarize *rows* as the result of a sweep. Unexplained objects are listed first, then refused deletes."""
     gone = [row for row in rows if row.gone]
     refused = [row for row in rows if row.refused is not None]
     ordered = sorted(rows, key=lambda row: (row.kind != LeftoverKind.UNEXPLAINED, row.refused is None))

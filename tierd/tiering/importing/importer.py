@@ -70,7 +70,10 @@ class _ImportOwnership(BucketClaimOwnership):
     completed: dict[PartitionId, PartitionPlan] = field(default_factory=dict)
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
-        """Unlike a daemon, an import can lower the log start and recover offsets that were recorded as lost."""
+        """Return the partition head to write, with the import's log start offset and lost ranges.
+
+        Unlike a daemon, an import can lower the log start and recover offsets that were recorded as lost.
+        """
         row, plan = self.context.catalog.partition(part), self.completed.get(part)
         if row is not None and row.log_start is not None:
             new = replace(new, log_start=row.log_start)
@@ -105,7 +108,10 @@ async def run_import(
 
 
 class _Importer:
-    """Runs on the event loop; reads and uploads run in its threads."""
+    """Carries out one `tierd import`: claims the bucket, uploads each partition and writes the metadata.
+
+    Runs on the event loop; reads and uploads run in its threads.
+    """
 
     def __init__(self, tierer: OwnTierer, disk: Disk, report: ImportReport) -> None:
         self.report = report
@@ -158,7 +164,10 @@ class _Importer:
             await self._delete_superseded()
 
     async def _claim(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
-        """The tierer gets views without segments: it compares leader epochs with the archive, but copies nothing."""
+        """Open the tierer, which claims the bucket for this import and so fences earlier writers.
+
+        The tierer gets views without segments: it compares leader epochs with the archive, but copies nothing.
+        """
         views: list[PartitionView] = []
         for topic in topics:
             try:
@@ -184,7 +193,10 @@ class _Importer:
         )
 
     def _retire_superseded(self) -> None:
-        """An import that was killed after it committed a replacement has left two segments with one range."""
+        """Mark for deletion each committed segment that has a newer replacement.
+
+        An import that was killed after it committed a replacement has left two segments with one range.
+        """
         for partition in self._catalog.partitions():
             rows = self._catalog.segments(partition.part, CopyState.COPY_FINISHED)
             rows.sort(key=lambda row: (row.remote.base, row.owner_epoch or 0))
@@ -210,7 +222,10 @@ class _Importer:
         return topic_id
 
     async def _import_partition(self, partition: SourcePartition, part: PartitionId) -> None:
-        """Start again if a running broker replaces a file, or if the uploader finds damage within a segment."""
+        """Upload what the bucket lacks of one partition.
+
+        Start again if a running broker replaces a file, or if the uploader finds damage within a segment.
+        """
         view = _view(partition, part)
         self._context.views.put(view)
         self._catalog.ensure_partition(part, partition.name.topic, partition.settings.tierd_delete_delay_ms)
@@ -265,7 +280,10 @@ class _Importer:
             raise error
 
     async def _report_missing_objects(self, part: PartitionId, plan: PartitionPlan, before: ArchivedLog) -> None:
-        """The user may delete the source after a successful import, so list what the server has acknowledged."""
+        """List the partition's objects again, and report each segment that is not intact after its upload.
+
+        The user may delete the source after a successful import, so the server's acknowledgements are not enough.
+        """
         after = await self._retried(partial(self._check_archived, part))
         for remote in (row.remote for row in after.segments):
             if remote.segment_id in after.damaged and remote.segment_id not in before.damaged:
@@ -295,7 +313,10 @@ class _Importer:
         return False
 
     async def _delete_superseded(self) -> None:
-        """No head refers to these objects, so a failure costs only space. The next import tries again."""
+        """Delete the objects of replaced segments, and note any failure in the report.
+
+        No head refers to these objects, so a failure costs only space. The next import tries again.
+        """
         bucket, refusals, now_ms = self._context.bucket, self._context.refusals, self._context.now_ms()
         rows = remote_deleter.due_deletes(self._catalog, now_ms)
         delete = partial(remote_deleter.delete_segments, bucket, self._catalog, refusals, rows, now_ms=now_ms)
@@ -342,7 +363,10 @@ class _Importer:
 
 
 def _view(partition: SourcePartition, part: PartitionId) -> PartitionView:
-    """The partition without segments. It is marked as not tiered, so that the tierer records nothing about it."""
+    """Build the tierer's view of a source partition, with offsets but no segments.
+
+    It is marked as not tiered, so that the tierer records nothing about it.
+    """
     try:
         files = resolve_files(partition.directory)
         start, last = files.bases[0], files.bases[-1]

@@ -60,7 +60,10 @@ class PartitionPlan:
 def plan_partition(
     partition: SourcePartition, log: SourceLog, archived: ArchivedLog, workspace: Workspace
 ) -> PartitionPlan:
-    """Raises CorruptFile if a batch spans the boundary of an archived segment or the source is damaged, OSError."""
+    """Decide which offset ranges of the source *log* to upload, given the *archived* segments.
+
+    Raises CorruptFile if a batch spans the boundary of an archived segment or the source is damaged, OSError.
+    """
     plan = PartitionPlan(archived.log_start if archived.segments else log.start, errors=list(log.errors))
     segments = _importable(partition, log, archived, workspace, plan)
     if archived.segments and (bases := log.files.bases) and bases[0] > (end := archived.segments[-1].remote.next_base):

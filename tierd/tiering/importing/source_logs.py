@@ -136,7 +136,10 @@ def _describe(
 
 
 def _optional_checkpoint(path: Path) -> Mapping[TopicPartition, int]:
-    """Without these checkpoints more is imported, never less, so a damaged one is ignored as it is by `serve`."""
+    """Read an offset checkpoint file; return no offsets if it is missing or damaged.
+
+    Without these checkpoints more is imported, never less, so a damaged one is ignored as it is by `serve`.
+    """
     try:
         return read_checkpoint(path) or {}
     except CorruptFile:
@@ -190,7 +193,10 @@ class SourceLog:
 
 
 def read_log(partition: SourcePartition, *, deep_from: int | None = None) -> SourceLog:
-    """Segments with offsets from *deep_from* on are read completely, the others only at their end. Raises OSError."""
+    """Inspect the partition's directory, and return its segments and missing offset ranges.
+
+    Segments with offsets from *deep_from* on are read completely, the others only at their end. Raises OSError.
+    """
     files, contents = _inspect(partition.directory, deep_from)
     extents = contents.segments
     lost_start = _lost_start(partition, files)
@@ -242,7 +248,10 @@ def _lost_start(partition: SourcePartition, files: ResolvedFiles) -> tuple[Hole,
 
 
 def _inspect(directory: Path, deep_from: int | None) -> tuple[ResolvedFiles, PartitionContents]:
-    """A listing can miss a file that a running broker renames, so a hole is accepted only if it is listed twice."""
+    """List the segment files in *directory* and inspect their contents.
+
+    A listing can miss a file that a running broker renames, so a hole is accepted only if it is listed twice.
+    """
     files = resolve_files(directory)
     for _ in range(_LISTINGS):
         contents = inspect_partition(files, deep_from=deep_from)
@@ -265,7 +274,7 @@ class SourceTopic:
     partitions: Sequence[SourcePartition]
 
     def resolve_id(self, bucket: Bucket, now_ms: int, *, dry_run: bool) -> TopicIdResolution:
-        """Raises RemoteUnavailable, CorruptFile, OSError."""
+        """Find or assign the id under which the topic is archived. Raises RemoteUnavailable, CorruptFile, OSError."""
         return resolve_topic_id(
             bucket,
             self.name,
@@ -283,7 +292,10 @@ class SourceTopic:
 
 
 def group_by_topic(partitions: Iterable[SourcePartition]) -> list[SourceTopic]:
-    """As in `serve`, a partition without an id takes that of the other partitions if they agree."""
+    """Group the partitions by topic name and id.
+
+    As in `serve`, a partition without an id takes that of the other partitions if they agree.
+    """
     by_name: dict[str, dict[Uuid | None, list[SourcePartition]]] = {}
     for partition in partitions:
         by_name.setdefault(partition.name.topic, {}).setdefault(partition.kafka_topic_id, []).append(partition)

@@ -62,7 +62,10 @@ class Upload:
         replaces: CatalogSegment | None = None,
         merge: bool = False,
     ) -> Self:
-        """Raises CorruptFile if a batch spans *start* or *stop*, OSError."""
+        """Build the upload of offsets [start, stop) from the segments *sources*.
+
+        Raises CorruptFile if a batch spans *start* or *stop*, OSError.
+        """
         ranges = tuple(ByteRange(source.extent.files.path(), *source.byte_range(start, stop)) for source in sources)
         return cls(tuple(sources), ranges, start, stop, replaces, merge)
 
@@ -72,7 +75,10 @@ class Upload:
 
     @property
     def is_certain(self) -> bool:
-        """False if only a comparison with the archived batches can show whether the source adds any."""
+        """Whether the upload is known to be needed.
+
+        It is False if only a comparison with the archived batches can show whether the source adds any.
+        """
         return not self.merge or self.replaces is None or self.size_bytes > self.replaces.remote.size_bytes
 
 
@@ -123,7 +129,10 @@ class Workspace:
         )
 
     def _write_sidecars(self, upload: Upload, aborted: Iterable[AbortedEntry]) -> None:
-        """The uploader builds the offset and time indexes, and adds aborted transactions that the index lacks."""
+        """Stage the transaction index, producer snapshots and leader epochs.
+
+        The uploader builds the offset and time indexes, and adds aborted transactions that the index lacks.
+        """
         start, stop, staged = upload.start, upload.stop, self._staged
         by_marker = {entry.marker_offset: entry for entry in aborted if start <= entry.marker_offset < stop}
         if by_marker:
@@ -233,7 +242,10 @@ def _merge(archived: Path, upload: Upload) -> list[ByteRange] | None:
 
 
 def _require_same_batch(old: BatchHeader, new: _Batch) -> None:
-    """Compaction removes records from a batch and sets its delete horizon, but keeps its end and leader epoch."""
+    """Raise TierdError unless the archived batch *old* and the source's batch *new* are the same, up to compaction.
+
+    Compaction removes records from a batch and sets its delete horizon, but keeps its end and leader epoch.
+    """
     header = new.header
     rewritten = old.count != header.count or old.delete_horizon or header.delete_horizon
     same_place = (old.next_offset, old.leader_epoch) == (header.next_offset, header.leader_epoch)

@@ -27,7 +27,10 @@ log = logging.getLogger(__name__)
 
 
 class IntegrityChecker:
-    """Runs on the event loop; requests run in threads. The checks raise RemoteUnavailable."""
+    """Checks that committed segments are still intact in the bucket, and starts their repair if they are not.
+
+    Runs on the event loop; requests run in threads. The checks raise RemoteUnavailable.
+    """
 
     def __init__(self, context: TiererContext, schedule_upload: Callable[[PartitionId], None]) -> None:
         self._context = context
@@ -132,7 +135,10 @@ def lacks_only_manifest(row: CatalogSegment, why: str, view: PartitionView) -> b
 
 
 def rewrite_manifest(context: TiererContext, row: CatalogSegment) -> None:
-    """Blocking. Raises PreconditionFailed if the manifest exists, ClaimLost, RemoteUnavailable, RequestRefused."""
+    """Recreate a segment's missing manifest in the bucket from its catalog row.
+
+    Blocking. Raises PreconditionFailed if the manifest exists, ClaimLost, RemoteUnavailable, RequestRefused.
+    """
     remote = row.remote
     manifest = build_manifest(
         remote, plain_chunks(remote.size_bytes), node_id=context.options.node_id, written_ms=context.clock.now_ms()

@@ -26,7 +26,10 @@ _RECHECK_MS = 3_600_000
 
 
 class ContentChecker:
-    """Runs on the event loop; the reads run in a thread."""
+    """Downloads and verifies remote segments that are suspected to be corrupt.
+
+    Runs on the event loop; the reads run in a thread.
+    """
 
     def __init__(self, context: TiererContext) -> None:
         self._context = context
@@ -34,7 +37,7 @@ class ContentChecker:
         self._verified_ms: dict[Uuid, int] = {}
 
     def add_range(self, part: PartitionId, start: int, stop: int) -> int:
-        """Suspect every segment that overlaps [start, stop), and return their number."""
+        """Queue every segment that overlaps offsets [start, stop) for a full check, and return their number."""
         found = self._context.catalog.in_range(part, start, stop)
         for remote in found:
             self.add(part, remote.log_key)
@@ -42,7 +45,7 @@ class ContentChecker:
         return len(found)
 
     def add(self, part: PartitionId, key: str) -> None:
-        """Suspect the segment to which the object *key* belongs."""
+        """Queue the segment to which the object *key* belongs for a full check."""
         self._stems.setdefault(part, set()).add(key.rpartition(".")[0])
 
     async def check_suspects(self, part: PartitionId) -> None:

@@ -74,7 +74,7 @@ def select_ranges(
 
 
 class GapManager:
-    """Runs on the event loop."""
+    """Lists gaps (lost offset ranges) and records an operator's acceptance of them. Runs on the event loop."""
 
     def __init__(self, context: TiererContext, scheduler: UploadScheduler, publisher: MetadataPublisher) -> None:
         self._context = context

@@ -27,7 +27,10 @@ _THREADS = 1  # verification is not urgent
 
 
 class ScheduledVerifier:
-    """Runs on the event loop. The verification runs in a thread and never writes to the bucket."""
+    """Verifies the bucket in a daily time window, within a request budget.
+
+    Runs on the event loop. The verification runs in a thread and never writes to the bucket.
+    """
 
     def __init__(self, context: TiererContext, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
         self._context = context

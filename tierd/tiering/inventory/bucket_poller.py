@@ -42,7 +42,10 @@ class PendingTopicChanges:
 
 
 class BucketPoller:
-    """Call `open` or `initial_scan` once, then `run` until it is cancelled."""
+    """Rescans the bucket periodically, and queues the topic changes that it finds for the broker.
+
+    Call `open` or `initial_scan` once, then `run` until it is cancelled.
+    """
 
     def __init__(
         self,

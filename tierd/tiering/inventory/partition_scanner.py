@@ -78,7 +78,10 @@ class PartitionScanner:
     def scan(
         self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, runs: Sequence[RunStart]
     ) -> PartitionInventory:
-        """*listed* has the partition's segments, and *runs* comes from the claims. Raises RemoteUnavailable."""
+        """Update the partition's catalog rows from a listing, and return its resulting state.
+
+        *listed* has the partition's segments, and *runs* comes from the claims. Raises RemoteUnavailable.
+        """
         known = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         rows = self._rows(listed, head, known)
         authoritative, history = self._select_authoritative(part, rows, head, runs)

@@ -18,7 +18,10 @@ control batch or lacks its max timestamp."""
 
 
 def iter_batches(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | memoryview]]:
-    """Raise CorruptFile at the first invalid or truncated batch."""
+    """Yield the position, header and bytes of each batch. The bytes of a large batch may be left empty.
+
+    Raises CorruptFile at the first invalid or truncated batch.
+    """
     for position, header in scan:
         with_bytes = header.size_bytes <= WINDOW_BYTES or header.control or header.lacks_max_timestamp
         yield position, header, scan.batch(header) if with_bytes else b""

@@ -27,7 +27,7 @@ _PRUNE_BATCH = 20
 
 @dataclass(frozen=True, slots=True, order=True)
 class BackupFile:
-    """Ordered from oldest to newest."""
+    """Identifies one backup object in the bucket. Instances sort from oldest to newest."""
 
     epoch: int
     sequence: int

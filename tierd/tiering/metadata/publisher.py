@@ -37,7 +37,10 @@ _UNKNOWN_REASON = "accepted; the reason was lost because the head was corrupt"
 
 
 class MetadataPublisher:
-    """Writes dirty heads and topic files. One that fails stays dirty and is retried at the next tick."""
+    """Writes the partition heads and topic files that are dirty, that is, out of date in the bucket.
+
+    One whose write fails stays dirty and is retried at the next tick.
+    """
 
     def __init__(self, context: TiererContext, quarantine: Quarantine, on_tombstone: Callable[[Uuid], None]) -> None:
         self._context = context
@@ -246,7 +249,10 @@ class MetadataPublisher:
         return subtract_committed(gaps, [(segment.base, segment.next_base) for segment in catalog.views(part)])
 
     def _on_corrupt_head(self, name: TopicPartition, part: PartitionId, raw: bytes, why: str) -> None:
-        """The replacement head takes its log start offset and gaps from the catalog."""
+        """Record that the partition's head is corrupt, and quarantine a copy of it.
+
+        The replacement head takes its log start offset and gaps from the catalog.
+        """
         self._context.corrupt_heads[part] = why
         self._quarantine_once(name, "head.json", raw, why)
 

@@ -8,7 +8,10 @@ from tierd.remote.status.views import Claim, RemotePartition
 
 
 class LocalTier(Protocol):
-    """Each call is idempotent and returns only when its effect is durable."""
+    """The calls through which the tierer changes the broker's local logs and reports its state to the broker.
+
+    Each call is idempotent and returns only when its effect is durable.
+    """
 
     async def evict(self, part: PartitionId, local_start: int) -> int:
         """Persist a higher local start offset and delete the closed segments below it. Return the resulting offset."""
@@ -42,7 +45,10 @@ class ExternalLocalTier:
         return 0
 
     async def move_log_start(self, part: PartitionId, log_start: int) -> int:
-        """The archive has its own log start offset, which only the catalog and the head record."""
+        """Return *log_start* without changing Kafka's log.
+
+        The archive has its own log start offset, which only the catalog and the head record.
+        """
         return log_start
 
     def remote_changed(self, remote: RemotePartition) -> None: ...

@@ -17,7 +17,10 @@ OWNER_CHECK_INTERVAL_MS = 10_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TiererOptions:
-    """Sent over the socket pair before the first request, so that secrets never appear in argv or the environment."""
+    """The configuration of the tierer process.
+
+    Sent over the socket pair before the first request, so that secrets never appear in argv or the environment.
+    """
 
     remote: RemoteSettings
     """The `[remote]` section. Its URL is always set."""
@@ -105,7 +108,7 @@ class OpenRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenReport:
-    """What the broker needs before it starts serving partitions."""
+    """The tierer's startup report to the broker: the state of the claim, and the bucket's partitions and topics."""
 
     claim: Claim
     remotes: dict[PartitionId, RemotePartition]

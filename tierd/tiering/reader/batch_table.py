@@ -29,7 +29,10 @@ class BatchRange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BatchTable:
-    """The batches of an extent. There is at least one, and all have passed their CRC check."""
+    """The offsets and positions of the batches in an extent, which is a downloaded byte range of a segment.
+
+    There is at least one batch, and all have passed their CRC check.
+    """
 
     bases: "array[int]"
     nexts: "array[int]"
@@ -99,7 +102,10 @@ class BatchTableBuilder:
         self._stream = BatchStream(where, ceiling)
 
     def feed(self, piece: memoryview) -> None:
-        """Raises CorruptFile for a CRC mismatch, a malformed batch, or offsets that are out of order."""
+        """Validate the next *piece* of the stream, and add the batches that it completes to the table.
+
+        Raises CorruptFile for a CRC mismatch, a malformed batch, or offsets that are out of order.
+        """
         at = 0
         while at < len(piece):
             if not self._stream.in_batch:

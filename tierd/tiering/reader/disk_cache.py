@@ -40,7 +40,10 @@ class CacheFile:
 
 
 class DiskCache:
-    """Event loop only, except for `write`. A file in use counts against the limit until released, even if dropped."""
+    """A size-limited LRU cache of files with data that was downloaded from the bucket.
+
+    Event loop only, except for `write`. A file in use counts against the limit until released, even if dropped.
+    """
 
     def __init__(self, directory: Path, budget_bytes: int, max_open: int, unlinker: Executor) -> None:
         self.directory = directory

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """A request for memory. It is `urgent` if a client is waiting for the data."""
+    """A download's request for memory. It is `urgent` if a client is waiting for the data."""
 
     size_bytes: int
     urgent: bool

@@ -72,10 +72,10 @@ class ExtentPool:
     async def locate(
         self, segment: RemoteSegment, offset: int, want_bytes: int, at_least: int = 0
     ) -> tuple[Slot, BatchTable, int] | None:
-        """Return the slot, table and index of the first batch in *segment* with last offset >= *offset*, or None.
+        """Find the first batch in *segment* with last offset >= *offset*, downloading its byte range if necessary.
 
-        The search starts at byte *at_least* or later. The slot's file is cached on return; acquire it before the next
-        await. Download errors are propagated.
+        Return the range's slot, its batch table and the batch's index, or None. The search starts at byte *at_least* or
+        later. The slot's file is cached on return; acquire it before the next await. Download errors are propagated.
         """
         while True:
             slots = self.slots(segment.segment_id)
@@ -204,7 +204,10 @@ def _log_failure(task: asyncio.Task[None]) -> None:
 
 
 def _validate_file(fd: int, file: CacheFile, slot: Slot) -> BatchTable | None:
-    """Return None unless the file consists of complete, valid batches. After a crash it can contain anything."""
+    """Read a cache file and return its batch table, or None unless it consists of complete, valid batches.
+
+    After a crash, the file can contain anything.
+    """
     data = os.pread(fd, file.size_bytes, 0)
     try:
         table = build_batch_table(memoryview(data), file.name, 0, floor=slot.first_offset, ceiling=slot.next_offset)

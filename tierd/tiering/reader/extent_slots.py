@@ -43,7 +43,10 @@ class ExtentName:
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """One extent. `loading` is set during its download and `file` once it is cached. With neither, it was dropped."""
+    """The state of one extent, which is a byte range of a remote segment.
+
+    `loading` is set during its download and `file` once it is cached. With neither, it was dropped.
+    """
 
     segment_id: Uuid
     start: int

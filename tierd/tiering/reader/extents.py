@@ -67,7 +67,10 @@ class ExtentMap:
         return self._starts[at] if at < len(self._starts) else None
 
     def add(self, extent: Extent) -> None:
-        """Raises ValueError if the extent is empty or overlaps another, which indicates a bug rather than bad data."""
+        """Register the byte range of *extent*.
+
+        Raises ValueError if the extent is empty or overlaps another, which indicates a bug rather than bad data.
+        """
         start, stop = extent.range.start, extent.range.stop
         at = bisect_left(self._starts, start)
         free = (at == 0 or self._stops[at - 1] <= start) and (at == len(self._starts) or stop <= self._starts[at])

@@ -218,7 +218,7 @@ def _name(segment_id: Uuid, kind: IndexKind) -> str:
 
 
 def _read(fd: int, size_bytes: int, parse: Callable[[bytes], _Loaded]) -> _Loaded | None:
-    """Return None if the file fails its CRC check, as it may after a crash."""
+    """Read and parse a cached index file. Return None if it fails its CRC check, as it may after a crash."""
     raw = os.pread(fd, size_bytes, 0)
     if len(raw) != size_bytes or crc32c(raw[_CRC_BYTES:]) != int.from_bytes(raw[:_CRC_BYTES], "big"):
         return None

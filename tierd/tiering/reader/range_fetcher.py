@@ -49,7 +49,10 @@ class ChunkIndexCache:
         self._lock = threading.Lock()
 
     def get(self, segment: RemoteSegment) -> ChunkDecoder:
-        """Raises CorruptFile, KeyMissing and download errors."""
+        """Return the segment's decoder, downloading its manifest on a cache miss.
+
+        Raises CorruptFile, KeyMissing and download errors.
+        """
         with self._lock:
             decoder = self._entries.get(segment.segment_id)
             if decoder is not None:

@@ -62,7 +62,10 @@ class _Response:
 
 
 class RemoteReader:
-    """The tierer's RemoteReads. Event loop only; requests and validation run in its own thread pool."""
+    """Serves fetches and timestamp lookups from the bucket through a disk cache. Implements `RemoteReads`.
+
+    Event loop only; requests and validation run in its own thread pool.
+    """
 
     def __init__(
         self,
@@ -98,10 +101,11 @@ class RemoteReader:
         self._load_existing_files()
 
     async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
-        """See `RemoteTier.read`. Also raises DiskFull if the cache's disk is full.
+        """Return remote batches from *offset* on, as ranges of cache files. See `RemoteTier.read`.
 
         `aborted` covers only the remote indexes; the local log adds the transactions whose marker is local. The call
-        waits for the first extent only, and includes further extents if they are already cached.
+        waits for the first extent only, and includes further extents if they are already cached. Also raises DiskFull
+        if the cache's disk is full.
         """
         stream = self._streams.at(part, offset)
         if stream is not None:

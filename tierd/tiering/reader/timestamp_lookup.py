@@ -55,12 +55,16 @@ class _HiddenTimes:
         return self.peaks[-1][0] if self.peaks else NO_TIMESTAMP
 
     def first_offset_at(self, timestamp_ms: int) -> int | None:
-        """Where the first extent begins that has a hidden timestamp of at least *timestamp_ms*."""
+        """Return the first offset of the first byte range that has a record timestamp of at least *timestamp_ms* which
+        its batch header lacks."""
         return next((offset for peak_ms, offset in self.peaks if peak_ms >= timestamp_ms), None)
 
 
 class TimestampLookup:
-    """Event loop only. Catalog rows and records are scanned in threads."""
+    """Finds offsets by timestamp in remote segments, for ListOffsets.
+
+    Event loop only. Catalog rows and records are scanned in threads.
+    """
 
     def __init__(
         self,
@@ -121,13 +125,16 @@ class TimestampLookup:
         return self._hidden.get(segment.segment_id) or _HiddenTimes(segment.base)
 
     def _largest_ms(self, segment: RemoteSegment) -> int:
-        """The largest timestamp known, hidden or not; -1 if there is none."""
+        """Return the segment's largest known timestamp, including any that batch headers lack; -1 if there is none."""
         hidden_ms = self._hidden_of(segment).largest_ms
         return hidden_ms if segment.largest_timestamp_ms is None else max(hidden_ms, segment.largest_timestamp_ms)
 
     async def _check_dated(self, segments: list[RemoteSegment], checks: dict[int, TimestampCheck]) -> None:
-        """Run the checks of segments that have a timestamp in their manifest, concurrently. These rarely find anything,
-        so an unreadable or slow segment does not fail the search."""
+        """Search the segments that have a timestamp in their manifest for record timestamps that batch headers lack.
+
+        The checks run concurrently. They rarely find anything, so an unreadable or slow segment does not fail the
+        search.
+        """
 
         async def check(segment: RemoteSegment) -> None:
             try:
@@ -150,7 +157,10 @@ class TimestampLookup:
         return bool(await self._scan(segment, last_offset, segment.next_base, _lacks_timestamp))
 
     async def _find_hidden(self, segment: RemoteSegment, check: TimestampCheck, until_ms: int | None = None) -> None:
-        """Read the rest of the segment for hidden timestamps, or stop early at one that reaches *until_ms*."""
+        """Read the rest of the segment for hidden timestamps, which are record timestamps that batch headers lack.
+
+        Stop early at one that reaches *until_ms*.
+        """
         hidden = self._hidden.setdefault(segment.segment_id, _HiddenTimes(segment.base))
         scan, want_bytes = partial(_hidden_in, check is TimestampCheck.IF_FIRST), _FULL_SCAN_FACTOR * self._want_bytes
         while (begin := hidden.next_offset) < segment.next_base:
@@ -236,7 +246,10 @@ class TimestampLookup:
 
 
 def remote_checks(segments: Iterable[RemoteSegment], timestamp_ms: int) -> dict[int, TimestampCheck]:
-    """`plan_checks` for remote segments, without the checks that their metadata makes unnecessary."""
+    """Return, by base offset, how to check each segment for record timestamps that its batch headers lack.
+
+    This is `plan_checks`, without the checks that the metadata of remote segments makes unnecessary.
+    """
     by_base = {segment.base: segment for segment in segments}
     times = (SegmentTimes(s.base, s.size_bytes, s.largest_timestamp_ms, s.append_ms) for s in by_base.values())
     checks = plan_checks(times, timestamp_ms)
@@ -282,7 +295,10 @@ def _batches(fd: int, table: BatchTable, number: int, stop: int, name: str) -> I
 
 
 def _hidden_in(stop_at_legacy: bool, fd: int, name: str, table: BatchTable, number: int) -> tuple[int, int | None]:
-    """The largest hidden timestamp in an extent from batch *number* on, and the offset to continue at, if any."""
+    """Scan a cached byte range, from batch *number* on, for record timestamps that batch headers lack.
+
+    Return the largest, and the offset to continue at, if any.
+    """
     hidden_ms = NO_TIMESTAMP
     for header, at in _batches(fd, table, number, table.next_offset, name):
         if stop_at_legacy and header.is_legacy:

@@ -49,7 +49,7 @@ class CutTarget:
 
 @dataclass(slots=True)
 class CutScan:
-    """Scans one segment for the position of a cut and for the transactions in it."""
+    """Scans one segment for its transactions, and for the cut: the offset at which the restored log ends."""
 
     bound: CutTarget
     cut: int | None = None
@@ -175,7 +175,7 @@ class _PartitionState:
 
 @dataclass(slots=True)
 class CutPointFinder:
-    """Computes consistent cuts for all partitions of a restore. Call `run` once."""
+    """Computes the end offsets ("cuts") of a restore's partitions, so that no transaction is split. Call `run` once."""
 
     bucket: Bucket
     threads: int

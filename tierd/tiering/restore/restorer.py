@@ -51,7 +51,10 @@ class _Step:
 
 @dataclass(slots=True)
 class Restorer:
-    """Call `run` once. The caller must have created and locked *root*."""
+    """Restores the partitions of a plan from the bucket into the data directory *root*.
+
+    Call `run` once. The caller must have created and locked *root*.
+    """
 
     bucket: Bucket
     disk: Disk

@@ -166,5 +166,8 @@ def _install_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: di
 
 
 def _name(prefix: SegmentPrefix, suffix: Suffix) -> str:
-    """A producer snapshot is named after the end offset, and other files after the base offset."""
+    """Return the name of the restored segment's file with *suffix*.
+
+    A producer snapshot is named after the end offset, and other files after the base offset.
+    """
     return segment_file(prefix.stop if suffix is Suffix.SNAPSHOT else prefix.base, suffix)

@@ -49,7 +49,7 @@ def select_oldest(backlogs: Mapping[PartitionId, Sequence[SegmentView]], need_by
 
 
 class EmergencyDropper:
-    """Runs on the event loop."""
+    """Frees a nearly full disk, if necessary by deleting segments that were never uploaded. Runs on the event loop."""
 
     def __init__(
         self, context: TiererContext, scheduler: UploadScheduler, retention: RetentionManager, disk: Disk

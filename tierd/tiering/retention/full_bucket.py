@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 class SpaceReclaimer:
-    """Event loop thread only."""
+    """Deletes expired segments from a bucket that is full and rejects all writes. Event loop thread only."""
 
     def __init__(self, context: TiererContext, retention: RetentionManager, publisher: MetadataPublisher) -> None:
         self._context = context
@@ -90,7 +90,10 @@ class SpaceReclaimer:
     def _delete(
         self, part: PartitionId, epoch: int, expired: Sequence[CatalogSegment], interrupted: Sequence[CatalogSegment]
     ) -> int:
-        """Blocking. Returns the number of deleted segments."""
+        """Delete the *expired* segments and finish the *interrupted* deletes, unless *epoch* is fenced.
+
+        Blocking. Returns the number of deleted segments.
+        """
         context, bucket = self._context, self._context.bucket
         if expired and not self._end_offset_survives(part, expired[-1]):
             expired = expired[:-1]

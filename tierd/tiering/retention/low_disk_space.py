@@ -25,7 +25,7 @@ class _Measurement:
 
 
 class DiskSpaceMonitor:
-    """Tracks each data directory separately. Event loop thread only."""
+    """Tracks, for each data directory, whether its free space is below the limit. Event loop thread only."""
 
     def __init__(self, limit_bytes: int | None, clock: Clock, free_bytes: Callable[[Path], int]) -> None:
         self.limit_bytes = limit_bytes
@@ -34,7 +34,10 @@ class DiskSpaceMonitor:
         self._measurements: dict[Path, _Measurement] = {}
 
     def is_low(self, directory: Path) -> bool:
-        """Measure at most once per second. On an error, keep the previous state: the broker handles disk failures."""
+        """Return whether *directory* is low on free space, which is measured at most once per second.
+
+        On an error, keep the previous state: the broker handles disk failures.
+        """
         if not self.limit_bytes:
             return False
         last, now_ms = self._measurements.get(directory), self._clock.monotonic_ms()

@@ -42,7 +42,10 @@ class Evicted:
 
 
 class RetentionManager:
-    """Runs on the event loop; requests run in threads."""
+    """Applies retention: evicts uploaded segments from the local disk, and advances the log start offset.
+
+    Runs on the event loop; requests run in threads.
+    """
 
     def __init__(
         self,

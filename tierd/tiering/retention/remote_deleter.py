@@ -31,7 +31,10 @@ BATCH = 300
 
 
 class RemoteDeleter:
-    """Runs on the event loop; the requests run in threads."""
+    """Deletes the segments of expired offsets and of deleted topics from the bucket, after the delete delay.
+
+    Runs on the event loop; the requests run in threads.
+    """
 
     def __init__(
         self, context: TiererContext, publisher: MetadataPublisher, may_delete: Callable[[], Awaitable[bool]]
@@ -83,7 +86,7 @@ class RemoteDeleter:
             await self._delete(part, rows, now_ms)
 
     def deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
-        """Released segments whose delete delay has elapsed, ascending."""
+        """Return the segments that are released for deletion and whose delete delay has elapsed, ascending."""
         delay_ms = preview.delete_delay_ms(self._context.catalog.partition(part))
         return self._context.catalog.released_before(part, now_ms - delay_ms)
 

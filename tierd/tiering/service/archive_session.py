@@ -51,7 +51,7 @@ class ArchiveSession:
         self._mirror.subscribe()
 
     async def open(self) -> None:
-        """Return once the broker serves exactly the topics that are in the bucket."""
+        """Open the tierer in archive mode, and return once the broker serves exactly the topics in the bucket."""
         topics = await self._client.rpc.call(m.OpenArchive())
         self._client.running.set()
         removed = self._mirror.topics.keys() - {topic.topic_id for topic in topics}

@@ -34,7 +34,7 @@ Opened_co = TypeVar("Opened_co", covariant=True)
 
 
 class Session(Protocol[Opened_co]):
-    """The part of the client that depends on the mode. It keeps `claim` and `remotes` of the client up to date."""
+    """The interface of the mode-specific part of `TiererClient`. It updates the client's `claim` and `remotes`."""
 
     async def open(self) -> Opened_co:
         """Open a tierer that has just been configured, and set `running`. Called again after each restart."""
@@ -43,7 +43,10 @@ class Session(Protocol[Opened_co]):
 
 
 class TiererClient:
-    """Implements the broker's `RemoteTier`, where its methods are documented. Keeps a tierer running until `close`."""
+    """The broker's client for the tierer, the child process that accesses the bucket.
+
+    It keeps a tierer running until `close`. It implements the broker's `RemoteTier`, where its methods are documented.
+    """
 
     def __init__(
         self,

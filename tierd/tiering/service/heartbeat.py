@@ -19,7 +19,10 @@ _REFRESH_TIMEOUT_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatTimeouts:
-    """The limits are far above what a busy machine needs, because a killed tierer must restart its uploads."""
+    """The heartbeat interval, and the limits after which the tierer is reported as unresponsive or killed.
+
+    The limits are far above what a busy machine needs, because a killed tierer must restart its uploads.
+    """
 
     interval_ms: int = 5_000
     tick_ms: int = 1_000
@@ -34,7 +37,10 @@ class HeartbeatTimeouts:
 
 
 class Heartbeat:
-    """*ping* sends one Ping and *kill* kills the tierer. The properties return fields of the latest `Health`."""
+    """Pings the tierer process periodically, records its health, and kills it if it hangs.
+
+    *ping* sends one Ping and *kill* kills the tierer. The properties return fields of the latest `Health`.
+    """
 
     def __init__(
         self, ping: Callable[[], Awaitable[Health]], kill: Callable[[], None], timeouts: HeartbeatTimeouts

@@ -11,7 +11,10 @@ from tierd.tiering.service import messages as m
 
 
 class LocalStateCache:
-    """Sends each change at once if *is_ready* returns True, and otherwise holds it for `flush`. Event loop only."""
+    """The broker's copy of the partition and topic state that it sends to the tierer.
+
+    Sends each change at once if *is_ready* returns True, and otherwise holds it for `flush`. Event loop only.
+    """
 
     def __init__(
         self,

@@ -27,14 +27,17 @@ from tierd.tiering.watch.replicas import EndOffsets
 # --- process lifecycle (all modes) -----------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Configure(Request[None]):
-    """Take the state directory's lock, open the catalog and register the handlers of the mode."""
+    """The broker's first request to a new tierer.
+
+    Take the state directory's lock, open the catalog and register the handlers of the mode.
+    """
 
     options: TiererOptions
 
 
 @dataclass(frozen=True)
 class Reconfigure(Request[None]):
-    """Apply those of *options* that can change at run time."""
+    """A request to apply those of *options* that can change at run time."""
 
     options: TiererOptions
 
@@ -61,17 +64,17 @@ class Health:
 
 @dataclass(frozen=True)
 class Ping(Request[Health]):
-    """The heartbeat. The tierer replies regardless of other work."""
+    """The broker's heartbeat request. The tierer replies regardless of other work."""
 
 
 @dataclass(frozen=True)
 class Stop(Request[None]):
-    """Abandon uploads and close everything. The process exits when the broker then closes the socket."""
+    """A request to abandon uploads and close everything. The process exits when the broker then closes the socket."""
 
 
 @dataclass(frozen=True)
 class GetUsage(Request[tuple[UsageRow, ...]]):
-    """Return the bucket request counts of this process, or those of *month* ("2026-12"; by default the current one)."""
+    """A request for bucket request counts: of this process, or of *month* ("2026-12"; by default the current one)."""
 
     month: str | None = None
     since_start: bool = False
@@ -97,7 +100,7 @@ class ReadResult:
 
 @dataclass(frozen=True)
 class Read(Request[ReadResult]):
-    """Read batches through the cache. If the call is cancelled, its download still completes into the cache."""
+    """A request to read batches through the cache. If it is cancelled, its download still completes into the cache."""
 
     part: PartitionId
     offset: int
@@ -108,7 +111,7 @@ class Read(Request[ReadResult]):
 
 @dataclass(frozen=True)
 class ReleaseRead(Notification):
-    """The broker has sent the data of a read to its client, so the cache may reclaim the space."""
+    """A notice that the broker has sent the data of a read to its client, so the cache may reclaim the space."""
 
     read_id: int
 
@@ -131,7 +134,7 @@ class FindLargestTimestamp(Request[TimestampOffset | None]):
 # --- uploads and admin commands (own mode and watch mode) ------------------------------------------------------------
 @dataclass(frozen=True)
 class GetStatus(Request[tuple[RemoteStatus, ...]]):
-    """Return the upload status of each partition."""
+    """A request for the upload status of each partition."""
 
 
 @dataclass(frozen=True)
@@ -143,24 +146,27 @@ class Conditions:
 
 @dataclass(frozen=True)
 class GetConditions(Request[Conditions]):
-    """`tierd status`: return the information that is not specific to a partition."""
+    """A request for the information in `tierd status` that is not specific to a partition."""
 
 
 @dataclass(frozen=True)
 class GetFailures(Request[tuple[Failure, ...]]):
-    """Return all current archiving failures."""
+    """A request for all current archiving failures."""
 
 
 @dataclass(frozen=True)
 class CheckTopicName(Request[str | None]):
-    """Return the reason why the object store would reject the keys of this topic, or None."""
+    """A request for the reason why the object store would reject the keys of this topic. The reply may be None."""
 
     topic: str
 
 
 @dataclass(frozen=True)
 class Copy(StreamingRequest[CommandResult, CommandProgress]):
-    """`tierd copy`. For `--roll`, the broker first rolls and flushes its logs and sends their new state."""
+    """The request of `tierd copy`: upload all eligible segments now.
+
+    For `--roll`, the broker first rolls and flushes its logs and sends their new state.
+    """
 
     wait: bool = True
     timeout_ms: int | None = None
@@ -168,26 +174,26 @@ class Copy(StreamingRequest[CommandResult, CommandProgress]):
 
 @dataclass(frozen=True)
 class PlanCopy(Request[CommandResult]):
-    """`tierd copy --dry-run`. With *roll*, treat the active segments, as last reported, as closed."""
+    """The request of `tierd copy --dry-run`. With *roll*, treat the active segments, as last reported, as closed."""
 
     roll: bool = False
 
 
 @dataclass(frozen=True)
 class ListKeys(Request[tuple[KeyUsage, ...]]):
-    """`tierd keys list`."""
+    """The request of `tierd keys list`: return the encryption keys and how much data each one encrypts."""
 
 
 @dataclass(frozen=True)
 class RotateKeys(StreamingRequest[CommandResult, CommandProgress]):
-    """`tierd keys rotate`."""
+    """The request of `tierd keys rotate`: re-encrypt the segments' data keys with the active key."""
 
     dry: bool = False
 
 
 @dataclass(frozen=True)
 class SweepBucket(Request[SweepResult]):
-    """`tierd sweep`. With *purge*, also delete noncurrent object versions."""
+    """The request of `tierd sweep`: delete orphaned objects and, with *purge*, noncurrent object versions."""
 
     dry: bool
     purge: bool = False
@@ -195,7 +201,7 @@ class SweepBucket(Request[SweepResult]):
 
 @dataclass(frozen=True)
 class RecheckRange(Request[int]):
-    """`tierd verify --heal`: check the segments of offsets [start, stop), and upload the corrupt ones again.
+    """The request of `tierd verify --heal`: check the segments of offsets [start, stop) and re-upload corrupt ones.
 
     The reply is the number of segments that will be read.
     """
@@ -207,12 +213,12 @@ class RecheckRange(Request[int]):
 
 @dataclass(frozen=True)
 class GetGaps(Request[tuple[GapRow, ...]]):
-    """`tierd gaps`."""
+    """The request of `tierd gaps`: list the lost offset ranges."""
 
 
 @dataclass(frozen=True)
 class AcceptGap(Request[tuple[GapRow, ...]]):
-    """Accept the loss of offsets in [start, stop), or all losses of the partition if both bounds are None."""
+    """A request to accept the loss of offsets in [start, stop), or all the partition's losses if both are None."""
 
     topic: str
     partition: int
@@ -225,7 +231,7 @@ class AcceptGap(Request[tuple[GapRow, ...]]):
 
 @dataclass(frozen=True)
 class SetPause(Request[PauseResult]):
-    """`tierd pause`, or `tierd resume` if *pause* is None."""
+    """A request to suspend uploads (`tierd pause`), or to resume them if *pause* is None (`tierd resume`)."""
 
     pause: Pause | None
     dry: bool
@@ -241,7 +247,7 @@ class RetentionPreviews:
 
 @dataclass(frozen=True)
 class PreviewRetention(Request[RetentionPreviews]):
-    """`tierd retention --dry-run`: return what expires in the next *within_ms*, for one topic or all."""
+    """The request of `tierd retention --dry-run`: return what expires in the next *within_ms*, for one topic or all."""
 
     within_ms: int
     topic: str | None
@@ -249,7 +255,10 @@ class PreviewRetention(Request[RetentionPreviews]):
 
 @dataclass(frozen=True)
 class Explanations:
-    """A field is None if the partition has no such segment."""
+    """The reply to ExplainPartition: why segments have not been uploaded, evicted or deleted yet.
+
+    A field is None if the partition has no such segment.
+    """
 
     copy: Explanation | None
     """Why the next segment has not been uploaded."""
@@ -261,20 +270,23 @@ class Explanations:
 
 @dataclass(frozen=True)
 class ExplainPartition(Request[Explanations]):
-    """`tierd why`."""
+    """The request of `tierd why`: explain why the partition's segments have not been uploaded, evicted or deleted."""
 
     part: PartitionId
 
 
 @dataclass(frozen=True)
 class GetStored(Request[tuple[StoredRow, ...]]):
-    """`tierd cost`: return how much data each topic has in the bucket."""
+    """The request of `tierd cost`: return how much data each topic has in the bucket."""
 
 
 # --- own mode: broker to tierer --------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Open(Request[OpenReport]):
-    """Claim the bucket and start uploading. Fails with StartRefused if this daemon must not write there."""
+    """The open request of own mode: claim the bucket and start uploading.
+
+    Fails with StartRefused if this daemon must not write there.
+    """
 
     request: OpenRequest
 
@@ -291,35 +303,35 @@ class TopicChanged(Notification):
 
 @dataclass(frozen=True)
 class Evict(StreamingRequest[CommandResult, CommandProgress]):
-    """`tierd evict`."""
+    """The request of `tierd evict`: delete the local segments that have an intact copy in the bucket."""
 
     dry: bool = False
 
 
 @dataclass(frozen=True)
 class GetProducerState(Request[LogSeed]):
-    """Return the producer snapshot and the leader epochs at the end of the remote log."""
+    """A request for the producer snapshot and the leader epochs at the end of the remote log."""
 
     part: PartitionId
 
 
 @dataclass(frozen=True)
 class PublishHead(Request[None]):
-    """Reply once the partition's head in the bucket matches the catalog."""
+    """A request to write the partition's head (its metadata object). The reply comes once it matches the catalog."""
 
     part: PartitionId
 
 
 @dataclass(frozen=True)
 class HoldUploads(Request[None]):
-    """Reply once no upload of the partition is running and the outcome of all earlier ones is known."""
+    """A request that returns once the partition has no running upload and the outcome of earlier ones is known."""
 
     part: PartitionId
 
 
 @dataclass(frozen=True)
 class VerifyRange(Request[bool]):
-    """Return whether a LIST shows complete segments for all offsets in [start, stop)."""
+    """A request to check whether a LIST shows complete segments for all offsets in [start, stop)."""
 
     part: PartitionId
     start: int
@@ -328,7 +340,7 @@ class VerifyRange(Request[bool]):
 
 @dataclass(frozen=True)
 class WriteBackup(Request[None]):
-    """Write the next file in a series of group offset or ACL backups."""
+    """A request to write the next file in a series of group offset or ACL backups."""
 
     series: Series
     raw: bytes
@@ -336,7 +348,7 @@ class WriteBackup(Request[None]):
 
 @dataclass(frozen=True)
 class ReadBackup(Request[bytes | None]):
-    """Return the newest file in a series of backups, if there is one."""
+    """A request for the newest file in a series of group offset or ACL backups, if there is one."""
 
     series: Series
 
@@ -366,7 +378,7 @@ class ClaimChanged(Notification):
 
 @dataclass(frozen=True)
 class TopicIsNewer(Notification):
-    """The bucket has a newer configuration of this topic than the registry."""
+    """A notice to the broker that the bucket has a newer configuration of this topic than the registry."""
 
     topic_id: Uuid
     config: dict[str, str]
@@ -380,7 +392,7 @@ class TombstoneWritten(Notification):
 # --- bucket polling (archive mode and watch mode) --------------------------------------------------------------------
 @dataclass(frozen=True)
 class OpenArchive(Request[tuple[ArchivedTopic, ...]]):
-    """Archive mode: scan the bucket, start polling it, and return all topics."""
+    """The open request of archive mode: scan the bucket, start polling it, and return all topics."""
 
 
 @dataclass(frozen=True)
@@ -405,13 +417,16 @@ class Fleet:
 
 @dataclass(frozen=True)
 class GetFleet(Request[Fleet]):
-    """`tierd status`: return the reports that watch mode instances have written to the bucket."""
+    """A request for the reports that watch mode instances have written to the bucket, for `tierd status`."""
 
 
 # --- watch mode: only the tierer scans Kafka's log directories and queries the cluster -------------------------------
 @dataclass(frozen=True)
 class OpenWatch(Request[None]):
-    """Start pinning and uploading. Topics and replicas then arrive through PollTopics and PollReplicas."""
+    """The open request of watch mode: start pinning and uploading Kafka's segments.
+
+    Topics and replicas then arrive through PollTopics and PollReplicas.
+    """
 
 
 @dataclass(frozen=True)
@@ -429,7 +444,10 @@ class PollReplicas(Request[ReplicaChanges]):
 
 @dataclass(frozen=True)
 class SetTailedPartitions(Notification):
-    """Consumers wait at the end of exactly these partitions. The tierer sends EndOffsetsChanged within about 100 ms."""
+    """A message that lists all partitions at whose end consumers are waiting.
+
+    When their end offsets change, the tierer sends EndOffsetsChanged within about 100 ms.
+    """
 
     parts: tuple[PartitionId, ...]
 

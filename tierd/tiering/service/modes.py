@@ -58,7 +58,10 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
 
 
 async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) -> None:
-    """The reader and the poller share a catalog of the whole bucket. The uploader has a catalog of its own."""
+    """Build the reader, bucket poller and uploader of watch mode, and register their handlers.
+
+    The reader and the poller share a catalog of the whole bucket. The uploader has a catalog of its own.
+    """
     assert options.watch is not None
     ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
     resources = await process.open_resources(options, ring)
@@ -115,7 +118,10 @@ def _open_reader(
     *,
     skip_gaps: bool,
 ) -> RemoteReader:
-    """The caller must then push a cleanup that closes the store, because closing the reader waits for its requests."""
+    """Create the remote reader, and have the process close it at shutdown.
+
+    The caller must then push a cleanup that closes the store, because closing the reader waits for its requests.
+    """
     cache, read_options = options.state_dir / CACHE, reader_options(options, skip_gaps=skip_gaps)
     reader = RemoteReader(bucket.store, catalog, cache, process.clock, read_options, bucket.ring, is_skippable_gap)
     process.cleanup.push_async_callback(reader.close)

@@ -13,7 +13,10 @@ from tierd.tiering.service.local_state_cache import LocalStateCache
 
 
 class OwnSession:
-    """The views in *request* must be those of recovered logs: their `log_end` is what recovery found."""
+    """The broker's session with the tierer in own mode: it has the bucket claimed and serves the tierer's callbacks.
+
+    The views in *request* must be those of recovered logs: their `log_end` is what recovery found.
+    """
 
     def __init__(self, client: TiererClient, local: LocalTier, request: OpenRequest) -> None:
         self._client = client
@@ -51,7 +54,10 @@ class OwnSession:
         return report
 
     def _apply_report(self, report: OpenReport) -> None:
-        """Apply the report as it arrives. By the time `open` resumes, newer notifications may have been handled."""
+        """Apply the tierer's startup report as soon as it arrives.
+
+        By the time `open` resumes, newer notifications may have been handled.
+        """
         self._client.claim, self._client.remotes = report.claim, dict(report.remotes)
         self._state.record_adopted(report.topics)
 

@@ -38,7 +38,10 @@ class WatchModeHandlers:
         )
 
     async def _open(self, request: m.OpenWatch, _: Call) -> None:
-        """Reply even if the bucket is unreachable, because closed segments must be pinned in the meantime."""
+        """Start the watch pipeline and open the bucket.
+
+        Reply even if the bucket is unreachable, because closed segments must be pinned in the meantime.
+        """
         process, tierer = self._process, self._tierer
         process.spawn(tierer.run_pipeline())
         process.spawn(tierer.poll_tailed(lambda ends: process.rpc.notify(m.EndOffsetsChanged(dict(ends)))))
@@ -76,7 +79,10 @@ class WatchModeHandlers:
         return await self._tierer.commands.plan_copy(roll=request.roll)
 
     async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
-        """Rescan the log directories first, so that the command includes segments that have just been closed."""
+        """Handle `tierd copy`.
+
+        Rescan the log directories first, so that the command includes segments that have just been closed.
+        """
         tierer, pipeline, totals = self._tierer, self._pipeline, self._tierer.scheduler.totals
         if not request.wait:
             await pipeline.run_once()

@@ -44,7 +44,10 @@ class WatchSession:
         client.subscribe(m.PollReplicas(), self._apply_replicas, "Kafka's log directories")
 
     async def open(self) -> None:
-        """Return without waiting for the first scan. After a restart, the topics known so far remain available."""
+        """Open the tierer in watch mode.
+
+        Return without waiting for the first scan. After a restart, the topics known so far remain available.
+        """
         await self._client.rpc.call(m.OpenWatch())
         self._client.running.set()
         self._client.stale_reason = None

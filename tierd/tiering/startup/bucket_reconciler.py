@@ -111,7 +111,10 @@ class BucketReconciler:
         self._load_all_segments(self._read_claims())
 
     def run(self, request: OpenRequest) -> Reconciliation:
-        """Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable."""
+        """Check the bucket's identity and owner, then load its claims, topics and segments into the catalog.
+
+        Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable.
+        """
         found = read_archive(self.bucket.store, self.bucket.keys)
         self.timer.reset()
         known = self.catalog.get(ARCHIVE_ID)
@@ -303,7 +306,10 @@ class BucketReconciler:
         return self._map_parallel(load, by_part, lambda done: self.on_progress(done, len(by_part)))
 
     def _read_head(self, key: HeadKey) -> tuple[PartitionId, Head | None]:
-        """Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data."""
+        """Read a partition's head (its metadata object).
+
+        Treat a corrupt head as missing. The log start offset may then be lower, which only retains more data.
+        """
         part = PartitionId(key.topic_id, key.partition)
         try:
             stored = read_head(self.bucket.store, self.bucket.keys, key.topic, key.topic_id, key.partition)

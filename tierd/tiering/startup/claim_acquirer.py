@@ -59,7 +59,10 @@ class ClaimResult:
 
 
 class ClaimAcquirer:
-    """`acquire` returns the initial result. If that is pending, *on_result* receives the final one later."""
+    """Writes this run's claim, the record in the bucket that fences every earlier writer.
+
+    `acquire` returns the initial result. If that is pending, *on_result* receives the final one later.
+    """
 
     def __init__(
         self,
@@ -165,7 +168,7 @@ class ClaimAcquirer:
             deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
 
     async def _retry_until_decided(self, run: Run, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
-        """Retry until the claim is held, with this run's epoch and first appends, or lost."""
+        """Retry until the claim is held or lost. Every attempt uses this run's epoch and first append offsets."""
         backoff = self._backoff()
         while True:
             try:
@@ -240,7 +243,7 @@ class ClaimAcquirer:
         self._on_error(error, previous_epoch if full else None)
 
     async def _wait_for(self, work: "asyncio.Future[Result]") -> bool:
-        """True when *work* is done; False when the bucket has been unresponsive or failing for too long."""
+        """Wait for *work* and return True, or False once the bucket has been unresponsive or failing for too long."""
         while not work.done():
             await asyncio.wait({work}, timeout=_POLL_S)
             if not work.done() and (self._blocked or self._reconciler.timer.elapsed_ms > self._timeout_ms):

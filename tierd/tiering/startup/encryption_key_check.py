@@ -38,7 +38,7 @@ def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
 
 
 def _can_decrypt(bucket: Bucket, key: str) -> bool | None:
-    """Return None if the manifest cannot be read."""
+    """Return whether the key ring can decrypt the data key in the manifest at *key*; None if that is unreadable."""
     try:
         create_chunk_decoder(parse_manifest(bucket.store.get(key), key), bucket.ring, key)
     except KeyMissing:

@@ -77,7 +77,7 @@ def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[
 
 
 def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest) -> Run:
-    """Set the first appends of the waiting partitions, now that their remote end offsets are known."""
+    """Set the first append offsets of the partitions whose remote end offsets were unknown, now that they are known."""
     known = {start.topic_id: start for start in run.topics}
     waiting: dict[Uuid, list[int]] = {}
     for part in run.waiting:
@@ -93,7 +93,10 @@ def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest)
 
 
 def remember_unclaimed(catalog: Catalog, incarnation: Uuid) -> None:
-    """Record the previous run's first appends if it never held its claim. Call it before `new_run`."""
+    """Record the offsets at which the previous run began to append, if it never held its claim on the bucket.
+
+    Call it before `new_run`.
+    """
     raw = catalog.get(_RUN)
     before = None if raw is None else _parse(raw)
     if before is None or before.held or before.incarnation == incarnation:

@@ -111,7 +111,10 @@ def _is_same_cluster(history: TopicHistory, topic: ObservedTopic) -> bool:
 
 
 def compare_topic(history: TopicHistory, topic: ObservedTopic) -> Comparison:
-    """One contradicting partition rejects the history. Otherwise one matching partition confirms it."""
+    """Decide whether the local logs of *topic* continue the recorded *history* of a topic with that name.
+
+    One contradicting partition rejects the history. Otherwise one matching partition confirms it.
+    """
     if not _is_same_cluster(history, topic):
         return Comparison(Continuity.DIFFERENT, f"that topic belongs to cluster {history.cluster_id}")
     if None not in (history.kafka_topic_id, topic.kafka_topic_id) and history.kafka_topic_id != topic.kafka_topic_id:
@@ -145,7 +148,10 @@ def _contradicts(recorded: BatchFingerprint, local: BatchFingerprint) -> bool:
 
 
 def _add_evidence(history: TopicHistory, topic: ObservedTopic) -> TopicHistory:
-    """Idempotent, so brokers stop writing once each has added its own evidence."""
+    """Return *history* with the batch fingerprints and directories of the topic's logs added.
+
+    Idempotent, so brokers stop writing once each has added its own evidence.
+    """
     partitions = dict(history.partitions)
     for log in topic.logs:
         partitions[log.partition] = _merge_evidence(partitions.get(log.partition, PartitionEvidence()), log)
@@ -159,7 +165,10 @@ def _add_evidence(history: TopicHistory, topic: ObservedTopic) -> TopicHistory:
 
 
 def _merge_evidence(evidence: PartitionEvidence, log: ObservedLog) -> PartitionEvidence:
-    """Keep the oldest batch, which a re-created topic reaches first, and the newest, which new replicas have."""
+    """Add the log's sampled batches and its directory to the *evidence* that identifies the partition.
+
+    Keep the oldest batch, which a re-created topic reaches first, and the newest, which new replicas have.
+    """
     recorded_to = max((batch.last_offset for batch in evidence.batches), default=-1)
     batches = (*evidence.batches, *(batch for batch in log.sample if batch.last_offset > recorded_to))
     directories = evidence.directories

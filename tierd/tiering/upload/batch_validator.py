@@ -37,7 +37,10 @@ class PositionedBatch:
 
 
 class BatchValidator:
-    """Call `feed` with the segment's bytes in order, then `finish`. Both raise CorruptFile."""
+    """Checks the headers, CRCs and offset order of a segment's batches as the segment is streamed.
+
+    Call `feed` with the segment's bytes in order, then `finish`. Both raise CorruptFile.
+    """
 
     def __init__(
         self, base: int, next_base: int, where: str, on_batch: Callable[[PositionedBatch], None] | None = None

@@ -64,7 +64,7 @@ def _sample(fd: int, directory: Path, segment: SegmentView) -> Iterator[BatchHea
 
 
 def _header(fd: int, position: int) -> BatchHeader | None:
-    """Return None if no valid header starts at *position*. The upload itself reports corruption."""
+    """Read the batch header at *position*; None if it is invalid. The upload itself reports corruption."""
     try:
         return parse_header(os.pread(fd, HEADER_BYTES, position))
     except CorruptFile:

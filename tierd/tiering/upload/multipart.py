@@ -55,7 +55,9 @@ class _Part:
 
 @dataclass(slots=True)
 class ObjectUpload:
-    """Call `add_part` for each part, then `close` and `finish`, or `abort` after any error. Not thread-safe.
+    """The upload of one object, with a single PUT or as a multipart upload.
+
+    Call `add_part` for each part, then `close` and `finish`, or `abort` after any error. Not thread-safe.
 
     The size need not be known in advance: the first part is held back until a second one starts a multipart upload.
     """
@@ -145,7 +147,10 @@ class ObjectUpload:
         self._on_sent(part)
 
     def _on_sent(self, part: _Part) -> None:
-        """Called only on success: the buffer of a failed request is never reused."""
+        """Return the part's buffer to the pool and count its bytes.
+
+        Called only on success: the buffer of a failed request is never reused.
+        """
         self.buffers.release(part.buffer)
         self.on_bytes(part.length)
 

@@ -57,7 +57,7 @@ class PartitionUploadState:
 
 @dataclass(slots=True)
 class UploadTotals:
-    """Counters since startup. Commands report their differences."""
+    """The upload counters since startup. A command reports how much they grew while it ran."""
 
     segments: int = 0
     bytes: int = 0
@@ -66,7 +66,9 @@ class UploadTotals:
 
 
 class UploadScheduler:
-    """Runs on the event loop; the uploads run in threads.
+    """Decides which segment to upload next, round-robin over partitions, and retries failed uploads.
+
+    Runs on the event loop; the uploads run in threads.
 
     *on_copied* is called after each commit, and *on_expired* when a partition's next segment has expired before upload.
     """

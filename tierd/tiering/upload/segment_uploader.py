@@ -45,7 +45,7 @@ from tierd.tiering.upload.multipart import ObjectUpload, PartBuffers, check_resp
 
 
 class UploadCancelled(TierdError):
-    """The tierer is shutting down, was paused or has lost its claim."""
+    """An upload was stopped because the tierer is shutting down, was paused or has lost its claim."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

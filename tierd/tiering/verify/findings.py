@@ -13,7 +13,7 @@ from tierd.storage.state.offset_gaps import merge_gaps
 
 
 class Verdict(StrEnum):
-    """In ascending order of severity."""
+    """The result of verifying an offset range. The members are in ascending order of severity."""
 
     OK = "OK"
     WARNING = "WARNING"

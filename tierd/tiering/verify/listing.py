@@ -54,7 +54,7 @@ class BucketListing:
 
 
 def list_bucket(bucket: Bucket) -> BucketListing:
-    """Raises RemoteUnavailable."""
+    """Read the bucket's archive id, claims and topic files, and list its partitions. Raises RemoteUnavailable."""
     store, keys = bucket.store, bucket.keys
     problems: list[str] = []
     archive = None
@@ -136,7 +136,10 @@ def list_partition(bucket: Bucket, key: PartitionKey, claims: Sequence[OwnerClai
 def _describe_segment(
     bucket: Bucket, name: SegmentName, objects: Mapping[ObjectKind, ObjectInfo], entry: HeadEntry | None
 ) -> SegmentToVerify | CorruptManifest | None:
-    """Return None for incomplete objects that the head does not list. They are an upload in progress, or orphans."""
+    """Describe a listed segment from its head *entry*, or else from its manifest.
+
+    Return None for incomplete objects that the head does not list. They are an upload in progress, or orphans.
+    """
     stem = bucket.keys.stem(name)
     if entry is not None:
         row = row_from_head(bucket.keys, name, entry)

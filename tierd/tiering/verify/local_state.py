@@ -12,7 +12,10 @@ from tierd.tiering.verify.listing import BucketListing, PartitionKey
 
 @dataclass(frozen=True, slots=True)
 class LocalState:
-    """The catalog's expectations. Read them before the bucket, because a running daemon updates the bucket first."""
+    """What the local catalog expects to be in the bucket: committed offset ranges and pending topic changes.
+
+    Read it before the bucket, because a running daemon updates the bucket first.
+    """
 
     unwritten: Sequence[TopicState] = ()
     """Topic changes that have not reached the bucket."""
@@ -27,7 +30,10 @@ class LocalState:
 
 
 def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
-    """Only the owner's catalog lists what must be in the bucket. In other modes it is a cache that may be stale."""
+    """Read from the catalog what the bucket is expected to contain.
+
+    Only the owner's catalog lists what must be in the bucket. In other modes it is a cache that may be stale.
+    """
     committed = {}
     for partition in catalog.partitions() if is_owner else ():
         rows = catalog.segments(partition.part, CopyState.COPY_FINISHED)

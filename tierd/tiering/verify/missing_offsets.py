@@ -37,7 +37,10 @@ class LossEvidence:
 
     @classmethod
     def of(cls, head: Head | None, config: Mapping[str, str]) -> "LossEvidence":
-        """The head takes precedence over a `delete` policy in *config*, which has only the topic's current settings."""
+        """Build the evidence from the partition's head and the topic's *config*.
+
+        The head takes precedence over a `delete` policy in *config*, which has only the topic's current settings.
+        """
         policy = config.get("cleanup.policy")
         compacted_below = None if head is None else head.compacted_below
         if policy is not None and "compact" in policy:
@@ -143,7 +146,10 @@ def _count_offsets(evidence: LossEvidence, start: int, stop: int) -> int:
 
 
 def _compacted(start: int, stop: int, segment_id: Uuid) -> Finding:
-    """One reason for the whole segment, so that the segments of a compacted partition merge into one range."""
+    """Return the warning for offsets [start, stop), which compaction may have removed.
+
+    Its reason is the same for every segment, so that the segments of a compacted partition merge into one range.
+    """
     return Finding(Verdict.WARNING, start, stop, COMPACTED, segment_id)
 
 

@@ -147,7 +147,10 @@ def _check_gaps(
 
 
 def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
-    """An import can find a loss right after the last record that it archives."""
+    """Yield a failure for each range beyond offset *end* that the head records as lost.
+
+    An import can find a loss right after the last record that it archives.
+    """
     for start, stop in head.lost if head is not None else ():
         if stop > end:
             yield Finding(Verdict.FAILURE, max(start, end), stop, LOST_IN_SOURCE)

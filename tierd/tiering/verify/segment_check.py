@@ -215,7 +215,10 @@ class LogStream:
         self._decoder = decoder
 
     def pieces(self) -> Iterator[bytes | bytearray]:
-        """Raises NotFound, and CorruptFile at a chunk that does not decrypt or decompress."""
+        """Download the object range by range, and yield the decoded bytes.
+
+        Raises NotFound, and CorruptFile at a chunk that does not decrypt or decompress.
+        """
         chunks = self._decoder.chunks
         step_bytes = max(1, RANGE_BYTES // chunks.original_chunk_bytes) * chunks.original_chunk_bytes
         for start in range(0, chunks.original_file_bytes, step_bytes):

@@ -93,7 +93,10 @@ class Verifier:
         self._done = self._total = 0
 
     def run(self) -> VerifyReport:
-        """Raises EmptyBucket, RemoteUnavailable. The results so far are saved in the checkpoint even then."""
+        """Verify the partitions until all are done or the budget runs out, and return the report.
+
+        Raises EmptyBucket, RemoteUnavailable. The results so far are saved in the checkpoint even then.
+        """
         self._save(self._checkpoint)  # fail early if the checkpoint cannot be written
         listing = self._local.with_committed_partitions(list_bucket(self._bucket))
         if listing.archive is None and not listing.partitions and not listing.problems:

@@ -20,7 +20,7 @@ class UploadRate:
     _samples: deque[tuple[int, int]] = field(default_factory=deque)
 
     def record(self, now_ms: int, copied_bytes: int) -> None:
-        """*copied_bytes* is the total since startup."""
+        """Add a sample of the upload progress. *copied_bytes* is the total since startup."""
         self._samples.append((now_ms, copied_bytes))
         while now_ms - self._samples[0][0] > _WINDOW_MS and len(self._samples) > 2:
             self._samples.popleft()

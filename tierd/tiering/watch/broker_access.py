@@ -16,7 +16,10 @@ class BrokerAccess:
 
 
 def open_broker_access(options: WatchOptions, node_id: int, disk: Disk, clock: Clock) -> BrokerAccess:
-    """Blocking. Raises what the constructors of `WatchedLogDirs` and `ClusterClient` raise."""
+    """Open the Kafka broker's log directories and create the admin client for its cluster.
+
+    Blocking. Raises what the constructors of `WatchedLogDirs` and `ClusterClient` raise.
+    """
     pin_dirs = dict(zip(options.log_dirs, options.pin_dirs, strict=True))
     log_dirs = WatchedLogDirs(pin_dirs, node_id, disk, by_links=options.pin_by_links)
     return BrokerAccess(log_dirs, ClusterClient(options.client, clock))

@@ -10,7 +10,10 @@ from tierd.tiering.watch.replicas import ClusterTopic, Placement, Replica
 
 @dataclass(slots=True)
 class BrokerState:
-    """`PinManager` and `ClusterPoller` each replace whole fields. The methods do no I/O."""
+    """The watched Kafka broker's replicas on disk, and the latest cluster metadata.
+
+    `PinManager` and `ClusterPoller` each replace whole fields. The methods do no I/O.
+    """
 
     node: int | None
     """The broker id."""
@@ -36,12 +39,12 @@ class BrokerState:
         return placement is not None and (placement.leader is None or self.node in placement.in_sync)
 
     def is_in_sync(self, replica: Replica) -> bool:
-        """Whether it is to be archived and the cluster lists it as in sync, even if its id is still provisional."""
+        """Whether the replica is to be archived and the cluster lists it as in sync, even if its id is provisional."""
         placement = self.get_placement(replica)
         return placement is not None and self.node in placement.in_sync and self.is_wanted(replica)
 
     def get_placement(self, replica: Replica) -> Placement | None:
-        """None if the cluster does not have this partition."""
+        """Return the partition's leader and in-sync replicas, or None if the cluster does not have this partition."""
         topic = self._get_topic(replica)
         return None if topic is None else topic.partitions.get(replica.id.partition)
 
@@ -50,7 +53,10 @@ class BrokerState:
         return self.get_placement(replica) if self.is_wanted(replica) and not replica.is_provisional else None
 
     def _get_topic(self, replica: Replica) -> ClusterTopic | None:
-        """Topics are matched by name, and by id if both the cluster and the directory have one."""
+        """Return the cluster's metadata for the replica's topic, or None.
+
+        Topics are matched by name, and by id if both the cluster and the directory have one.
+        """
         topic = self.topics.get(replica.name.topic)
         if topic is None or (topic.id != NO_ID and replica.kafka_topic_id not in (None, topic.id)):
             return None

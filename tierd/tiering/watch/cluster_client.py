@@ -38,7 +38,10 @@ class _Details(NamedTuple):
 
 
 class ClusterClient:
-    """All calls block, so run them in threads. `ends` may be called concurrently."""
+    """A Kafka admin client that queries partition leaders, topic settings and end offsets.
+
+    All calls block, so run them in threads. `ends` may be called concurrently.
+    """
 
     def __init__(self, properties: Mapping[str, str], clock: Clock, timeout_s: float = TIMEOUT_S) -> None:
         """*properties* are librdkafka's, including `bootstrap.servers`. Raises UsageError if they are rejected."""

@@ -22,7 +22,10 @@ from tierd.tiering.watch.gap_filler import GapFiller
 
 
 class ClusterGaps(GapManager):
-    """For partitions that are not led here, uses the heads from the last bucket scan. Event loop only."""
+    """Lists and accepts gaps (lost offset ranges) in watch mode. Event loop only.
+
+    For partitions that this broker does not lead, it uses the heads from the last bucket scan.
+    """
 
     def __init__(
         self,

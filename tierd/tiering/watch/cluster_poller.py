@@ -22,7 +22,10 @@ ActiveSegmentStat = tuple[int, int, int]
 
 
 def stat_active_segments(replicas: Iterable[Replica]) -> dict[PartitionId, ActiveSegmentStat]:
-    """Blocking. A replica whose active segment has just disappeared is omitted."""
+    """Return the base offset, size and mtime of each replica's active segment.
+
+    Blocking. A replica whose active segment has just disappeared is omitted.
+    """
     stats: dict[PartitionId, ActiveSegmentStat] = {}
     for replica in replicas:
         base = replica.bases[-1]
@@ -49,7 +52,10 @@ class EndOffsetCache:
     def record_response(
         self, stats: Mapping[PartitionId, ActiveSegmentStat], ends: Mapping[PartitionId, EndOffsets]
     ) -> None:
-        """*stats* must have been taken before the query. A partition without a response stays due."""
+        """Store the end offsets that a query returned, and the state of the active segments at that query.
+
+        *stats* must have been taken before the query. A partition without a response stays due.
+        """
         for part in ends.keys() & stats.keys():
             before = self._queried.get(part)
             self._queried[part] = (stats[part], before is not None and before[0] == stats[part])
@@ -81,7 +87,7 @@ Result = TypeVar("Result")
 
 @dataclass(slots=True)
 class ClusterPoller:
-    """Updates `broker.topics` and `end_offsets`."""
+    """Polls the Kafka cluster for topic metadata and end offsets, and updates `broker.topics` and `end_offsets`."""
 
     broker: BrokerState
     cluster: ClusterClient

@@ -56,7 +56,10 @@ _MAX_BATCH_SEGMENTS, _MAX_BATCH_BYTES = 64, 256 * MIB
 
 @dataclass(frozen=True, slots=True)
 class GapFiller:
-    """Fills the gaps of one partition. Blocking. After a TierdError or OSError, a repeated call resumes."""
+    """Uploads records of one partition that the bucket lacks and that only this instance's pinned segments may have.
+
+    Blocking. After a TierdError or OSError, a repeated call resumes.
+    """
 
     context: TiererContext
     resources: UploadResources
@@ -69,7 +72,10 @@ class GapFiller:
     part: PartitionId
 
     def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
-        """Upload the `missing_ranges` of *pinned*, all of whose segments must be stable."""
+        """Upload the offsets of *pinned* that the bucket lacks (see `missing_ranges`).
+
+        All of its segments must be stable, that is, confirmed to be below the last stable offset.
+        """
         bucket, part = self.context.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._first_head(pinned.closed[0].base) if stored is None else stored.head

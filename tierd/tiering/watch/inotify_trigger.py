@@ -25,7 +25,10 @@ _LIMIT_HINTS = {
 
 
 class InotifyTrigger(FileSystemEventHandler):
-    """Call `start` once, and `wait` between scans."""
+    """Signals that a file was created in Kafka's log directories, so that the next scan can start early.
+
+    Call `start` once, and `wait` between scans.
+    """
 
     def __init__(self, log_dirs: Iterable[Path], *, debounce_s: float = DEBOUNCE_S) -> None:
         self._debounce_s = debounce_s

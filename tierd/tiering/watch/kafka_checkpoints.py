@@ -72,7 +72,10 @@ def _checkpointed(log_dir: Path) -> dict[TopicPartition, int]:
 
 
 def _read(path: Path) -> dict[TopicPartition, int]:
-    """Return no offsets if the file is missing or corrupt, so that nothing in the directory is uploaded."""
+    """Read one of Kafka's offset checkpoint files.
+
+    Return no offsets if the file is missing or corrupt, so that nothing in the directory is uploaded.
+    """
     try:
         raw = path.read_bytes()
         return parse_checkpoint(raw, str(path)) if raw else {}  # Kafka first creates an empty file
@@ -82,7 +85,10 @@ def _read(path: Path) -> dict[TopicPartition, int]:
 
 
 def _ends(replica: Replica, end: int) -> EndOffsets | None:
-    """Raises OSError, CorruptFile."""
+    """Derive the replica's end offsets from the checkpointed offset *end* and the newest producer snapshot up to it.
+
+    Return None without leader epochs or such a snapshot. Raises OSError, CorruptFile.
+    """
     epochs = read_epochs(replica.directory)
     parsed = (file_names.parse_segment_file(name) for name in os.listdir(replica.directory))
     snapshots = [file.offset for file in parsed if file and file.suffix is Suffix.SNAPSHOT and not file.mark]

@@ -56,7 +56,10 @@ class LeaderOwnership(Ownership):
             raise ClaimLost(f"this broker no longer leads {self.context.views.name_of(part)} in epoch {epoch}")
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
-        """Raise ClaimLost if *old* may list segments that the catalog lacks. The partition is then acquired again."""
+        """Return the head to write in place of *old*: *new* with this leader's epoch history.
+
+        Raise ClaimLost if *old* may list segments that the catalog lacks. The partition is then acquired again.
+        """
         term = self.terms.get(part)
         if term is None or self._is_foreign(term, old):
             raise ClaimLost("another tierd has written the partition's head")

@@ -44,7 +44,10 @@ class TakeoverResult:
 
 @dataclass(frozen=True, slots=True)
 class LeaderTakeover:
-    """*now_ms* returns the bucket server's time. Superseded segments are kept for *keep_ms*. Usable from any thread."""
+    """Loads a partition from the bucket when the watched broker becomes its leader.
+
+    *now_ms* returns the bucket server's time. Superseded segments are kept for *keep_ms*. Usable from any thread.
+    """
 
     bucket: Bucket
     catalog: Catalog

@@ -47,7 +47,10 @@ class NoLeaderEpochs(TierdError):
 
 @dataclass(slots=True)
 class LeadershipManager:
-    """Call `release_lost` and `acquire_led` whenever the state of the disk or the cluster changes."""
+    """Starts and stops the archiving of partitions as the watched broker gains and loses their leadership.
+
+    Call `release_lost` and `acquire_led` whenever the state of the disk or the cluster changes.
+    """
 
     context: TiererContext
     ownership: LeaderOwnership
@@ -204,7 +207,7 @@ class LeadershipManager:
 
 
 def _require_current_format(replica: Replica) -> None:
-    """Blocking. Raises NoLeaderEpochs, OSError."""
+    """Raise NoLeaderEpochs if the replica's newest segment is in message format v0 or v1. Blocking. Raises OSError."""
     batches = FingerprintReader(replica.directory, replica.bases).sample(include_last_batch=False)
     if batches and batches[-1].leader_epoch is None:
         raise NoLeaderEpochs(

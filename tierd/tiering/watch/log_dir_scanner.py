@@ -119,7 +119,10 @@ def _scan_log_dir(
     now_ms: int,
     failed: dict[Path, str],
 ) -> Mapping[str, _DirectoryListing]:
-    """Raises OSError if the log directory is offline."""
+    """Scan the partition directories in *log_dir*, adding the errors of unreadable ones to *failed*.
+
+    Raises OSError if the log directory is offline.
+    """
     os.stat(log_dir / file_names.META_PROPERTIES)  # an empty mount point must not pass for a broker without topics
     found: dict[str, _DirectoryListing] = {}
     with os.scandir(log_dir) as entries:
@@ -157,7 +160,7 @@ def partition_of(name: str) -> TopicPartition | None:
 
 
 def _scan_partition_dir(entry: os.DirEntry[str], before: _DirectoryListing | None, now_ms: int) -> _DirectoryListing:
-    """Raises OSError, CorruptFile."""
+    """List one partition directory, or return *before* if it is unchanged. Raises OSError, CorruptFile."""
     stat = entry.stat()
     if before is not None and before.mark == (stat.st_ino, stat.st_mtime_ns):
         return before
@@ -205,7 +208,7 @@ def _is_replaced(file: SegmentFile, files: ResolvedFiles) -> bool:
 
 
 def _topic_id(folder: int) -> Uuid | None:
-    """None if Kafka has not written one."""
+    """Read the topic id from `partition.metadata` in the open directory *folder*; None if Kafka has not written one."""
     try:
         fd = os.open(file_names.PARTITION_METADATA, os.O_RDONLY | os.O_CLOEXEC, dir_fd=folder)
     except FileNotFoundError:

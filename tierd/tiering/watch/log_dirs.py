@@ -17,7 +17,10 @@ log = logging.getLogger(__name__)
 
 
 class WatchedLogDirs:
-    """`pins.pin_dirs` lists the usable directories. Call `refresh` before each scan."""
+    """Tracks which of the Kafka broker's log directories are usable, as disks fail, return or are replaced.
+
+    `pins.pin_dirs` lists the usable directories. Call `refresh` before each scan.
+    """
 
     def __init__(self, pin_dirs: Mapping[Path, Path], node_id: int, disk: Disk, *, by_links: bool) -> None:
         """*pin_dirs* maps each log directory to its pin directory.

@@ -56,7 +56,10 @@ class PartitionUpdates:
 def describe_replica(
     replica: Replica, pinned: PinnedSegments | None, ends: EndOffsets, topic_partitions: int
 ) -> FollowedPartition:
-    """*pinned* extends the replica with segments that Kafka may have deleted."""
+    """Describe a Kafka replica for tierd's broker process, which serves it to consumers.
+
+    *pinned* extends the replica with segments that Kafka may have deleted.
+    """
     has_assigned_id = replica.kafka_topic_id != replica.id.topic_id
     return FollowedPartition(
         name=replica.name,

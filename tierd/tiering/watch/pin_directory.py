@@ -30,11 +30,11 @@ class PinHolder(Protocol):
         FileNotFoundError if *source* does not exist, DiskFull, OSError."""
 
     def drop(self, target: Path) -> None:
-        """Raises OSError."""
+        """Remove *target*, releasing the content that `hold` preserved. Raises OSError."""
 
 
 class HardLinkHolder:
-    """Hard links, which survive restarts and power failures."""
+    """Preserves Kafka's files with hard links, which survive restarts and power failures."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -55,8 +55,11 @@ class HardLinkHolder:
 
 
 class DescriptorHolder:
-    """Open descriptors, for systems that do not allow hard links. They are lost when the process exits. Only a `.log`
-    file needs a descriptor. The small files of a segment are copied."""
+    """Preserves Kafka's files with open descriptors, for systems that do not allow hard links.
+
+    They are lost when the process exits. Only a `.log` file needs a descriptor. The small files of a segment are
+    copied.
+    """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -269,11 +272,11 @@ def describe_segment(extent: SegmentExtent, next_base: int | None) -> SegmentVie
 
 
 def get_last_record(extent: SegmentExtent) -> tuple[int, int] | None:
-    """Return the last record's offset and leader epoch; None if the segment is empty, damaged or has no epochs."""
+    """Return the offset and leader epoch of a segment's last record; None if it is empty, damaged or has no epochs."""
     last = extent.last_batch
     return None if last is None or last.is_legacy or extent.damage else (last.last_offset, last.leader_epoch)
 
 
 def read_last_record(directory: Path, segment: SegmentView) -> tuple[int, int] | None:
-    """See `get_last_record`. Raises OSError."""
+    """Read the segment's file and return its last record's offset and leader epoch, or None. Raises OSError."""
     return get_last_record(measure_segment(SegmentFiles(directory, segment.base)))

@@ -66,7 +66,10 @@ _DROP_REASON = "dropped for lack of disk space: Kafka deleted the records before
 
 @dataclass(slots=True)
 class PinManager:
-    """`run_once` blocks and may run in any thread. The next run retries whatever failed."""
+    """Pins (preserves) the segments that Kafka closes, and unpins them once the bucket has them.
+
+    `run_once` blocks and may run in any thread. The next run retries whatever failed.
+    """
 
     context: TiererContext
     broker: BrokerState

@@ -33,7 +33,10 @@ Step = Callable[[], Awaitable[object]]
 
 @dataclass(slots=True)
 class WatchPipeline:
-    """Runs the stages. An expected error does not end a stage; the next round retries."""
+    """Runs the stages of watch mode: pin segments, poll the cluster, upload as leader, and fill gaps.
+
+    An expected error does not end a stage; the next round retries.
+    """
 
     broker: BrokerState
     pin_manager: PinManager

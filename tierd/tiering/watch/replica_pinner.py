@@ -95,7 +95,11 @@ class ReplicaPinner:
     """Whether the folder has files that belong to none of `pins`."""
 
     def run(self, durable: Sequence[Span], stable_to: int) -> DiskFull | OSError | None:
-        """See `PinStore.pin`. Return the error that stopped the update early, if any."""
+        """Remove invalid pins, pin the closed segments that the bucket lacks, and mark those up to *stable_to* stable.
+
+        *durable* has the ranges that need no pin. Return the error that stopped the update early, if any. See
+        `PinStore.pin`.
+        """
         added: list[int] = []
         failure = None
         try:

@@ -47,13 +47,16 @@ class Replica:
 
     @property
     def local_topic_ids(self) -> tuple[Uuid, ...]:
-        """The ids that it has had, or would have, without an assigned one: its provisional id, then Kafka's."""
+        """The topic ids that the replica has unless tierd assigns one: its provisional (temporary) id, then Kafka's."""
         provisional = None if self.identity is None else derive_provisional_id(self.identity)
         return tuple(topic_id for topic_id in (provisional, self.kafka_topic_id) if topic_id is not None)
 
     @property
     def is_provisional(self) -> bool:
-        """Whether it has neither Kafka's id nor an assigned one. It is then pinned, but not archived or served."""
+        """Whether the replica has neither Kafka's topic id nor an assigned one.
+
+        It is then pinned, but not archived or served.
+        """
         return not self.has_topic_id and self.id.topic_id in self.local_topic_ids
 
     def is_same_directory(self) -> bool:
@@ -68,7 +71,10 @@ class Replica:
 
 
 def derive_provisional_id(identity: DirectoryIdentity) -> Uuid:
-    """Stable across restarts, unless a later directory could have the same identity."""
+    """Derive a temporary topic id from the identity of a partition directory that has no id yet.
+
+    It is stable across restarts, unless a later directory could have the same identity.
+    """
     salt = b"" if identity.is_unique else _PROCESS_SALT
     return Uuid(hashlib.sha256(salt + identity.digest.encode()).digest()[:ID_BYTES])
 

@@ -49,7 +49,10 @@ class _Resolved:
 
 @dataclass(slots=True)
 class TopicIdResolver:
-    """Event loop thread only. Calls of `resolve` must not overlap."""
+    """Finds or assigns, in the bucket, the topic ids of partitions to which Kafka has not given one.
+
+    Event loop thread only. Calls of `resolve` must not overlap.
+    """
 
     context: TiererContext
     broker: BrokerState
@@ -115,7 +118,10 @@ class TopicIdResolver:
         return replica.kafka_topic_id != replica.id.topic_id or replica.name.topic in self._etags
 
     def _group_replicas(self) -> dict[str, list[Replica]]:
-        """Only in-sync replicas count: any other may be incomplete, or left over from a deleted topic."""
+        """Return the replicas of each topic whose id must be resolved.
+
+        Only in-sync replicas count: any other may be incomplete, or left over from a deleted topic.
+        """
         by_topic: dict[str, list[Replica]] = defaultdict(list)
         for replica in self.broker.replicas.values():
             if self.broker.is_in_sync(replica):
@@ -136,7 +142,10 @@ class TopicIdResolver:
         return {local: topic_id for local, topic_id in assigned.items() if local not in gone}
 
     async def _resolve_topic(self, topic: str, replicas: Sequence[Replica], assigned: dict[Uuid, Uuid]) -> None:
-        """Raises RemoteUnavailable."""
+        """Resolve one topic's id and add it to *assigned*. Errors are recorded in `errors`.
+
+        Raises RemoteUnavailable.
+        """
         if self._is_up_to_date(topic, _describe_inputs(replicas, [replica.bases[-1] for replica in replicas])):
             return  # the common case needs no file access
         try:
@@ -163,8 +172,11 @@ class TopicIdResolver:
         return last is not None and last.inputs == inputs and last.result.etag == self._etags.get(topic)
 
     def _is_metadata_pending(self, topic: str, replicas: Sequence[Replica], newest: Sequence[int | None]) -> bool:
-        """Kafka 3 writes `partition.metadata` shortly after creating a directory, and always before the first batch.
-        Kafka 2.8 reports topic ids as well but may never write the file, so the wait is limited."""
+        """Return whether to wait for Kafka to write the topic's id instead of assigning one.
+
+        Kafka 3 writes `partition.metadata` shortly after creating a directory, and always before the first batch. Kafka
+        2.8 reports topic ids as well but may never write the file, so the wait is limited.
+        """
         cluster_topic = self.broker.topics.get(topic)
         if cluster_topic is None or cluster_topic.id == NO_ID or any(base is not None for base in newest):
             return False
@@ -175,7 +187,10 @@ class TopicIdResolver:
         return now_ms - first_seen_ms < METADATA_WAIT_MS
 
     def _choose_kafka_id(self, topic: str, replicas: Sequence[Replica]) -> Uuid | None:
-        """`import` can see only the id on disk, so the cluster's id counts only if the bucket already uses it."""
+        """Return the id that Kafka has given the topic, or None.
+
+        `import` can see only the id on disk, so the cluster's id counts only if the bucket already uses it.
+        """
         on_disk = next((replica.kafka_topic_id for replica in replicas if replica.has_topic_id), None)
         cluster_topic, heads = self.broker.topics.get(topic), self.inventory.heads
         if on_disk is None and cluster_topic and any(part.topic_id == cluster_topic.id for part in heads):
@@ -183,7 +198,10 @@ class TopicIdResolver:
         return on_disk
 
     def _query_bucket(self, topic: str, replicas: Sequence[Replica], kafka_id: Uuid | None) -> TopicIdResolution:
-        """Blocking. Raises FileNotFoundError if a directory is no longer what the scan found."""
+        """Find or assign the topic's id in the bucket.
+
+        Blocking. Raises FileNotFoundError if a directory is no longer what the scan found.
+        """
         for replica in replicas:
             if not replica.is_same_directory() or read_topic_id(replica.directory) != replica.kafka_topic_id:
                 raise FileNotFoundError(replica.directory)

@@ -51,7 +51,10 @@ def build_view(
     settings: TopicSettings,
     log_start: int,
 ) -> PartitionView:
-    """Records below the high watermark are replicated, so no flush is awaited. Local retention is left to Kafka."""
+    """Build the uploader's view of a partition from its pinned segments and the leader's end offsets.
+
+    Records below the high watermark are replicated, so no flush is awaited. Local retention is left to Kafka.
+    """
     end = pinned.closed[-1].next_base if pinned.closed else log_start
     return PartitionView(
         name=name,
@@ -90,7 +93,10 @@ class UploadViewBuilder:
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def view(self, ends: EndOffsets, kafka_start: int, *, compacted: bool) -> PartitionView | None:
-        """Return None if nothing changed. *kafka_start* is the replica's first offset. Raises TierdError, OSError."""
+        """Return the partition's current view for the uploader, or None if nothing changed.
+
+        *kafka_start* is the replica's first offset. Raises TierdError, OSError.
+        """
         async with self._lock:
             context, replica = self.context, self.replica
             row = context.catalog.partition(replica.id)

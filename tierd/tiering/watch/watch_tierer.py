@@ -53,7 +53,10 @@ _REPORT_INTERVAL_MS = 60_000
 
 
 class WatchTierer(BaseTierer):
-    """Call `join_archive` and `schedule` once, and keep `run_pipeline` and `poll_tailed` running."""
+    """The tierer of watch mode, which runs next to a Kafka broker and uploads the partitions that it leads.
+
+    Call `join_archive` and `schedule` once, and keep `run_pipeline` and `poll_tailed` running.
+    """
 
     def __init__(
         self,

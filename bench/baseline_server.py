@@ -58,7 +58,10 @@ def append(sock: socket.socket, fd: int) -> None:
 
 
 def checked_append(sock: socket.socket, fd: int) -> None:
-    """Write segment files next to FILE, so that no file is written while it is being flushed."""
+    """Serve checked-append mode: checksum each frame, append it to a segment file, and fsync full segments in a thread.
+
+    Separate segment files are created next to FILE, so that no file is written while it is being flushed.
+    """
     path, frames = os.readlink(f"/proc/self/fd/{fd}"), _frames(sock)
     for first in frames:
         segment, _ = tempfile.mkstemp(prefix=path)
@@ -80,7 +83,7 @@ def send(sock: socket.socket, fd: int) -> None:
 
 
 class _AsyncSender:
-    """One connection in async-send mode."""
+    """The server side of one connection in async-send mode: it sends the requested file ranges without blocking."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket, fd: int, done: asyncio.Event) -> None:
         self._loop, self._sock, self._fd, self._done = loop, sock, fd, done
@@ -164,7 +167,10 @@ class BaselineServer:
         return count * len(piece)
 
     def read(self, file_bytes: int, piece_bytes: int, total_bytes: int) -> int:
-        """Read complete batches and parse their headers, as `raw_client.Fetcher` must."""
+        """Fetch *total_bytes* from the server, *piece_bytes* at a time, and return the bytes received.
+
+        The batch headers are parsed, so that the client does the same work as `raw_client.Fetcher`.
+        """
         buffer, received, position = memoryview(bytearray(piece_bytes)), 0, 0
         with socket.create_connection(("127.0.0.1", self.port)) as sock:
             while received < total_bytes:

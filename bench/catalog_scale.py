@@ -107,7 +107,7 @@ def segment_id(partition: int, n: int) -> Uuid:
 
 
 class _ScaleBenchmark:
-    """One run of all steps."""
+    """One run of the benchmark: fills a catalog with synthetic segments and times the tierer's operations on it."""
 
     def __init__(self, folder: Path, segments: int, partitions: int) -> None:
         self._folder, self._segments_per_partition = folder, segments // partitions
@@ -176,7 +176,7 @@ class _ScaleBenchmark:
             )
 
     def _view(self, part: PartitionId, number: int) -> PartitionView:
-        """Return a view whose only local segment is an empty active one."""
+        """Return the local state of a synthetic partition, whose only local segment is an empty active one."""
         end = self._segments_per_partition * RECORDS
         return PartitionView(
             name=TopicPartition(f"t{number}", 0), id=part, directory=self._folder / f"t{number}-0", settings=SETTINGS,

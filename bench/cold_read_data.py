@@ -52,7 +52,7 @@ class RelayConfig:
 
 
 class UniformSegments:
-    """A SegmentSource of equal-sized segments."""
+    """The segment lookup (SegmentSource) for the benchmark's equal-sized segments. It stands in for the catalog."""
 
     def __init__(self, plan: RelayConfig, store: S3Store) -> None:
         self._offsets_per_segment = plan.per_segment()

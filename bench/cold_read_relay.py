@@ -80,7 +80,10 @@ class BaselineSource:
 
 
 class TierdSource:
-    """Serves the same protocol with RemoteReader. Each result is released when the next request arrives."""
+    """The relay's source process when tierd is measured: it serves the relay's read requests with RemoteReader.
+
+    Each result is released when the next request arrives.
+    """
 
     def __init__(self, plan: RelayConfig) -> None:
         self._plan = plan

@@ -99,7 +99,10 @@ def _clean(server: Server, stop: int, moved_bytes: int) -> int:
 
 
 def _cleaned_to(server: Server) -> int | None:
-    """Read Kafka's cleaner checkpoint. tierd writes its own only periodically, so query its status instead."""
+    """Return the offset up to which the benchmark's partition is compacted, or None if it is not known yet.
+
+    For Kafka, read the cleaner checkpoint. tierd writes its own only periodically, so query its status instead.
+    """
     if server.daemon is None:
         path = server.data / CLEANER_CHECKPOINT
         try:

@@ -55,7 +55,10 @@ def request(kind: str, topic: str, batch: bytes) -> bytes:
 def generate_load(
     address: str, kind: str, topic: str, batch: bytes, count: int, seconds: float, ca: str | None
 ) -> LoadResult:
-    """Raise RuntimeError if a response has an error code."""
+    """Keep one request in flight on each of *count* connections for *seconds*, and measure the latencies.
+
+    Raise RuntimeError if a response has an error code.
+    """
     raw = request(kind, topic, batch)
     error_at = None if kind.startswith("bare") else _error_at(kind, topic)
     context = ssl.create_default_context(cafile=ca) if ca else None
@@ -145,7 +148,7 @@ _RESPONSES: Final = {kind: (size - 4).to_bytes(4, "big") + bytes(size - 4) for k
 
 
 async def serve(path: Path, *pem: str) -> None:
-    """*pem* holds the paths of a certificate and its key, for TLS."""
+    """Run the baseline server and print its port. *pem* holds the paths of a certificate and its key, for TLS."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     tls_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH) if pem else None
     if tls_context is not None:

@@ -89,7 +89,10 @@ def produce(servers: list[Server], run: RunOptions, batch_bytes: int) -> Through
 
 
 def _with_prefaulted_memory(run: Callable[[], Sample], size_bytes: int) -> Sample:
-    """Touch free memory first. A VM returns free pages to its host, and faulting them back in triples their cost."""
+    """Touch and release *size_bytes* of memory, then call *run*.
+
+    A VM returns free pages to its host, and faulting them back in during the measurement would triple their cost.
+    """
     mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_POPULATE).close()
     return run()
 
@@ -159,7 +162,10 @@ def local_fetch(servers: list[Server], run: RunOptions, fetch_bytes: int) -> Thr
 
 
 def _append_all(path: Path, batch: bytes, total_bytes: int) -> int:
-    """Write the file batch by batch like a log, because the write size determines the page cache's folio size."""
+    """Fill a file with copies of *batch* and return its size.
+
+    It is written batch by batch like a log, because the write size determines the page cache's folio size.
+    """
     with path.open("wb", buffering=0) as file:
         for _ in range(total_bytes // len(batch)):
             file.write(batch)

@@ -134,7 +134,7 @@ class Fetcher:
         self._records_at = 4 + 1 + 4 + 2 + 4 + 1 + len(compact(topic)) + 1
 
     def fetch(self, offset: int) -> tuple[int, int]:
-        """Return (record bytes, next offset), or (0, offset) for an empty response."""
+        """Send one Fetch and return (record bytes, next offset), or (0, offset) for an empty response."""
         _OFFSET.pack_into(self._frame, self._offset_at, offset)
         self._sock.sendall(self._frame)
         _receive(self._sock, self._buffer[:4])

@@ -183,7 +183,7 @@ def _read_bytes(pid: int) -> int:
 
 
 class _NoSyncDisk(PosixDisk):
-    """Skips fsync, because the data is discarded after the run."""
+    """A disk for generating test data. It skips fsync, because the data is discarded after the run."""
 
     def open(self, path: Path, *, create: bool = False) -> PosixFile:
         return _NoSyncFile(super().open(path, create=create).fd, path)

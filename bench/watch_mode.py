@@ -67,7 +67,10 @@ def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib:
 
 
 def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
-    """A scan reads only file names, so all files of a partition are hard links to one file."""
+    """Measure the CPU time of scanning a synthetic Kafka log directory, and return the lines of a Markdown table.
+
+    A scan reads only file names, so all files of a partition are hard links to one file.
+    """
     suffixes = (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX, Suffix.SNAPSHOT)
     (log_dir / META_PROPERTIES).touch()
     for number in range(partitions):
@@ -125,7 +128,10 @@ def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> 
 
 
 def _busy(kafka: kafka_kit.Kafka, home: Path, rounds: int, total_bytes: int) -> list[str]:
-    """Kafka's retention is short, so that the disk does not fill up."""
+    """Measure Kafka's produce throughput with and without tierd watching, and return the lines of a Markdown table.
+
+    Kafka's retention is short, so that the disk does not fill up.
+    """
     admin = AdminClient({"bootstrap.servers": kafka.address})
     admin.create_topics([NewTopic("busy", 1, 1, config={"retention.bytes": str(total_bytes)})])["busy"].result(60)
     raw_client.wait_served(kafka.address, "busy")

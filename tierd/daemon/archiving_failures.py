@@ -14,7 +14,10 @@ from tierd.tiering.service.client import TiererClient
 
 
 async def all_failures(broker: Broker, tierer: TiererClient | None) -> tuple[list[Failure], list[Problem]]:
-    """Return all archiving failures, and the problems that they add to the broker's own."""
+    """Return the archiving failures of the broker and the tierer, and the health problems to report for them.
+
+    The problems cover only the metadata backups and the tierer; the broker reports its unarchived partitions itself.
+    """
     if tierer is None:
         return [], []
     remote = [*export_failures(broker), *await _tierer_failures(tierer)]
@@ -22,12 +25,15 @@ async def all_failures(broker: Broker, tierer: TiererClient | None) -> tuple[lis
 
 
 def export_failures(broker: Broker) -> list[Failure]:
-    """Return the failures to produce group and ACL backups. Failures to write them are recorded by the tierer."""
+    """Return the broker's failures to build the backups of consumer group offsets and ACLs.
+
+    Failures to write those backups to the bucket are recorded by the tierer.
+    """
     return [export.failure for export in broker.components.exports if export.failure is not None]
 
 
 async def _tierer_failures(tierer: TiererClient) -> tuple[Failure, ...]:
-    """Return nothing while the tierer is unresponsive, which is reported separately."""
+    """Query the tierer's current failures. Return none while it is unresponsive, which is reported separately."""
     if tierer.heartbeat.unresponsive_reason is not None:
         return ()
     try:

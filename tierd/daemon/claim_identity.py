@@ -1,4 +1,7 @@
-"""The identity under which this process claims the bucket (remote/LAYOUT.md). A copied data directory gets another."""
+"""The identity under which this process claims the bucket, which fences earlier writers (remote/LAYOUT.md).
+
+A daemon that runs on a copy of the data directory has a different identity.
+"""
 
 import os
 import socket
@@ -12,7 +15,10 @@ _MACHINE_ID = Path("/etc/machine-id")
 
 
 def new_identity(directory_id: Uuid, inode: int) -> RunIdentity:
-    """Return an identity with a new incarnation id. The host name substitutes for a missing machine id (containers)."""
+    """Return the identity with which this run claims the bucket: data directory, machine and a random incarnation id.
+
+    The host name substitutes for a missing machine id, as in containers.
+    """
     machine = _MACHINE_ID.read_text().strip() if _MACHINE_ID.exists() else ""
     host = socket.gethostname()
     holder = ClaimHolder(directory_id=str(directory_id), machine_id=machine or host, inode=inode)

@@ -30,7 +30,7 @@ class ConfigReloader:
         self._lock = asyncio.Lock()
 
     async def reload(self) -> tuple[Change, ...]:
-        """Apply the live settings and return all differences from the settings that were in effect.
+        """Load the settings again, apply those that can change without a restart, and return all differences.
 
         Raise SettingsError if the new settings are invalid. Nothing is changed in that case.
         """

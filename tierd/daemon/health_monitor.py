@@ -27,7 +27,10 @@ _MAX_LISTED = 5
 
 
 class HealthMonitor:
-    """Event loop thread only. All methods are fast and read-only."""
+    """The source of /health, /metrics and the systemd status line, computed from broker and tierer state.
+
+    Event loop thread only. All methods are fast and read-only.
+    """
 
     def __init__(self, broker: Broker, tierer: TiererClient | None) -> None:
         self._broker = broker

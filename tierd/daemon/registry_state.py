@@ -18,9 +18,10 @@ _MODE, _KNOWN_DIRECTORIES = "mode", "directory.ids"
 
 
 def claim_holder(registry: Registry, directories: Sequence[LogDirectory]) -> tuple[Uuid, int]:
-    """Return the (directory.id, inode) that identify this instance in claims. They stay those of its first directory.
+    """Return the (directory.id, inode) of the data directory that identifies this instance when it claims the bucket.
 
-    While that directory is in use, its current inode is returned, so that a copy of it is a different holder.
+    The first data directory is recorded for this purpose and never replaced. While that directory is in use, its
+    current inode is returned, so that a copy of it is a different holder.
     """
     stored = json.loads(registry.get(_HOLDER) or "null")
     known = str(directories[0].directory_id) if stored is None else stored["directory_id"]
@@ -33,7 +34,8 @@ def claim_holder(registry: Registry, directories: Sequence[LogDirectory]) -> tup
 
 
 def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
-    """Record the mode at the first startup. Afterwards, raise StartRefused if the mode differs."""
+    """Record the daemon's mode (own, archive or watch) at the first startup. Later, raise StartRefused if it
+    differs."""
     known = registry.get(_MODE) or (OWN if registry.get(_KNOWN_DIRECTORIES) else None)
     if known is None:
         registry.put(_MODE, mode)
@@ -42,24 +44,24 @@ def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
 
 
 def record_url(registry: Registry, url: str | None) -> None:
-    """Record the URL. `remote_binding` decides when it is binding."""
+    """Record the bucket URL. `remote_binding` decides whether a later startup may use another one."""
     if registry.get(_REMOTE) != (url or _NO_REMOTE):
         registry.put(_REMOTE, url or _NO_REMOTE)
 
 
 def last_epoch(registry: Registry) -> int | None:
-    """Return the epoch of the last run that used this registry. Bucket metadata of a later epoch is newer."""
+    """Return the leader epoch of the last run that used this registry. Bucket metadata of a later epoch is newer."""
     known = registry.get(_EPOCH)
     return None if known is None else int(known)
 
 
 def record_epoch(registry: Registry, epoch: int) -> None:
-    """Record the epoch. Call this before clients can change anything."""
+    """Record the leader epoch of this run. Call this before clients can change anything."""
     registry.put(_EPOCH, str(epoch))
 
 
 def archive_id(registry: Registry) -> Uuid | None:
-    """Return the archive id, or None if the bucket has never responded."""
+    """Return the recorded id of the archive in the bucket, or None if the bucket has never responded."""
     known = registry.get(_ARCHIVE)
     return None if known is None else Uuid.parse(known)
 

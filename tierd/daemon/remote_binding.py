@@ -110,7 +110,10 @@ def is_bound(registry: Registry, settings: Settings) -> bool:
 
 
 def record_remote(registry: Registry, remote: RemoteSettings, *, claimed: bool) -> None:
-    """Record the bucket of this start. Unconfirmed connection settings never replace those of a successful claim."""
+    """Store the bucket URL and connection settings of this startup, and whether the bucket was claimed with them.
+
+    Unconfirmed connection settings never replace those of a successful claim.
+    """
     if claimed and remote.url is not None:
         store_remote(registry, remote)
         _put(registry, _CLAIMED, remote.url)
@@ -133,7 +136,7 @@ def store_remote(registry: Registry, remote: RemoteSettings) -> None:
 
 
 def _put(registry: Registry, key: str, value: str) -> None:
-    """Skip an unchanged value, so that a restart needs no free disk space."""
+    """Write a registry value only if it has changed, so that a restart needs no free disk space."""
     if registry.get(key) != value:
         registry.put(key, value)
 

@@ -167,7 +167,10 @@ class _Daemon:
         )
 
     async def _until_stopped(self, broker: Broker, monitor: HealthMonitor, reloader: ConfigReloader) -> None:
-        """Return on a signal, or raise if housekeeping fails. The watchdog is fed from the loop that serves clients."""
+        """Supervise the running daemon until a stop signal arrives. Raise if housekeeping or the reload task fails.
+
+        The systemd watchdog is notified from here, on the event loop that serves clients.
+        """
         assert broker.housekeeping_task is not None
         interval_s = min(_STATUS_INTERVAL_S, self._notifier.watchdog_interval_s or _STATUS_INTERVAL_S)
         stopped = asyncio.ensure_future(self._stop.wait())
@@ -201,7 +204,10 @@ class _Daemon:
             self._claim_recorded = True
 
     def _maintain_ballast(self) -> None:
-        """Create or release the ballast file in a thread, because the event loop must not block on disk I/O."""
+        """Create or release the ballast file, which reserves disk space so that eviction still works on a full disk.
+
+        This runs in a thread, because the event loop must not block on disk I/O.
+        """
         if self._ballast is None or self._ballast.done():
             loop, state_dir = asyncio.get_running_loop(), self._settings.state_dir
             self._ballast = loop.run_in_executor(None, ballast.maintain_ballast, state_dir)

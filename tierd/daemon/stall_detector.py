@@ -21,7 +21,7 @@ _FRAMES: Final = 4
 
 
 class EventLoopStallDetector:
-    """Call `start` and `stop` on the event loop that is monitored."""
+    """A monitor thread that logs when the event loop is blocked. Call `start` and `stop` on the monitored loop."""
 
     def __init__(self, clock: Clock, *, interval_s: float = _INTERVAL_S, threshold_ms: int = _THRESHOLD_MS) -> None:
         self._clock = clock

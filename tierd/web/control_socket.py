@@ -42,7 +42,10 @@ Handler = Callable[[Request, Progress], Awaitable[Response]]
 
 
 class ControlServer:
-    """Event loop thread only. `start` replaces a stale socket, so the caller must hold the state directory's lock."""
+    """The Unix socket server through which `tierd` commands reach the running daemon. Event loop thread only.
+
+    `start` replaces a stale socket, so the caller must hold the state directory's lock.
+    """
 
     def __init__(self, path: Path, handlers: Mapping[str, Handler]) -> None:
         self._path = path

@@ -31,7 +31,10 @@ SampleSource = Callable[[], Awaitable[Iterable[Sample]]]
 
 
 class HttpServer:
-    """Event loop thread only. *health* and *samples* are called for each request and must be fast."""
+    """The HTTP server for /health and /metrics. Event loop thread only.
+
+    *health* and *samples* are called for each request and must be fast.
+    """
 
     def __init__(
         self,

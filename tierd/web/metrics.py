@@ -186,7 +186,7 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
 
 
 class BrokerCounters(Protocol):
-    """The broker's counters, which this package may not import."""
+    """The broker counters that are exported as metrics. A protocol, because this package may not import the broker."""
 
     requests: Counter[int]
     bad_requests: int

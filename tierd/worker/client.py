@@ -31,7 +31,7 @@ PING_TIMEOUT_S: Final = 60.0
 
 
 class WorkerClient:
-    """Implements the broker's ports for compaction and batch validation."""
+    """The broker's handle on a worker, the child process that runs compaction or validates large batches."""
 
     def __init__(self, clock: Clock, *, command: Sequence[str] = COMMAND) -> None:
         self.ping_after_s, self.ping_timeout_s = PING_AFTER_S, PING_TIMEOUT_S
@@ -44,10 +44,10 @@ class WorkerClient:
         return self._child.pid
 
     async def clean(self, job: CleanJob, on_group: Callable[[CleanedGroup], bool]) -> CleanReport:
-        """Run a compaction job. Cancelling the call stops the job shortly after.
+        """Run a compaction job in the worker. Cancelling the call stops the job shortly after.
 
-        *on_group* receives each cleaned group in offset order and swaps it in; it returns False to abandon the job.
-        Raises CorruptFile, DiskFull, WorkerGone or CallFailed.
+        *on_group* receives each cleaned group of segments in offset order and swaps it into the log; it returns False
+        to abandon the job. Raises CorruptFile, DiskFull, WorkerGone or CallFailed.
         """
         await self._ensure_started()
         return await self._child.rpc.stream(Clean(job), on_group)

@@ -9,14 +9,17 @@ from tierd.storage.log.record_validation import RecordChecks, ValidationResult
 
 @dataclass(frozen=True)
 class Clean(StreamingRequest[CleanReport, CleanedGroup]):
-    """Compact a partition, streaming the cleaned groups in offset order. If cancelled, it fails shortly after."""
+    """A request to compact a partition. The worker streams back the cleaned groups of segments in offset order.
+
+    If cancelled, the request fails shortly after.
+    """
 
     job: CleanJob
 
 
 @dataclass(frozen=True)
 class ValidateBatch(Request[ValidationResult]):
-    """Validate the records of a batch. The batch is in the file whose descriptor accompanies the request."""
+    """A request to validate the records of a batch, which is in the file whose descriptor accompanies the request."""
 
     checks: RecordChecks
 

@@ -106,7 +106,7 @@ def export_metadata(
 
 
 def _check_topic_absent(target: Path) -> None:
-    """Raise StartRefused if *target* already has partitions of the topic, because two logs cannot be merged."""
+    """Raise StartRefused if *target* already has `__remote_log_metadata` partitions: two logs cannot be merged."""
     existing = sorted(path.name for path in target.glob(f"{TOPIC}-*") if not path.name.endswith("-delete"))
     if existing:
         raise StartRefused(f"{target} already contains {existing[0]}: move the directories of {TOPIC} away first")

@@ -98,7 +98,10 @@ def import_logs(
 
 
 def _check_outside_sources(directories: Sequence[Path], settings: Settings) -> None:
-    """Kafka refuses to start if its log directory has a subdirectory that is not a partition."""
+    """Raise UsageError if the state directory or a file bucket would be created inside a source directory.
+
+    Kafka refuses to start if its log directory has a subdirectory that is not a partition.
+    """
     assert settings.remote.url is not None
     location = parse_location(settings.remote.url)
     written = {"--state": settings.state_dir} | (
@@ -163,7 +166,7 @@ def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
 
 
 def _plan_row(name: TopicPartition, uploads: Sequence[Upload]) -> dict[str, Any]:
-    """Return one row of `planned`. `stop` is exclusive."""
+    """Summarize a partition's uploads as a row of `planned` in the --json document. `stop` is exclusive."""
     return {
         "topic": name.topic,
         "partition": name.partition,

@@ -104,7 +104,10 @@ def run_until_stopped(
 
 
 def _with_stored_connection(settings: Settings) -> Settings:
-    """Apply the stored connection settings. Errors are ignored here, because startup reports them with a remedy."""
+    """Return *settings* with the S3 connection settings that the state directory has stored as defaults.
+
+    Errors are ignored here, because startup reports them with a remedy.
+    """
     from tierd.daemon.remote_binding import with_stored_remote
 
     try:

@@ -118,7 +118,7 @@ def list_(options: CommandLineOptions, as_json: bool) -> int:
 
 
 def _warn_if_no_state_directory(settings: Settings) -> None:
-    """There are no users before the first startup, but a mistyped path would look the same."""
+    """Warn if the state directory is missing. That is normal before the first startup, but may be a mistyped path."""
     if not settings.state_dir.exists():
         click.echo(f"warning: {NoStateDirectory(settings.state_dir)}", err=True)
 

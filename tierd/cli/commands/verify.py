@@ -106,7 +106,7 @@ def verify(
 
 
 def _heal(report: VerifyReport, socket: Path) -> None:
-    """Send the failed ranges to the daemon, which reads those segments itself before it repairs them."""
+    """Request repair of the offset ranges that failed verification. The daemon rereads their segments first."""
     segments = 0
     for partition in report.checkpoint.reports:
         failed = [[checked.start, checked.stop] for checked in partition.ranges if checked.verdict is Verdict.FAILURE]

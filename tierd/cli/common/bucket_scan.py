@@ -19,7 +19,10 @@ from tierd.tiering.inventory.bucket_inventory import BucketInventory
 
 @contextmanager
 def scan_bucket(settings: Settings, url: str) -> Iterator[BucketInventory]:
-    """Yield a scanner that has not read the bucket yet. Its catalog is deleted when the block ends."""
+    """Open the bucket read-only and yield an inventory that can scan it into a temporary catalog.
+
+    Nothing has been scanned yet. The catalog is deleted when the block ends.
+    """
     disk, clock = PosixDisk(), SystemClock()
     ring = load_key_ring(settings.remote.encryption.key_files)
     writable = open_store(url, settings.remote, disk=disk, clock=clock)

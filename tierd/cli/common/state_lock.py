@@ -12,7 +12,10 @@ from tierd.config.state_files import TIERER_LOCK
 
 @contextmanager
 def lock_state_dir(state_dir: Path, message: str) -> Iterator[None]:
-    """Hold the tierer's lock, or raise StartRefused with *message*. A daemon that starts meanwhile waits for it."""
+    """Lock the state directory for the duration of the block, or raise StartRefused with *message* if it is in use.
+
+    This is the lock that a running daemon's tierer holds, so a daemon that starts meanwhile waits for it.
+    """
     fd = os.open(state_dir / TIERER_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:

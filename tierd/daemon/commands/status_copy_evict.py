@@ -25,7 +25,8 @@ _GRACE_S = 2.0
 
 
 class ControlCommands:
-    """Builds the handler table, and handles the commands of this module. Event loop thread only."""
+    """The daemon's command handlers: implements `status`, `copy`, `evict` and `keys`, and builds the table of all
+    control socket handlers. Event loop thread only."""
 
     def __init__(self, broker: Broker, tierer: TiererClient | None, state_dir: Path) -> None:
         self._broker = broker
@@ -82,7 +83,11 @@ class ControlCommands:
             return _to_response(CommandResult(outcome=Outcome.TIMEOUT, detail="the tierer is not responding"))
 
     async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
-        """Add what the broker is responsible for: group and access files, and partitions hidden from the tierer."""
+        """Wait for the tierer's result of `tierd copy`, then complete it with the broker's share of the work.
+
+        If the outcome is DONE or PINNED, back up consumer group offsets and ACLs. Always add the partitions that the
+        broker cannot pass to the tierer (offline, or without a topic id) as failures.
+        """
         result = await copying
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
             errors = [await export.step() for export in self._broker.components.exports]

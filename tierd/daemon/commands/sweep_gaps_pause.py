@@ -59,7 +59,7 @@ async def call_tierer(tierer: TiererClient, request: TiererRequest[Reply]) -> Re
 
 
 class BucketCommands:
-    """Handlers that forward a request to the tierer. Event loop thread only."""
+    """Control socket handlers for the commands that the tierer carries out, such as `sweep`. Event loop thread only."""
 
     def __init__(self, require_tierer: Callable[[], TiererClient]) -> None:
         """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
@@ -98,7 +98,10 @@ class BucketCommands:
         )
 
     async def _recheck(self, request: Request, progress: Progress) -> Response:
-        """Handle {topic_id, partition, ranges: [[start, stop]]} from `verify --heal`. Count the rechecked segments."""
+        """Make the tierer recheck the offset ranges that `verify --heal` reports, and respond with the segment count.
+
+        The request is {topic_id, partition, ranges: [[start, stop]]}.
+        """
         partition_id = PartitionId(Uuid.parse(str(request["topic_id"])), int(request["partition"]))
         ranges = [(int(start), int(stop)) for start, stop in request["ranges"]]
         segments = 0
@@ -107,7 +110,7 @@ class BucketCommands:
         return Response({"segments": segments})
 
     async def _pause(self, request: Request, progress: Progress) -> Response:
-        """Handle {why, since_ms}."""
+        """Handle `tierd pause`, which suspends uploads. The request is {why, since_ms}."""
         pause = Pause(since_ms=int(request["since_ms"]), why=str(request["why"]))
         return await self._set_pause(pause, request)
 

@@ -33,7 +33,7 @@ _PARTITIONS_PER_TURN = 100
 
 
 class QueryCommands:
-    """Handlers that change nothing. Event loop thread only."""
+    """Control socket handlers for the read-only commands `why`, `cost` and `retention`. Event loop thread only."""
 
     def __init__(self, broker: Broker, tierer: TiererClient | None, require_tierer: Callable[[], TiererClient]) -> None:
         """*require_tierer* returns the tierer client, or raises the error with which the command fails."""
@@ -45,7 +45,8 @@ class QueryCommands:
         return {"retention": self._retention, "cost": self._cost, "why": self._why}
 
     async def _cost(self, request: Request, progress: Progress) -> Response:
-        """Handle {month}. None means the current month."""
+        """Handle `tierd cost`: report bucket usage and its price for the request's `month`, by default the current
+        one."""
         if self._tierer is None:
             raise UsageError("tierd runs without a bucket, so there are no costs to report")
         settings = self._broker.settings
@@ -56,7 +57,7 @@ class QueryCommands:
         return Response(cost_document(settings.prices, used, stored, month=month, storage_class=storage_class))
 
     async def _retention(self, request: Request, progress: Progress) -> Response:
-        """Handle {within_ms, topic}: preview what retention deletes within that time."""
+        """Handle `tierd retention`: preview what is deleted within `within_ms`. The request is {within_ms, topic}."""
         within_ms, topic = int(request["within_ms"]), request.get("topic")
         previews, unread = await self._preview_untiered(within_ms, topic)
         blocking_reason = None
@@ -99,7 +100,10 @@ class QueryCommands:
         return preview_untiered(view, expiring, now_ms=now_ms, within_ms=within_ms)
 
     async def _why(self, request: Request, progress: Progress) -> Response:
-        """Handle {topic, partition}: explain what blocks the next upload, eviction and remote delete."""
+        """Handle `tierd why`: explain what blocks a partition's next upload, eviction and remote delete.
+
+        The request is {topic, partition}.
+        """
         topic, number = str(request["topic"]), int(request["partition"])
         partitions = self._broker.partitions
         partition = partitions.get(topic, number)
@@ -121,7 +125,10 @@ class QueryCommands:
         return Response({**documents, "failures": [failure.row() for failure in failures]})
 
     async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
-        """The tierer may not know a partition that it cannot archive."""
+        """Return the partition's three `tierd why` explanations, or three Nones if the partition is unknown.
+
+        The tierer may not know a partition that it cannot archive.
+        """
         try:
             return (None, None, None) if partition is None else await self._explain(partition)
         except UsageError:

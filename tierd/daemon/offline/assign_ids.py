@@ -61,7 +61,10 @@ def assign_topic_ids(
     is_selected: Callable[[str], bool] = lambda topic: True,
     dry_run: bool = False,
 ) -> Iterator[Assignment]:
-    """Yield one result for each topic whose directories need an id. Raise RemoteUnavailable, DiskFull or OSError."""
+    """Write a topic id to each partition directory that has none, and yield one result for each topic concerned.
+
+    Raise RemoteUnavailable, DiskFull or OSError.
+    """
     chooser = _IdChooser(bucket, next(filter(None, map(kafka_cluster_id, data_dirs)), None), now_ms, dry_run)
     for name, topic in sorted(_find_topics(data_dirs).items()):
         result = chooser.choose(name, topic, registered.get(name)) if is_selected(name) else None
@@ -131,7 +134,10 @@ class _IdChooser:
 
 
 def _find_topics(data_dirs: Sequence[Path]) -> dict[str, _Topic]:
-    """Internal topics are left out: they are never archived, and work without an id."""
+    """Return the partition directories in *data_dirs* and their topic ids, grouped by topic name.
+
+    Internal topics are left out: they are never archived, and work without an id.
+    """
     topics: dict[str, _Topic] = {}
     for data_dir in data_dirs:
         for name, directory in list_log_directory(data_dir).partitions.items():

@@ -85,7 +85,7 @@ def _document(
     blocking_reason: str | None,
     unread: Sequence[str],
 ) -> dict[str, Any]:
-    """Return the same document as a running daemon. End offsets are exclusive."""
+    """Build the `tierd retention` document in the format that a running daemon returns. End offsets are exclusive."""
     return {
         "running": False,
         "now_ms": now_ms,

@@ -196,7 +196,10 @@ def _closed_segment(files: SegmentFiles) -> LocalSegment:
 def remote_only_view(
     partition_id: PartitionId, name: TopicPartition, settings: TopicSettings, log_start: int, log_end: int
 ) -> PartitionView:
-    """Return a view without local segments. It assumes that all data is flushed and that no transaction is open."""
+    """Describe a partition that is stored only in the bucket, as input for the upload and retention policies.
+
+    The view has no local segments. It assumes that all data is flushed and that no transaction is open.
+    """
     return PartitionView(
         name=name,
         id=partition_id,

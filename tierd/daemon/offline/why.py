@@ -15,7 +15,10 @@ from tierd.tiering.retention import preview
 
 
 def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
-    """Return the same document as a running daemon. Raise UsageError if neither tier has the partition."""
+    """Explain from a stopped daemon's files what blocks a partition's next upload, eviction and remote delete.
+
+    The document has the same format as a running daemon's. Raise UsageError if neither tier has the partition.
+    """
     now_ms, state = time.time_ns() // 1_000_000, StoredState(settings)
     with open_catalog(settings) as catalog:
         stored = next((stored for stored in state.partitions(catalog) if stored.name == name), None)

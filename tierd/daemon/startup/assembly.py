@@ -74,7 +74,10 @@ class LocalStorage:
 
     @property
     def registry(self) -> Registry:
-        """Created only after a data directory is locked, because that lock also protects the state directory."""
+        """The registry (topic database), which is opened or created on first use.
+
+        It is created only after a data directory is locked, because that lock also protects the state directory.
+        """
         if self._registry is None:
             self._registry = Registry.open(self.settings.state_dir / REGISTRY)
         return self._registry
@@ -258,7 +261,11 @@ async def _record_bucket_state(
 
 
 def _describe_scan(clock: Clock) -> Callable[[], str]:
-    """Always report progress. The scan is bounded by the timeouts for an unresponsive bucket or tierer."""
+    """Return a function that describes the startup bucket scan by its elapsed time.
+
+    The text keeps changing, so the scan always counts as progressing. It is bounded by the timeouts for an unresponsive
+    bucket or tierer.
+    """
     started_ms = clock.monotonic_ms()
     return lambda: f"scanning the bucket ({(clock.monotonic_ms() - started_ms) // 1000} s)"
 

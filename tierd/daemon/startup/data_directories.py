@@ -168,7 +168,10 @@ class DataDirectories:
         self._require_usable()
 
     def record(self, registry: Registry) -> None:
-        """Record the directories, after all their partitions are registered. An empty one may be omitted later."""
+        """Store the ids and paths of the data directories in the registry.
+
+        Call this after all their partitions are registered. An empty directory may be omitted at a later startup.
+        """
         paths = {str(directory.directory_id): str(directory.path) for directory in self.usable}
         offline = {failed.id: str(failed.path) for failed in self.unusable if failed.id is not None}
         has_unidentified = any(failed.id is None for failed in self.unusable)

@@ -30,10 +30,13 @@ Source = Callable[[str], Iterable[Uuid]]
 
 
 class TopicIdLookup:
-    """The `topic_id_for` callback of `LogDirectory.load`. It caches its results and is thread-safe."""
+    """A thread-safe, caching lookup of the topic id for a partition directory without `partition.metadata`.
+
+    It is the `topic_id_for` callback of `LogDirectory.load`.
+    """
 
     def __init__(self, sources: Sequence[tuple[str, Source]]) -> None:
-        """Each source has a name, which is used in log lines."""
+        """*sources* are (name, function) pairs, tried in order. The name is used in log lines."""
         self._sources = sources
         self._lock = threading.Lock()
         self._known: dict[str, Uuid | None] = {}
@@ -62,7 +65,7 @@ class TopicIdLookup:
 
 
 def sibling_source(data_dirs: Iterable[Path]) -> Source:
-    """Return a source that reads the directories of the topic's other partitions."""
+    """Return a function that finds a topic's ids in the directories of its other partitions."""
     dirs = tuple(data_dirs)
 
     def ids(topic: str) -> Iterator[Uuid]:
@@ -77,7 +80,10 @@ def sibling_source(data_dirs: Iterable[Path]) -> Source:
 
 
 def catalog_source(path: Path) -> Source:
-    """Adopted topics are left to the bucket, because only it knows whether tierd assigned their id."""
+    """Return a function that finds the ids of live topics with a given name in the catalog.
+
+    It finds none for an adopted topic, because only the bucket records whether tierd assigned that id.
+    """
 
     def ids(topic: str) -> list[Uuid]:
         if not path.exists():
@@ -90,7 +96,7 @@ def catalog_source(path: Path) -> Source:
 
 
 def bucket_source(remote: RemoteSettings, disk: Disk, clock: Clock) -> Source:
-    """Return a source that reads the bucket's topic files. It blocks for up to the bucket's request timeouts."""
+    """Return a function that finds a topic's ids in the bucket. It blocks for up to the bucket's request timeouts."""
 
     def ids(topic: str) -> list[Uuid]:
         if remote.url is None:
@@ -105,7 +111,10 @@ def bucket_source(remote: RemoteSettings, disk: Disk, clock: Clock) -> Source:
 
 
 def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:
-    """An id that tierd assigned is never taken by name alone: `tierd assign-ids` compares the records first."""
+    """Yield the ids of the live topics named *topic* in the bucket, or nothing if it has an id history for that name.
+
+    An id that tierd assigned is never taken by name alone: `tierd assign-ids` compares the records first.
+    """
     if read_topic_ids(bucket.store, bucket.keys, topic)[0].histories:
         return
     for info in bucket.store.list(f"{bucket.keys.topics_folder}{topic}-"):

@@ -50,7 +50,10 @@ def parse_time_ms(text: str) -> int:
 
 
 def _epoch_ms(digits: str) -> int:
-    """Accept only numbers that are plausible as epoch milliseconds (1973 to 2286) and are not a date."""
+    """Parse an all-digit --until value as epoch milliseconds.
+
+    Raise UsageError if it looks like a date, or is not plausible as epoch milliseconds (1973 to 2286).
+    """
     date = _compact_date(digits)
     if date is not None:
         advice = f"this looks like a date; write it with its zone, such as {date:%Y-%m-%dT%H:%M:%S}Z"

@@ -36,7 +36,10 @@ def offsets_topic(settings: Settings, journal: RestoreJournal) -> TopicRow:
 
 
 def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffsets) -> Mapping[TopicPartition, int]:
-    """Write the partitions that hold a group and return their log end offsets. Raise DiskFull or OSError."""
+    """Write the committed offsets into `__consumer_offsets` partitions, and return their log end offsets.
+
+    Only partitions that hold a group are written. Raise DiskFull or OSError.
+    """
     records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
     times = {commit.commit_ms for group in clamped.groups for commit in group.offsets}
     for group in clamped.groups:

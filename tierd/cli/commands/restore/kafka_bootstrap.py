@@ -36,9 +36,10 @@ def check_formatted(to: Path) -> None:
 
 
 def write_bootstrap(disk: Disk, to: Path, plan: RestorePlan, journal: RestoreJournal, groups: TopicRow | None) -> None:
-    """Add the restored topics to the checkpoint, and *groups*, the offsets topic, if there is one.
+    """Add the restored topics to Kafka's `bootstrap.checkpoint` in *to*, so that Kafka creates them at its first start.
 
-    Raise CorruptFile, StartRefused, DiskFull or OSError.
+    *groups* is the `__consumer_offsets` topic, which is also added if given. Raise CorruptFile, StartRefused, DiskFull
+    or OSError.
     """
     meta_path = to / file_names.META_PROPERTIES
     meta = parse_meta_properties(meta_path.read_bytes(), str(meta_path))

@@ -12,7 +12,7 @@ from tierd.tiering.restore.plan import RestorePlan
 
 
 def register_topics(path: Path, plan: RestorePlan, journal: RestoreJournal, groups: TopicRow | None) -> None:
-    """Register the ids and settings of the restored topics, and *groups*, the offsets topic, if there is one.
+    """Add the ids and settings of the restored topics to the registry, with `__consumer_offsets` (*groups*) if given.
 
     A bucket that tierd did not write has no topic settings. Its topics are marked as adopted, so that nothing expires
     until an operator configures retention.

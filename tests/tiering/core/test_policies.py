@@ -1,4 +1,4 @@
-"""The upload and retention policies: safety properties for arbitrary partitions, and examples of uploads and retention."""
+"""The upload and retention policies: safety properties for arbitrary partitions, and examples."""
 
 from dataclasses import replace
 from pathlib import Path

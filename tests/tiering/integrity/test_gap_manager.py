@@ -294,3 +294,22 @@ def test_unknown_partition_is_rejected(tmp_path: Path) -> None:
                 await harness.tierer.gaps.accept(topic, partition, None, None, who="a", why="w", dry=False)
 
     with_lost(tmp_path, work)
+
+
+def test_accepting_again_keeps_earlier_acceptances(tmp_path):
+    async def work(harness, view, lost):
+        gaps, name = harness.tierer.gaps, view.name
+
+        async def accept(why):
+            return await gaps.accept(name.topic, name.partition, None, None, who="ada@h", why=why, dry=False)
+
+        (first,) = await accept("first")
+        assert await accept("repeated") == (first,)
+        following = harness.catalog.covering(view.id, lost.next_base)
+        harness.store.delete([following.log_key])
+        await harness.tierer.commands.evict(no_report)
+        (second,) = await accept("second")
+        assert (second.start, second.stop, second.why) == (following.base, following.next_base, "second")
+        assert await gaps.list_gaps() == (first, second)
+
+    with_lost(tmp_path, work)

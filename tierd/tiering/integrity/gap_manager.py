@@ -110,6 +110,7 @@ class GapManager:
     ) -> tuple[GapRow, ...]:
         """Accept the lost offsets in [start, stop), or all of the partition's, and return them.
 
+        Earlier acceptances are never replaced. If no loss is new, the earlier acceptances of the range are returned.
         Raise UsageError if the range is not lost or can be uploaded again. Raises RemoteUnavailable.
         """
         row = self._find_partition(topic, partition)
@@ -117,8 +118,19 @@ class GapManager:
         found = select_ranges(self._missing(row) + self._inside_segments(row, start, stop), start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
             raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
+        dropped = self._context.catalog.dropped.of(row.part)
+        known = (*self._publisher.known_gaps(row.part), *dropped)
+        # A lost segment is never split, because it is removed from the catalog only if a single gap contains it.
+        segments = {(loss.base, loss.next_base) for loss in self._context.losses.of(row.part)}
+        new: list[MissingRange] = []
+        for lost in found:
+            new += [lost] if (lost.start, lost.stop) in segments else subtract_accepted([lost], known)
+        if not new:
+            earlier = merge_gaps(await self._read_accepted(row) or known, dropped)
+            overlapping = (gap for gap in earlier if gap.start < found[-1].stop and found[0].start < gap.stop)
+            return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in overlapping)
         now_ms = self._context.clock.now_ms()
-        gaps = tuple(Gap(start=lost.start, stop=lost.stop, reason=why, who=who, accepted_ms=now_ms) for lost in found)
+        gaps = tuple(Gap(start=lost.start, stop=lost.stop, reason=why, who=who, accepted_ms=now_ms) for lost in new)
         if not dry:
             await self._write_gaps(row, gaps)
         return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in gaps)

@@ -1,4 +1,4 @@
-"""The record batch header (FORMAT.md, "Record batch" and "Message formats v0 and v1").
+"""Parses record batch headers and checks batch CRCs (FORMAT.md, "Record batch" and "Message formats v0 and v1").
 
 The CRC does not cover the base offset and leader epoch, so the broker assigns both without recomputing it. A v0 or v1
 message is presented as a batch without leader epoch or producer.

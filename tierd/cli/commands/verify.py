@@ -14,6 +14,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.ids import Uuid
+from tierd.base.offset_ranges import merge_spans
 from tierd.base.text import counted
 from tierd.cli.common.control_client import NoStateDirectory, RequestFailed, send_request
 from tierd.cli.common.options import READABLE_PATH, json_option, location_options, set_option
@@ -109,7 +110,7 @@ def _heal(report: VerifyReport, socket: Path) -> None:
     """Request repair of the offset ranges that failed verification. The daemon rereads their segments first."""
     segments = 0
     for partition in report.checkpoint.reports:
-        failed = [[checked.start, checked.stop] for checked in partition.ranges if checked.verdict is Verdict.FAILURE]
+        failed = merge_spans((item.start, item.stop) for item in partition.ranges if item.verdict is Verdict.FAILURE)
         for start in range(0, len(failed), _RANGES_PER_REQUEST):
             ranges = failed[start : start + _RANGES_PER_REQUEST]
             reply = send_request(

@@ -73,7 +73,8 @@ class Replica:
 def derive_provisional_id(identity: DirectoryIdentity) -> Uuid:
     """Derive a temporary topic id from the identity of a partition directory that has no id yet.
 
-    It is stable across restarts, unless a later directory could have the same identity.
+    The id is stable across restarts if the identity is unique. If the file system reports only an inode number, which a
+    later directory could reuse, the id is salted and differs in each process.
     """
     salt = b"" if identity.is_unique else _PROCESS_SALT
     return Uuid(hashlib.sha256(salt + identity.digest.encode()).digest()[:ID_BYTES])

@@ -165,7 +165,7 @@ def test_json_output_is_one_document_when_heal_fails(
 def test_heal_merges_adjacent_failed_ranges(capsys, bucket, tmp_path):
     _, first, second, following, *_ = logs(bucket)
     first.unlink()
-    second.unlink()
+    second.write_bytes(second.read_bytes()[:-1])  # a different reason, so a separate range in the report
     with fake_daemon(tmp_path / "s", {"result": {"segments": 2}, "exit": 0}) as requests:
         tierd(capsys, "verify", "--remote", f"file:{bucket}", "--state", tmp_path / "s", "--heal")
     assert [request["ranges"] for request in requests] == [[[int(first.name[:20]), int(following.name[:20])]]]

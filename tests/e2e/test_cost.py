@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -52,10 +53,11 @@ class Metered:
 
 @pytest.fixture
 def metered(weed_server: SeaweedServer, tmp_path: Path) -> Iterator[Metered]:
-    bucket, config = weed_server.bucket("metered"), tmp_path / "tierd.toml"
+    bucket, config = weed_server.bucket(f"metered-{uuid4().hex}"), tmp_path / "tierd.toml"
     settings = {"remote.s3.endpoint": weed_server.endpoint, **SETTINGS}
     config.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
-    before = weed_server.requests(bucket)
+    # SeaweedFS counts a request after it has responded.
+    before = until("CreateBucket is counted", lambda: weed_server.requests(bucket) or None)
     with running(tmp_path / "data", f"s3://{bucket}/p/", "-c", str(config), env=weed_server.env) as daemon:
         found = Metered(daemon, weed_server, bucket, before, config)
         create(daemon, "big", segment_bytes=str(6 * 1024 * 1024), remote_log_copy_disable="true")

@@ -88,8 +88,8 @@ class GapManager:
         Raises RemoteUnavailable, unless offsets were dropped: during such an outage the catalog's records are returned.
         """
         rows: list[GapRow] = []
-        live, dropped_of = self._live_partitions(), self._context.catalog.dropped.of
-        has_dropped = any(dropped_of(row.part) for row in live)
+        live = self._live_partitions()
+        has_dropped = any(self._context.catalog.dropped.of(row.part) for row in live)
         unreachable = False
         for row in live:
             accepted: tuple[Gap, ...] = ()
@@ -99,7 +99,7 @@ class GapManager:
                 if not has_dropped:
                     raise
                 unreachable = True
-            accepted = merge_gaps(accepted or self._publisher.known_gaps(row.part), dropped_of(row.part))
+            accepted = self._all_accepted(row.part, accepted)
             rows += [accepted_row(row.topic, row.part.partition, gap) for gap in accepted]
             unaccepted = subtract_accepted(self._missing(row), accepted)
             rows += [unaccepted_row(row.topic, row.part.partition, lost) for lost in unaccepted]
@@ -118,15 +118,9 @@ class GapManager:
         found = select_ranges(self._missing(row) + self._inside_segments(row, start, stop), start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
             raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
-        dropped = self._context.catalog.dropped.of(row.part)
-        known = (*self._publisher.known_gaps(row.part), *dropped)
-        # A lost segment is never split, because it is removed from the catalog only if a single gap contains it.
-        segments = {(loss.base, loss.next_base) for loss in self._context.losses.of(row.part)}
-        new: list[MissingRange] = []
-        for lost in found:
-            new += [lost] if (lost.start, lost.stop) in segments else subtract_accepted([lost], known)
+        new = self._not_yet_accepted(row.part, found)
         if not new:
-            earlier = merge_gaps(await self._read_accepted(row) or known, dropped)
+            earlier = self._all_accepted(row.part, await self._read_accepted(row))
             overlapping = (gap for gap in earlier if gap.start < found[-1].stop and found[0].start < gap.stop)
             return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in overlapping)
         now_ms = self._context.clock.now_ms()
@@ -134,6 +128,21 @@ class GapManager:
         if not dry:
             await self._write_gaps(row, gaps)
         return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in gaps)
+
+    def _all_accepted(self, part: PartitionId, in_head: Sequence[Gap] = ()) -> tuple[Gap, ...]:
+        """Return the gaps *in_head*, or else those in the catalog, plus the offsets dropped for lack of disk space."""
+        return merge_gaps(in_head or self._publisher.known_gaps(part), self._context.catalog.dropped.of(part))
+
+    def _not_yet_accepted(self, part: PartitionId, missing: Sequence[MissingRange]) -> list[MissingRange]:
+        """Subtract the accepted gaps from *missing*.
+
+        A lost segment is never split, because it is removed from the catalog only if a single gap contains it.
+        """
+        accepted, segments = self._all_accepted(part), self._context.losses.ranges(part)
+        new: list[MissingRange] = []
+        for lost in missing:
+            new += [lost] if (lost.start, lost.stop) in segments else subtract_accepted([lost], accepted)
+        return new
 
     async def _write_gaps(self, row: CatalogPartition, gaps: Sequence[Gap]) -> None:
         """Write the gaps to the head. Every head write calls `apply_accepted`, so a crash in between loses nothing."""

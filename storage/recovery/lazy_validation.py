@@ -62,7 +62,7 @@ def validate_closed_segment(
     one are quarantined. A hole before the next segment is a loss only if the indexes mention its offsets: compaction
     leaves holes, and an adopted topic may have been compacted earlier, whatever its settings are now.
 
-    *told* is called when a repair is complete.
+    The callback *told* runs when a repair is complete.
     Raises RepairInProgress, CorruptFile, DiskFull, OSError; the call can then be retried.
     """
     first = at

@@ -97,7 +97,7 @@ def test_wrong_bucket_is_refused(tmp_path: Path) -> None:
         await first.open(run_identity())
         await first.close()
         empty, foreign = MemoryStore(clock), MemoryStore(clock)
-        other_owner = TiererHarness(tmp_path, foreign, clock, "stranger")
+        other_owner = TiererHarness(tmp_path, foreign, clock, "other-owner")
         await other_owner.open(run_identity("x"))
         await other_owner.close()
         for store in (empty, foreign):

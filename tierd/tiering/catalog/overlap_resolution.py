@@ -64,7 +64,7 @@ def resolve_overlaps(segments: Iterable[CatalogSegment], criteria: OverlapCriter
 
 
 def without_accepted_losses(segments: Iterable[CatalogSegment], head: Head | None) -> list[CatalogSegment]:
-    """Drop the segments that lie in an accepted gap and that the head no longer lists.
+    """Exclude each segment whose offsets are all in an accepted gap, unless the head still lists it.
 
     Their objects stay in the bucket. They are not superseded, because superseded segments are deleted.
     """

@@ -1,0 +1,81 @@
+"""Builds the parts of a result that `tierd copy` and `tierd evict` share. Event loop thread only."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tierd.remote.status.views import Waiting, WaitReason
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.model.command_results import (
+    CommandResult,
+    Outcome,
+    PlannedRow,
+    UnfinishedPartition,
+)
+from tierd.tiering.upload.scheduler import UploadScheduler
+
+BUCKET_TIMEOUT_S = 10
+"""The bucket is reported as unavailable after this long without a response."""
+
+
+@dataclass(frozen=True, slots=True)
+class BacklogReports:
+    """Reports what a command has left undone, and what a dry run would do."""
+
+    _context: TiererContext
+    _scheduler: UploadScheduler
+
+    async def dry_run_result(self, rows: list[PlannedRow], left: list[UnfinishedPartition]) -> CommandResult:
+        """Build the result of a dry run from the planned *rows*.
+
+        An unresponsive bucket changes only the outcome, not the plan.
+        """
+        outcome, detail = final_outcome(left)
+        if not await self._verify_ownership():
+            outcome, detail = Outcome.UNAVAILABLE, self._context.claim_status.why_not_owned
+        return CommandResult(
+            outcome=outcome,
+            detail=detail,
+            segments=sum(row.segments for row in rows),
+            bytes=sum(row.bytes for row in rows),
+            left=tuple(left),
+            planned=tuple(rows),
+        )
+
+    async def _verify_ownership(self) -> bool:
+        try:
+            async with asyncio.timeout(BUCKET_TIMEOUT_S):
+                return await self._context.ownership.verify()
+        except TimeoutError:
+            return False
+
+    def unfinished(self) -> list[UnfinishedPartition]:
+        """Return the partitions that have a closed segment that is not uploaded, or whose remote copy is lost."""
+        rows = []
+        for part, view in self._context.views.items():
+            waiting = self._scheduler.waiting(part)
+            if waiting is None or waiting.reason in (WaitReason.ACTIVE, WaitReason.UNTIERED):
+                continue
+            if waiting.reason is not WaitReason.LOST and not self._scheduler.uncopied(part):
+                continue
+            rows.append(self.unfinished_row(view, waiting))
+        return rows
+
+    def unfinished_row(self, view: PartitionView, waiting: Waiting) -> UnfinishedPartition:
+        row = self._context.catalog.partition(view.id)
+        return UnfinishedPartition(view.id, view.name.topic, row.copied_to if row else None, waiting)
+
+
+def final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[Outcome, str]:
+    """Return the outcome of a finished command, given the partitions with work *left*.
+
+    It is not DONE if remote segments are lost, because that prevents the eviction of local ones.
+    """
+    lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
+    return (Outcome.DONE, "") if lost is None else (Outcome.PINNED, lost)
+
+
+def planned_row(view: PartitionView, segments: Sequence[SegmentView]) -> PlannedRow:
+    size_bytes = sum(segment.size_bytes for segment in segments)
+    return PlannedRow(view.id, view.name.topic, segments[0].base, segments[-1].next_base, len(segments), size_bytes)

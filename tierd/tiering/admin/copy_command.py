@@ -1,0 +1,171 @@
+"""Runs `tierd copy` and its dry run in the tierer. Event loop thread only."""
+
+import asyncio
+from contextlib import suppress
+
+from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import PartitionId
+from tierd.remote.status.failures import is_permanent, printable
+from tierd.remote.status.views import WaitReason
+from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.tiering.admin.backlog_reports import BUCKET_TIMEOUT_S, BacklogReports, final_outcome, planned_row
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.model.command_results import (
+    CommandProgress,
+    CommandResult,
+    Outcome,
+    ProgressCallback,
+    outcome_of,
+    result_if_unclaimed,
+    with_failures,
+)
+from tierd.tiering.upload.scheduler import UploadScheduler
+
+_POLL_S = 0.2
+_MAX_ATTEMPTS = 3
+"""`copy` gives up on a partition after this many consecutive failures, at least one of them during the command."""
+_BLOCKING_REASONS = frozenset(
+    {WaitReason.OPEN_TRANSACTION, WaitReason.PAUSED, WaitReason.LOST, WaitReason.UNCLEANED, WaitReason.LAG}
+)
+_TRANSIENT_REASONS = frozenset({WaitReason.UNFLUSHED, WaitReason.CLEANING, WaitReason.EXPIRED})
+"""Conditions that clear by themselves shortly, so `copy` waits for them."""
+
+
+class CopyCommand:
+    def __init__(self, context: TiererContext, scheduler: UploadScheduler, publisher: MetadataPublisher) -> None:
+        self._context = context
+        self._scheduler = scheduler
+        self._publisher = publisher
+        self._reports = BacklogReports(context, scheduler)
+
+    async def plan_copy(self, *, roll: bool = False) -> CommandResult:
+        """Return what `copy` would upload now. With *roll*, treat the active segments as closed."""
+        if (refused := result_if_unclaimed(self._context.claim)) is not None:
+            return refused
+        rows = []
+        for view in self._context.views.values():
+            if segments := (*self._scheduler.repairs(view.id), *self._scheduler.plan(view.id, roll=roll).segments):
+                rows.append(planned_row(view, segments))
+        return await self._reports.dry_run_result(rows, self._reports.unfinished())
+
+    async def copy(self, *, wait: bool, timeout_ms: int | None, report: ProgressCallback) -> CommandResult:
+        """Upload all eligible segments. Without *wait*, or after a timeout, they remain queued.
+
+        With *wait*, also write the heads and topic files, so that readers of the bucket see the uploaded segments.
+        """
+        refused = result_if_unclaimed(self._context.claim)
+        if refused is not None:
+            return refused
+        initial_failures = {part: self._scheduler.failures(part) for part in self._context.views}
+        ends = {part: view.active_base for part, view in self._context.views.items()}  # ignore later rolls
+        initial_totals = self._scheduler.totals.segments, self._scheduler.totals.bytes
+        self._scheduler.retry_now()
+        if not wait:
+            return CommandResult(outcome=Outcome.DONE)
+        done = asyncio.Event()
+        self._scheduler.totals.listeners.append(done.set)
+        try:
+            async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
+                outcome, detail = await self._wait_for_uploads(initial_failures, ends, initial_totals, done, report)
+                if outcome in (Outcome.DONE, Outcome.PINNED):
+                    outcome, detail = await self._publish() or (outcome, detail)
+        except TimeoutError:
+            outcome, detail = self._timeout_outcome(ends, f"timed out after {timeout_ms} ms")
+        finally:
+            self._scheduler.totals.listeners.remove(done.set)
+        totals, left = self._scheduler.totals, self._reports.unfinished()
+        if outcome is Outcome.DONE:  # a loss may have been found while the heads were written
+            outcome, detail = final_outcome(left)
+        result = CommandResult(
+            outcome=outcome,
+            detail=detail,
+            segments=totals.segments - initial_totals[0],
+            bytes=totals.bytes - initial_totals[1],
+            left=tuple(left),
+        )
+        return with_failures(result, self._context.failures.current())
+
+    async def _publish(self) -> tuple[Outcome, str] | None:
+        """Write pending heads and topic files. Returns the outcome if that fails."""
+        for _ in range(_MAX_ATTEMPTS):
+            # Shielded: a timeout must not abandon a head that is being written.
+            error = await asyncio.shield(asyncio.ensure_future(self._publisher.flush()))
+            if error is None:
+                return None
+            if (refused := result_if_unclaimed(self._context.claim)) is not None:
+                return refused.outcome, refused.detail
+            if is_permanent(error):
+                break
+        assert error is not None
+        return outcome_of(error), f"a partition head or topic file is not in the bucket: {printable(str(error))}"
+
+    async def _wait_for_uploads(
+        self,
+        initial_failures: dict[PartitionId, int],
+        ends: dict[PartitionId, int],
+        initial_totals: tuple[int, int],
+        done: asyncio.Event,
+        report: ProgressCallback,
+    ) -> tuple[Outcome, str]:
+        while True:
+            refused = result_if_unclaimed(self._context.claim)
+            if refused is not None:
+                return refused.outcome, refused.detail
+            busy = self._busy_partitions(ends)
+            self._report_progress(busy, initial_totals, report)
+            failing = [part for part in busy if self._keeps_failing(part, initial_failures.get(part, 0))]
+            if busy and len(failing) == len(busy):
+                return self._failure_outcome(failing[0])
+            if not busy:
+                stuck = [row for row in self._reports.unfinished() if row.waiting.reason in _BLOCKING_REASONS]
+                return (Outcome.PINNED, stuck[0].waiting.detail) if stuck else (Outcome.DONE, "")
+            done.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_S):
+                    await done.wait()
+
+    def _keeps_failing(self, part: PartitionId, initial_failures: int) -> bool:
+        """Whether `copy` should give up on the partition. The backoff is long by then, so it does not await another
+        attempt."""
+        failures = self._scheduler.failures(part)
+        return failures > initial_failures and (failures >= _MAX_ATTEMPTS or self._scheduler.needs_operator(part))
+
+    def _timeout_outcome(self, ends: dict[PartitionId, int], detail: str) -> tuple[Outcome, str]:
+        """Return UNAVAILABLE if an unreachable bucket explains the timeout for all remaining work, otherwise
+        TIMEOUT."""
+        busy = self._busy_partitions(ends)
+        errors = [self._scheduler.error(part) for part in busy]
+        unavailable = next((error for error in errors if isinstance(error, RemoteUnavailable)), None)
+        if unavailable is not None and all(isinstance(error, RemoteUnavailable) for error in errors):
+            return Outcome.UNAVAILABLE, f"{detail}: {unavailable}"
+        store = self._context.bucket.store
+        if busy and isinstance(store, MonitoredStore) and store.calls.silent_ms >= 1000 * BUCKET_TIMEOUT_S:
+            no_response = f"the bucket has not responded for {store.calls.silent_ms // 1000} s"
+            return Outcome.UNAVAILABLE, f"{detail}: {store.calls.refusal or no_response}"
+        return Outcome.TIMEOUT, detail
+
+    def _failure_outcome(self, part: PartitionId) -> tuple[Outcome, str]:
+        error = self._scheduler.error(part)
+        return outcome_of(error), printable(str(error))
+
+    def _busy_partitions(self, ends: dict[PartitionId, int]) -> list[PartitionId]:
+        """Return the partitions that have a segment below their offset in *ends* to upload now or shortly."""
+        return [part for part in self._context.views if self._is_busy(part, ends.get(part, 0))]
+
+    def _is_busy(self, part: PartitionId, end: int) -> bool:
+        plan = self._scheduler.plan(part)
+        if self._scheduler.repairs(part) or any(segment.base < end for segment in plan.segments):
+            return True
+        soon = plan.waiting is not None and plan.waiting.reason in _TRANSIENT_REASONS
+        return soon and any(segment.base < end for segment in self._scheduler.uncopied(part))
+
+    def _report_progress(
+        self, busy: list[PartitionId], initial_totals: tuple[int, int], report: ProgressCallback
+    ) -> None:
+        todo = [segment for part in busy for segment in self._scheduler.plan(part).segments]
+        totals = self._scheduler.totals
+        segments, size = totals.segments - initial_totals[0], totals.bytes - initial_totals[1]
+        report(
+            CommandProgress(segments, segments + len(todo), size, size + sum(segment.size_bytes for segment in todo))
+        )

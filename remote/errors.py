@@ -71,6 +71,10 @@ class TransferCorrupted(RemoteUnavailable):
     """The checksum or length of the transferred data is wrong. Upload or download it again."""
 
 
+class SourceChanged(TransferCorrupted):
+    """The local data of an upload is unreadable, too short or does not match its CRC-32C. Read it again first."""
+
+
 class ClaimLost(TierdError):
     """This process is fenced by a later epoch and must stop writing to the bucket (LAYOUT.md, "Claims and fencing")."""
 

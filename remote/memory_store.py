@@ -6,12 +6,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from typing_extensions import Buffer
-
 from tierd.base.clock import Clock
 from tierd.remote import crc
-from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, TransferCorrupted
-from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
+from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused
+from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadData, UploadInfo
+from tierd.remote.upload_data import verified_pieces
 
 T = TypeVar("T")
 
@@ -37,9 +36,9 @@ class MemoryUpload:
     parts: dict[int, bytes] = field(default_factory=dict)
     done: ObjectInfo | None = None
 
-    def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
+    def put_part(self, number: int, data: UploadData, *, crc32c: int) -> None:
         self.store.before("put_part", self.key)
-        self.parts[number] = _verify_crc(self.key, data, crc32c)
+        self.parts[number] = b"".join(verified_pieces(self.key, data, crc32c))
         self.store.after("put_part", self.key)
 
     def complete(self) -> ObjectInfo:
@@ -78,7 +77,7 @@ class MemoryStore:
     def put(
         self,
         key: str,
-        data: Buffer,
+        data: UploadData,
         *,
         crc32c: int,
         metadata: Mapping[str, str] | None = None,
@@ -86,7 +85,7 @@ class MemoryStore:
         if_match: str | None = None,
     ) -> ObjectInfo:
         self.before("put", key)
-        body = _verify_crc(key, data, crc32c)
+        body = b"".join(verified_pieces(key, data, crc32c))
         with self._lock:
             old = self._objects.get(key)
             if if_none_match and old is not None:
@@ -197,10 +196,3 @@ class MemoryStore:
         if found is None:
             raise NotFound(key)
         return found
-
-
-def _verify_crc(key: str, data: Buffer, expected: int) -> bytes:
-    body = bytes(data)
-    if crc.crc32c(body) != expected:
-        raise TransferCorrupted(f"{key}: the data to upload does not match its CRC-32C")
-    return body

@@ -20,6 +20,30 @@ PIECE_BYTES = 512 * 1024
 """The largest piece that `pieces` yields. It fits in the CPU cache, and the allocator reuses its memory."""
 
 
+@dataclass(frozen=True, slots=True)
+class FileRange:
+    """Bytes [start, stop) of an open file, which `put` and `put_part` stream without holding them in memory.
+
+    The descriptor must stay open until the call returns. Its file position is not used, so threads may share it. If the
+    file is shorter or its bytes do not match the CRC-32C, the call raises TransferCorrupted and stores nothing.
+    """
+
+    fd: int
+    start: int
+    stop: int
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.start <= self.stop:
+            raise ValueError(f"invalid file range [{self.start}, {self.stop})")
+
+    @property
+    def size_bytes(self) -> int:
+        return self.stop - self.start
+
+
+UploadData = Buffer | FileRange
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectInfo:
     key: str
@@ -59,7 +83,7 @@ class UploadInfo:
 class Upload(Protocol):
     """A multipart upload. The object is not visible until `complete`."""
 
-    def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
+    def put_part(self, number: int, data: UploadData, *, crc32c: int) -> None:
         """Upload part *number* (from 1). Parts may be sent in any order and concurrently; a repeated number replaces.
 
         Every part but the last must have the size given to `begin_upload`. Raise TransferCorrupted on a CRC mismatch.
@@ -78,7 +102,7 @@ class ObjectStore(Protocol):
     def put(
         self,
         key: str,
-        data: Buffer,
+        data: UploadData,
         *,
         crc32c: int,
         metadata: Mapping[str, str] | None = None,

@@ -5,7 +5,7 @@ import fcntl
 import os
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from typing_extensions import Buffer
@@ -143,10 +143,21 @@ class BucketDirectory:
             self.remove(info)
             self.disk.rmdir(upload)
 
-    def write_tmp(self, tmp: Path, data: Buffer) -> None:
+    def write_tmp(self, tmp: Path, data: Buffer | Iterator[Buffer]) -> None:
         """Durably write the temporary file *tmp*."""
-        self.disk.write_new(tmp, data)
+        if isinstance(data, Iterator):
+            self.write_pieces(tmp, data, 0, create=True)
+        else:
+            self.disk.write_new(tmp, data)
         self.disk.fsync_file(tmp)
+
+    def write_pieces(self, path: Path, pieces: Iterator[Buffer], position: int, *, create: bool = False) -> None:
+        """Write *pieces* consecutively from *position*. Threads may write different ranges of one file."""
+        with closing(self.disk.open(path, create=create)) as file:
+            for piece in pieces:
+                view = memoryview(piece).cast("B")
+                file.pwrite(view, position)
+                position += len(view)
 
     def write_meta(self, key: str, meta: ObjectMeta) -> None:
         tmp = self.new_tmp()  # not next to the meta file, where nothing would clean it up after a crash

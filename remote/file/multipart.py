@@ -7,12 +7,11 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from typing_extensions import Buffer
-
 from tierd.remote import crc
-from tierd.remote.errors import NotFound, RequestRefused, TransferCorrupted
+from tierd.remote.errors import NotFound, RequestRefused
 from tierd.remote.file.bucket_directory import BucketDirectory, map_os_errors
-from tierd.remote.store import ObjectInfo, UploadInfo
+from tierd.remote.store import ObjectInfo, UploadData, UploadInfo
+from tierd.remote.upload_data import size_of, verified_pieces
 
 CommitObject = Callable[[str, Path, int, Mapping[str, str]], ObjectInfo]
 """Turns a durable file into an object: `FileStore.name`."""
@@ -80,20 +79,17 @@ class FileUpload:
         self._lock = threading.Lock()
         self._done: ObjectInfo | None = None
 
-    def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
-        view = memoryview(data).cast("B")
-        if crc.crc32c(view) != crc32c:
-            raise TransferCorrupted(f"{self.key}: part {number} does not match its CRC-32C")
-        if number < 1 or len(view) > self._part_bytes:
-            raise RequestRefused(self.key, "InvalidPart", f"invalid part number {number} or size {len(view)}")
-        with map_os_errors(self.key):
-            file = self._folders.disk.open(self._file)  # a separate descriptor, because other threads write other parts
-            try:
-                file.pwrite(view, (number - 1) * self._part_bytes)
-            finally:
-                file.close()
+    def put_part(self, number: int, data: UploadData, *, crc32c: int) -> None:
+        size = size_of(data)
+        if number < 1 or size > self._part_bytes:
+            raise RequestRefused(self.key, "InvalidPart", f"invalid part number {number} or size {size}")
         with self._lock:
-            self._parts[number] = (crc32c, len(view))
+            self._parts.pop(number, None)  # a failure may leave an earlier version of the part half overwritten
+        with map_os_errors(self.key):
+            pieces = verified_pieces(self.key, data, crc32c)
+            self._folders.write_pieces(self._file, pieces, (number - 1) * self._part_bytes)
+        with self._lock:
+            self._parts[number] = (crc32c, size)
 
     def complete(self) -> ObjectInfo:
         if self._done is not None:

@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from typing_extensions import Buffer
-
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.remote import crc
@@ -32,7 +30,8 @@ from tierd.remote.file.object_metadata import (
     stat_etag,
 )
 from tierd.remote.object_keys import OWN_FOLDER, Keys
-from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
+from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, FileRange, ObjectInfo, UploadData, UploadInfo
+from tierd.remote.upload_data import verified_pieces
 
 T = TypeVar("T")
 _READ_TRIES = 5
@@ -49,22 +48,22 @@ class FileStore:
     def put(
         self,
         key: str,
-        data: Buffer,
+        data: UploadData,
         *,
         crc32c: int,
         metadata: Mapping[str, str] | None = None,
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        if crc.crc32c(data) != crc32c:
-            raise TransferCorrupted(f"{key}: the data to upload does not match its CRC-32C")
+        pieces = verified_pieces(key, data, crc32c)
+        content = pieces if isinstance(data, FileRange) else next(pieces)
         path = self._folders.data(key)
         self._folders.check_there()
         with map_os_errors(key), self._folders.locked(key):
             self._check_conditions(key, path, if_none_match=if_none_match, if_match=if_match)
             tmp = self._folders.new_tmp()
             try:
-                self._folders.write_tmp(tmp, data)
+                self._folders.write_tmp(tmp, content)
                 return self.name(key, tmp, crc32c, metadata)
             finally:
                 self._folders.remove(tmp)  # exists only after a failure

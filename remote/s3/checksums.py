@@ -7,7 +7,8 @@ from typing import Any
 from typing_extensions import Buffer
 
 from tierd.remote import crc
-from tierd.remote.errors import TransferCorrupted
+from tierd.remote.store import UploadData
+from tierd.remote.upload_data import verified_pieces
 
 
 def content_md5(body: Buffer) -> str:
@@ -15,7 +16,7 @@ def content_md5(body: Buffer) -> str:
     return base64.b64encode(hashlib.md5(memoryview(body), usedforsecurity=False).digest()).decode("ascii")
 
 
-def checksum_params(key: str, body: memoryview, crc32c: int, *, send_crc: bool, send_md5: bool) -> dict[str, str]:
+def checksum_params(key: str, body: UploadData, crc32c: int, *, send_crc: bool, send_md5: bool) -> dict[str, str]:
     """Parameters of PutObject or UploadPart; at least one checksum is always sent.
 
     The MD5 is computed here, so it cannot reveal corruption since the caller computed *crc32c*. The CRC is therefore
@@ -23,9 +24,10 @@ def checksum_params(key: str, body: memoryview, crc32c: int, *, send_crc: bool, 
     """
     params = {"ChecksumCRC32C": crc.to_header(crc32c)} if send_crc else {}
     if send_md5 or not send_crc:
-        params["ContentMD5"] = content_md5(body)
-        if crc.crc32c(body) != crc32c:
-            raise TransferCorrupted(f"{key}: the data to upload does not match its CRC-32C")
+        digest = hashlib.md5(usedforsecurity=False)
+        for piece in verified_pieces(key, body, crc32c):
+            digest.update(piece)
+        params["ContentMD5"] = base64.b64encode(digest.digest()).decode("ascii")
     return params
 
 

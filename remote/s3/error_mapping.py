@@ -67,6 +67,8 @@ def map_error(key: str, error: Exception) -> TierdError:
     """Return the tierd error for *error*, which may be any exception that botocore raised."""
     if isinstance(error, boto.ClientError):
         return _map_error_response(key, error)
+    if isinstance(error, boto.HTTPClientError) and isinstance(inner := error.kwargs.get("error"), TierdError):
+        return inner  # raised by the request body
     text = printable(str(error))
     expired = isinstance(error, RuntimeError) and "credentials" in text.lower()  # botocore has no class for it
     if expired or isinstance(error, _NO_CREDENTIALS):

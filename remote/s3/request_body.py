@@ -1,12 +1,15 @@
-"""The request body of a PUT: any buffer, sent in large pieces without copying.
+"""The request body of a PUT: a buffer or a file range, sent in large pieces.
 
 urllib3 reads a body 16 KiB at a time, which is 65,536 calls per GiB. It accepts more, so `read` returns more.
 """
 
 import io
+from collections.abc import Iterator
 
 from typing_extensions import Buffer
 
+from tierd.remote.store import FileRange, UploadData
+from tierd.remote.upload_data import FILE_PIECE_BYTES, verified_pieces
 from tierd.remote.wrappers.rate_limits import RateLimits
 
 PIECE_BYTES = 1024 * 1024
@@ -22,28 +25,59 @@ class S3Body:
         self._limits = limits
         self._piece_bytes = PIECE_BYTES if limits is None else limits.upload_piece(PIECE_BYTES)
         self._view = memoryview(data).cast("B")
+        self._size_bytes = len(self._view)
         self._position = 0
 
     @property
     def size_bytes(self) -> int:
-        return len(self._view)
+        return self._size_bytes
 
     def read(self, size: int = -1) -> memoryview | bytes:
         """Return the next piece regardless of *size*, or b"" at the end."""
-        piece = self._view[self._position : self._position + self._piece_bytes]
+        piece = self._next_piece()
         if self._limits is not None:
             self._limits.upload(len(piece))
         self._position += len(piece)
         return piece or b""
+
+    def _next_piece(self) -> memoryview:
+        return self._view[self._position : self._position + self._piece_bytes]
 
     def tell(self) -> int:
         return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         """Move the read position. botocore seeks to find the length, and to rewind for a retry."""
-        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self._view)}[whence]
+        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size_bytes}[whence]
         self._position = start + offset
         return self._position
+
+
+class S3FileBody(S3Body):
+    """The body for a file range. It is read from its start, and is verified as in `verified_pieces`."""
+
+    def __init__(self, key: str, source: FileRange, crc32c: int, limits: RateLimits | None = None) -> None:
+        super().__init__(b"", limits)
+        self.key = key
+        self.source = source
+        self._crc32c = crc32c
+        self._size_bytes = source.size_bytes
+        self._pieces: Iterator[Buffer] = iter(())
+
+    def _next_piece(self) -> memoryview:
+        if self._position == 0:
+            piece_bytes = min(self._piece_bytes, FILE_PIECE_BYTES)
+            self._pieces = verified_pieces(self.key, self.source, self._crc32c, piece_bytes)
+        return memoryview(next(self._pieces, b""))
+
+
+def create_upload_body(key: str, data: UploadData, crc32c: int, limits: RateLimits) -> S3Body | bytearray:
+    """Like `create_body`, also for a file range. Raise SourceChanged."""
+    if not isinstance(data, FileRange):
+        return create_body(data, limits)
+    if data.size_bytes <= SMALL_BYTES:
+        return bytearray().join(verified_pieces(key, data, crc32c))
+    return S3FileBody(key, data, crc32c, limits)
 
 
 def create_body(data: Buffer, limits: RateLimits | None = None) -> S3Body | bytearray:

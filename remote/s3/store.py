@@ -16,7 +16,6 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from botocore.exceptions import ClientError
-from typing_extensions import Buffer
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
@@ -40,7 +39,7 @@ from tierd.remote.s3.checksums import checksum_params
 from tierd.remote.s3.client import S3Options, make_client
 from tierd.remote.s3.credential_reloader import CredentialReloader, find_credential_files
 from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, map_error
-from tierd.remote.s3.request_body import S3Body, body_size, create_body
+from tierd.remote.s3.request_body import S3Body, body_size, create_upload_body
 from tierd.remote.s3.responses import (
     DeleteTarget,
     check_response,
@@ -57,7 +56,8 @@ from tierd.remote.s3.responses import (
 from tierd.remote.s3.retry import Retrier, RetryPolicy
 from tierd.remote.s3.server_clock import ServerClock
 from tierd.remote.s3.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
-from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, ObjectInfo, UploadInfo
+from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, FileRange, ObjectInfo, UploadData, UploadInfo
+from tierd.remote.upload_data import size_of, verified_pieces
 from tierd.remote.wrappers.metering import UsageMeter
 from tierd.remote.wrappers.rate_limits import RateLimits
 
@@ -91,7 +91,7 @@ class PutRequest:
     """The arguments of `ObjectStore.put`."""
 
     key: str
-    body: memoryview
+    body: UploadData
     crc32c: int
     metadata: Mapping[str, str] = field(default_factory=dict)
     if_none_match: bool = False
@@ -102,6 +102,12 @@ class PutRequest:
         if self.if_none_match and current is not None:
             return False
         return self.if_match is None or (current is not None and is_same_etag(current.etag, self.if_match))
+
+    def has_content(self, content: bytes) -> bool:
+        """Return whether *content* equals the PUT's body."""
+        if not isinstance(self.body, FileRange):
+            return content == memoryview(self.body)
+        return content == b"".join(verified_pieces(self.key, self.body, self.crc32c))
 
     def condition_params(self, features: S3Features) -> dict[str, str]:
         params = {}
@@ -152,7 +158,7 @@ class S3Store:
     def put(
         self,
         key: str,
-        data: Buffer,
+        data: UploadData,
         *,
         crc32c: int,
         metadata: Mapping[str, str] | None = None,
@@ -161,7 +167,7 @@ class S3Store:
     ) -> ObjectInfo:
         if self.prober is not None:
             self.prober.prepare_put(conditional=if_none_match or if_match is not None)
-        request = PutRequest(key, memoryview(data), crc32c, metadata or {}, if_none_match, if_match)
+        request = PutRequest(key, data, crc32c, metadata or {}, if_none_match, if_match)
         return self.checked_put(request, self.features, allow_unconditional=self._options.allow_unconditional_writes)
 
     def checked_put(self, request: PutRequest, features: S3Features, *, allow_unconditional: bool) -> ObjectInfo:
@@ -198,19 +204,20 @@ class S3Store:
         )
 
         def attempt(failures: int) -> ObjectInfo:
+            body = create_upload_body(key, request.body, request.crc32c, self.limits)
             try:
-                response = self.call(key, self.client.put_object, Body=create_body(request.body, self.limits), **params)
+                response = self.call(key, self.client.put_object, Body=body, **params)
             except (PreconditionFailed, NotFound) as error:  # AWS answers If-Match on a missing key with NoSuchKey
                 if failures or confirm_conflict:
-                    current, body = self._read_current(key)
-                    if failures and current is not None and body == request.body:
+                    current, content = self._read_current(key)
+                    if failures and current is not None and request.has_content(content):
                         return current  # an earlier attempt succeeded, and its response was lost
                     if confirm_conflict and request.condition_holds(current):
                         raise RemoteUnavailable(f"{error}; the server refused a write whose condition holds") from error
                 if isinstance(error, NotFound):
                     raise PreconditionFailed(key, "the object does not exist") from error
                 raise
-            return self.stored(key, response, request.body.nbytes, request.crc32c, request.metadata)
+            return self.stored(key, response, size_of(request.body), request.crc32c, request.metadata)
 
         return self.retrier.run(attempt)
 
@@ -646,22 +653,25 @@ class S3Upload:
         """By part number: the part's entry in the completion request, its CRC-32C and its size."""
         self._lock = threading.Lock()
 
-    def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
-        view, store = memoryview(data), self._store
+    def put_part(self, number: int, data: UploadData, *, crc32c: int) -> None:
+        store = self._store
         checksums = checksum_params(
-            self.key, view, crc32c, send_crc=self._features.part_checksums, send_md5=self._features.part_md5
+            self.key, data, crc32c, send_crc=self._features.part_checksums, send_md5=self._features.part_md5
         )
         params = {"Key": self.key, "UploadId": self.upload_id, "PartNumber": number, **checksums}
         response = self._retrier.run(
             lambda failures: store.call(
-                self.key, store.client.upload_part, Body=create_body(view, store.limits), **params
+                self.key,
+                store.client.upload_part,
+                Body=create_upload_body(self.key, data, crc32c, store.limits),
+                **params,
             )
         )
         entry = {"PartNumber": number, "ETag": response["ETag"]}
         if "ChecksumCRC32C" in checksums:
             entry["ChecksumCRC32C"] = checksums["ChecksumCRC32C"]
         with self._lock:
-            self._parts[number] = (entry, crc32c, view.nbytes)
+            self._parts[number] = (entry, crc32c, size_of(data))
 
     def complete(self) -> ObjectInfo:
         with self._lock:

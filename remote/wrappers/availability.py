@@ -6,12 +6,10 @@ from contextlib import contextmanager
 from itertools import count
 from typing import TypeVar
 
-from typing_extensions import Buffer
-
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, Throttled
-from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadInfo
+from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
 
 Item = TypeVar("Item")
 
@@ -86,7 +84,7 @@ class MonitoredUpload:
         self._upload = upload
         self._calls = calls
 
-    def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
+    def put_part(self, number: int, data: UploadData, *, crc32c: int) -> None:
         with self._calls.one():
             self._upload.put_part(number, data, crc32c=crc32c)
 
@@ -109,7 +107,7 @@ class MonitoredStore:
     def put(
         self,
         key: str,
-        data: Buffer,
+        data: UploadData,
         *,
         crc32c: int,
         metadata: Mapping[str, str] | None = None,

@@ -10,11 +10,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from typing_extensions import Buffer
-
 from tierd.base.clock import SystemClock
 from tierd.remote.object_keys import OWN_FOLDER, Keys
-from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadInfo
+from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
+from tierd.remote.upload_data import size_of
 from tierd.remote.wrappers.rate_limits import RateLimits
 
 NO_TOPIC = ""
@@ -116,8 +115,8 @@ class MeteredUpload:
         self._key = key
         self._charge = asks
 
-    def put_part(self, number: int, data: Buffer, *, crc32c: int) -> None:
-        self._charge("UploadPart", self._key, memoryview(data).nbytes)
+    def put_part(self, number: int, data: UploadData, *, crc32c: int) -> None:
+        self._charge("UploadPart", self._key, size_of(data))
         self._upload.put_part(number, data, crc32c=crc32c)
 
     def complete(self) -> ObjectInfo:
@@ -146,14 +145,14 @@ class MeteredStore:
     def put(
         self,
         key: str,
-        data: Buffer,
+        data: UploadData,
         *,
         crc32c: int,
         metadata: Mapping[str, str] | None = None,
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        self._charge("PutObject", key, memoryview(data).nbytes)
+        self._charge("PutObject", key, size_of(data))
         return self.plain.put(
             key, data, crc32c=crc32c, metadata=metadata, if_none_match=if_none_match, if_match=if_match
         )

@@ -3,6 +3,7 @@
 import random
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from tierd.remote import crc
 from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused, TransferCorrupted
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.s3.store import S3Store
-from tierd.remote.store import PIECE_BYTES, ObjectInfo, ObjectStore
+from tierd.remote.store import PIECE_BYTES, FileRange, ObjectInfo, ObjectStore
 
 PART = 5 * 1024 * 1024
 RACERS = 8
@@ -65,6 +66,38 @@ class TestObjectStore:
         for key, data in (("x", bytearray(b"one")), ("y", memoryview(b"-two-")[1:4])):
             store.put(key, data, crc32c=crc.crc32c(data))
         assert (store.get("x"), store.get("y")) == (b"one", b"two")
+
+    @pytest.mark.parametrize("size", [0, 1000, 2 * PIECE_BYTES + 7])
+    def test_file_range_is_accepted_in_place_of_a_buffer(self, store: ObjectStore, tmp_path: Path, size: int) -> None:
+        data = random.Random(size).randbytes(size)
+        (tmp_path / "source").write_bytes(b"before" + data + b"after")
+        with (tmp_path / "source").open("rb") as file:
+            source = FileRange(file.fileno(), 6, 6 + size)
+            assert store.put("single", source, crc32c=crc.crc32c(data)).size == size
+            assert store.get("single") == data
+            if size:
+                upload = store.begin_upload("parts", part_bytes=PART)
+                upload.put_part(1, source, crc32c=crc.crc32c(data))
+                assert upload.complete().size == size
+                assert store.get("parts") == data
+            assert file.tell() == 0
+
+    @pytest.mark.parametrize("size", [1000, 2 * PIECE_BYTES + 7])
+    @pytest.mark.parametrize("change", ["modified", "truncated"])
+    def test_file_that_changed_is_not_stored(self, store: ObjectStore, tmp_path: Path, size: int, change: str) -> None:
+        data = b"a" * size
+        (tmp_path / "source").write_bytes(b"b" + data[1:] if change == "modified" else data[1:])
+        upload = store.begin_upload("k", part_bytes=PART)
+        with (tmp_path / "source").open("rb") as file:
+            source = FileRange(file.fileno(), 0, size)
+            with pytest.raises(TransferCorrupted):
+                store.put("k", source, crc32c=crc.crc32c(data))
+            with pytest.raises(TransferCorrupted):
+                upload.put_part(1, source, crc32c=crc.crc32c(data))
+        with pytest.raises(RequestRefused):
+            upload.complete()
+        with pytest.raises(NotFound):
+            store.head("k")
 
     def test_empty_object_round_trips(self, store: ObjectStore) -> None:
         put(store, "empty", b"")

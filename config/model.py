@@ -46,7 +46,9 @@ class RemoteSettings(Section):
             "Bucket URL (--remote). End the prefix with /. It is bound to the data from the first start.",
         ),
     ] = None
-    copy_threads: Annotated[int, Setting("remote.copy.threads", Number(1, 64), "Concurrent segment uploads.")] = 2
+    copy_threads: Annotated[
+        int, Setting("remote.copy.threads", Number(1, 64), "Maximum concurrent segment uploads. Adaptive unless set.")
+    ] = 2
     part_bytes: Annotated[
         int, Setting("remote.part.bytes", Number(5 * MIB, GIB, BYTES), "Part size of multipart uploads.")
     ] = 16 * MIB
@@ -66,7 +68,9 @@ class RemoteSettings(Section):
             "Chunk size for compression and encryption. Reads download whole chunks.",
         ),
     ] = MIB
-    read_threads: Annotated[int, Setting("remote.read.threads", Number(1, 256), "Concurrent read requests.")] = 16
+    read_threads: Annotated[
+        int, Setting("remote.read.threads", Number(1, 256), "Maximum concurrent read requests. Adaptive unless set.")
+    ] = 16
     range_bytes: Annotated[
         int,
         Setting(
@@ -91,7 +95,7 @@ class RemoteSettings(Section):
         Setting("remote.cache.bytes", Number(64 * MIB, unit=BYTES), "Size of the read cache in the state directory."),
     ] = 4 * GIB
     memory_bytes: Annotated[
-        int, Setting("remote.memory.bytes", Number(16 * MIB, unit=BYTES), "Memory for all reads from the bucket.")
+        int, Setting("remote.memory.bytes", Number(16 * MIB, unit=BYTES), "Memory for the buffers of all transfers.")
     ] = 128 * MIB
     upload_per_second: Annotated[
         int | None,
@@ -167,6 +171,16 @@ class RemoteSettings(Section):
         ),
     ] = 60_000
     s3: S3 = S3()
+
+    @property
+    def copy_limit(self) -> int | None:
+        """`remote.copy.threads` if it is set explicitly, otherwise None."""
+        return self.copy_threads if "copy_threads" in self.model_fields_set else None
+
+    @property
+    def read_limit(self) -> int | None:
+        """`remote.read.threads` if it is set explicitly, otherwise None."""
+        return self.read_threads if "read_threads" in self.model_fields_set else None
 
 
 class CleanerSettings(Section):

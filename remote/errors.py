@@ -43,6 +43,10 @@ class Throttled(RemoteUnavailable):
     """The server is rate limiting requests. Back off for longer than usual."""
 
 
+class RequestTimedOut(RemoteUnavailable):
+    """The server did not respond in time, or the transfer stalled."""
+
+
 class AccessRefused(RemoteUnavailable):
     """The credentials are missing, expired or lack a permission. This is retriable, because they may be renewed."""
 

@@ -1,6 +1,6 @@
 """Creates the `ObjectStore` for a bucket URL."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.clock import Clock
@@ -11,6 +11,7 @@ from tierd.remote.file.store import FileStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store import ObjectStore
+from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.remote.wrappers.metering import MeteredStore, UsageMeter
 from tierd.remote.wrappers.rate_limits import RateLimits
 
@@ -39,6 +40,8 @@ class Bucket:
     """Set by callers that read or write segments; see `keyring.load_key_ring`."""
     limits: RateLimits | None = None
     """The store's rate limits, set by callers that inspect or change them."""
+    transfers: TransferScheduler = field(default_factory=TransferScheduler, compare=False)
+    """Runs all work on the bucket. A process opens its bucket once, so that it has one scheduler."""
 
 
 def parse_location(url: str) -> BucketLocation:
@@ -83,6 +86,7 @@ def open_store(
     location = parse_location(url)
     limits = limits or create_limits(settings, clock)
     keys = Keys(location.prefix)
+    transfers = TransferScheduler(clock, settings.memory_bytes)
     store: ObjectStore
     if location.scheme == "file":
         store = FileStore(Path(location.bucket), disk=disk, clock=clock)
@@ -97,6 +101,9 @@ def open_store(
                 f"{url} is an S3 directory bucket, whose listings are unsorted and lack StartAfter: use a general"
                 " purpose bucket"
             )
-        store = S3Store(location.bucket, S3Options.of(settings), clock=clock, meter=meter, limits=limits)
+        options = S3Options.of(settings)
+        store = S3Store(
+            location.bucket, options, clock=clock, meter=meter, limits=limits, limiter=transfers.concurrency
+        )
         store.prober = Prober(store, keys.own_folder, clock)
-    return Bucket(store, keys, url)
+    return Bucket(store, keys, url, transfers=transfers)

@@ -23,13 +23,13 @@ from tierd.remote.s3.checksums import replace_checksum_with_md5
 from tierd.remote.s3.connections import install_connection_classes
 from tierd.remote.s3.request_defaults import RequestDefaults
 from tierd.remote.s3.responses import reject_html_page
+from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
 
 _CONNECT_TIMEOUT_S = 5.0
 _DEFAULT_REGION = "us-east-1"
-_SPARE_CONNECTIONS = 8
 _CHECKSUM_MODE = "tierd_checksum_mode"
 
 
@@ -80,7 +80,7 @@ class S3Options:
             customer_key_file=s3.sse.customer_key_file,
             classes={kind: name for kind, name in s3.storage_class if name is not None},
             timeout_ms=remote.request_timeout_ms,
-            connections=2 * remote.copy_threads + remote.read_threads + _SPARE_CONNECTIONS,
+            connections=2 * MAX_CONCURRENCY,
             allow_unconditional_writes=s3.allow_unconditional_writes,
         )
 

@@ -13,6 +13,7 @@ from tierd.remote.errors import (
     PreconditionFailed,
     RemoteUnavailable,
     RequestRefused,
+    RequestTimedOut,
     Throttled,
     TransferCorrupted,
 )
@@ -53,6 +54,7 @@ _TRANSIENT_STATUSES = frozenset({408, 421, 425, 499})
 _FULL = frozenset({"XMinioStorageFull", "InsufficientCapacity", "InsufficientStorage"})
 _B2_FULL = "storage cap exceeded"
 """Backblaze B2 reports it in the message of an AccessDenied."""
+_TIMEOUTS = (boto.ConnectTimeoutError, boto.ReadTimeoutError, urllib3.exceptions.ReadTimeoutError, TimeoutError)
 _NO_CREDENTIALS = (
     boto.NoCredentialsError,
     boto.PartialCredentialsError,
@@ -76,7 +78,8 @@ def map_error(key: str, error: Exception) -> TierdError:
     if isinstance(error, boto.ParamValidationError):
         return RequestRefused(key, "ParamValidation", text)
     cause = text if isinstance(error, BODY_READ_ERRORS) else f"{type(error).__name__}: {text}"
-    return RemoteUnavailable(f"{key}: the request to the bucket failed: {cause}")
+    error_class = RequestTimedOut if isinstance(error, _TIMEOUTS) else RemoteUnavailable
+    return error_class(f"{key}: the request to the bucket failed: {cause}")
 
 
 def is_transient(code: str) -> bool:

@@ -9,6 +9,7 @@ from typing import TypeVar
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable, Throttled
+from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 
 T = TypeVar("T")
 
@@ -41,8 +42,13 @@ class Retrier:
         clock: Clock,
         closing: threading.Event | None = None,
         below: Callable[[int], int] = secrets.randbelow,
+        limiter: ConcurrencyLimiter | None = None,
     ) -> None:
-        """*below* is the source of jitter: it returns a random integer in [0, argument)."""
+        """Create a retrier whose attempts each hold a slot of *limiter*.
+
+        *below* is the source of jitter: it returns a random integer in [0, argument).
+        """
+        self._limiter = limiter or ConcurrencyLimiter(clock)
         self._below = below
         self._policy = policy
         self._clock = clock
@@ -54,20 +60,27 @@ class Retrier:
         Only RemoteUnavailable is retried. AccessRefused and BucketMissing take longer to resolve, so retrying them is
         left to the caller.
         """
-        start_ms = self._clock.monotonic_ms()
+        start_ms: int | None = None
         failures = 0
         while True:
             try:
-                return request(failures)
+                with self._limiter.request(self._require_open):
+                    if start_ms is None:
+                        start_ms = self._clock.monotonic_ms()
+                    return request(failures)
             except (AccessRefused, BucketMissing) as error:
                 error.at_once = failures == 0
                 raise
             except RemoteUnavailable as error:
                 failures += 1
                 pause_ms = self._policy.pause_ms(failures, throttled=isinstance(error, Throttled))
-                late = self._clock.monotonic_ms() + pause_ms - start_ms > self._policy.limit_ms
+                late = start_ms is None or self._clock.monotonic_ms() + pause_ms - start_ms > self._policy.limit_ms
                 if failures >= self._policy.tries or late or self._wait(pause_ms):
                     raise
+
+    def _require_open(self) -> None:
+        if self._closing.is_set():
+            raise RemoteUnavailable("the store is closed")
 
     def _wait(self, pause_ms: int) -> bool:
         """Sleep with jitter. Return True if interrupted by `close`."""

@@ -57,6 +57,7 @@ from tierd.remote.s3.retry import Retrier, RetryPolicy
 from tierd.remote.s3.server_clock import ServerClock
 from tierd.remote.s3.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
 from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, FileRange, ObjectInfo, UploadData, UploadInfo
+from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.upload_data import size_of, verified_pieces
 from tierd.remote.wrappers.metering import UsageMeter
 from tierd.remote.wrappers.rate_limits import RateLimits
@@ -131,7 +132,9 @@ class S3Store:
         policy: RetryPolicy | None = None,
         meter: UsageMeter | None = None,
         limits: RateLimits | None = None,
+        limiter: ConcurrencyLimiter | None = None,
     ) -> None:
+        self._limiter = limiter or ConcurrencyLimiter(clock)
         self._meter = meter or UsageMeter()
         self.limits = limits or RateLimits(clock)
         self.limits.told.append(extend_deadline)
@@ -149,7 +152,8 @@ class S3Store:
         self.client: S3Client = make_client(options)
         self.bucket = bucket
         self._clock = ServerClock(clock)
-        self.retrier = Retrier(policy or RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * options.timeout_ms), clock)
+        policy = policy or RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * options.timeout_ms)
+        self.retrier = Retrier(policy, clock, limiter=self._limiter)
         self._watchdog = Watchdog(clock, options.timeout_ms)
         self._requests_lock = threading.Lock()
         self._credentials = CredentialReloader(find_credential_files(options, os.environ), self.renew, clock=clock)

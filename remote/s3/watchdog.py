@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from tierd.base.clock import Clock
-from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import MIB
+from tierd.remote.errors import RequestTimedOut
 
 MIN_PROGRESS_BYTES = 64 * 1024
 """A request must transfer this much within STALL_TIMEOUTS request timeouts, unless it finishes first."""
@@ -81,7 +81,7 @@ class Watchdog:
 
     @contextmanager
     def request(self, size_bytes: int, *, may_be_quiet: bool = False) -> Iterator[None]:
-        """Watch this thread's request, whose body has *size_bytes*. Raise RemoteUnavailable if it is aborted.
+        """Watch this thread's request, whose body has *size_bytes*. Raise RequestTimedOut if it is aborted.
 
         *may_be_quiet* exempts it from the progress check, for operations during which the server sends only whitespace.
         """
@@ -107,7 +107,7 @@ class Watchdog:
             yield
         except Exception as error:
             if request.hung is not None:
-                raise RemoteUnavailable(f"the request to the bucket stalled: {request.hung}") from error
+                raise RequestTimedOut(f"the request to the bucket stalled: {request.hung}") from error
             raise
         finally:
             _THREAD.request = None

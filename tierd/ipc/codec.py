@@ -62,7 +62,7 @@ def _encoder(hint: Any) -> _Codec:
 
 def _encode_simple(hint: Any, origin: Any) -> _Codec:
     if isinstance(hint, type) and issubclass(hint, BaseModel):
-        return lambda value: _dump_with_secrets(value.model_dump())
+        return lambda value: _dump_with_secrets(value.model_dump(exclude_unset=True))
     if origin in (dict, Mapping):
         key_code, value_code = map(_encoder, typing.get_args(hint))
         return lambda value: [[key_code(key), value_code(element)] for key, element in value.items()]

@@ -1,8 +1,6 @@
 """The dependencies that all components of the tierer share."""
 
-import asyncio
 from collections.abc import Callable
-from concurrent.futures import Executor
 from dataclasses import InitVar, dataclass, field, replace
 from typing import TypeVar
 
@@ -12,6 +10,7 @@ from tierd.config.state_files import PAUSED
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.interrupted_uploads import server_time_ms
 from tierd.tiering.catalog.lost_segments import LostSegments
@@ -39,8 +38,6 @@ class TiererContext:
     bucket: Bucket
     catalog: Catalog
     local: LocalTier
-    threads: Executor
-    """Runs blocking calls. Never submit upload parts here: their callers wait in this pool and could deadlock."""
     clock_guard: ClockGuard
     losses: LostSegments
     create_ownership: InitVar[Callable[["TiererContext"], Ownership]]
@@ -71,8 +68,9 @@ class TiererContext:
         self.failures.add_source(self.refusals.failures)
         self.paused = read_pause(self.options.state_dir / PAUSED)
 
-    async def blocking(self, work: Callable[[], Result]) -> Result:
-        return await asyncio.get_running_loop().run_in_executor(self.threads, work)
+    async def blocking(self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
+        """Run *work*, which accesses the bucket, on the transfer scheduler."""
+        return await self.bucket.transfers.run(work, priority)
 
     @property
     def claim(self) -> Claim:

@@ -6,7 +6,6 @@ Event loop thread only. A tierer object does not depend on the tierer process, s
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from tierd.base.clock import Clock
@@ -46,8 +45,6 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)
 
-_THREADS = 8
-
 
 class BaseTierer:
     """The base class of tierers. It owns the upload, retention, integrity and cleanup components.
@@ -69,14 +66,12 @@ class BaseTierer:
         ownership: Callable[[TiererContext], Ownership] = BucketClaimOwnership,
     ) -> None:
         catalog.use_prefix(bucket.keys)
-        self._threads = ThreadPoolExecutor(_THREADS, "bucket")
         self.context = TiererContext(
             options=options,
             clock=clock,
             bucket=bucket,
             catalog=catalog,
             local=local,
-            threads=self._threads,
             clock_guard=ClockGuard(clock, options.clock_limit_ms, server_has_clock=bucket.url.startswith("s3:")),
             losses=LostSegments(catalog),
             create_ownership=ownership,
@@ -223,7 +218,6 @@ class BaseTierer:
         self.context.bucket.store.close()
         await self.scheduler.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._threads.shutdown(wait=False, cancel_futures=True)
         self.context.catalog.close()
 
     async def _on_stopping(self) -> None:

@@ -9,6 +9,7 @@
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
 from tierd.base.ids import PartitionId
 from tierd.config.state_files import CACHE, COPIES
@@ -65,7 +66,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     assert options.watch is not None
     ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
     resources = await process.open_resources(options, ring)
-    read_only = Bucket(ReadOnlyStore(resources.store), resources.bucket.keys, resources.bucket.url, ring)
+    read_only = replace(resources.bucket, store=ReadOnlyStore(resources.store))
     inventory = BucketInventory(read_only, resources.catalog)
     reader, poller = _serve_inventory(process, options, inventory, inventory.is_uploaded_past)
     tierer = WatchTierer(

@@ -4,7 +4,7 @@ import asyncio
 import fcntl
 import logging
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.base.clock import Clock
@@ -52,7 +52,7 @@ async def open_resources(
     catalog.use_prefix(plain.keys)
     store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock)
     limits.told.append(store.calls.went_on)
-    return Resources(catalog, usage, store, Bucket(store, plain.keys, plain.url, ring, limits), limits)
+    return Resources(catalog, usage, store, replace(plain, store=store, ring=ring, limits=limits), limits)
 
 
 def open_catalog(path: Path) -> Catalog:

@@ -1,0 +1,75 @@
+"""The transfer scheduler, of which a process has one. All of its bucket work runs here.
+
+It has three parts: threads for blocking tasks (`workers.py`), a limit on the requests in flight (`concurrency.py`) and
+a budget for buffers (`memory.py`). It needs no shutdown, because its threads exit when they are idle.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
+from typing import TypeVar
+
+from tierd.base.clock import Clock, SystemClock
+from tierd.config.topic_settings import MIB
+from tierd.remote.transfer.concurrency import ConcurrencyLimiter
+from tierd.remote.transfer.memory import MemoryBudget
+from tierd.remote.transfer.priority import Priority
+from tierd.remote.transfer.task_group import TaskGroup
+from tierd.remote.transfer.workers import Task, WorkerPool
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+_MIN_SLOTS = 8
+"""Tasks also wait for disks and for retries, so a low request limit does not reduce the threads below this."""
+
+
+class TransferScheduler:
+    """Runs blocking bucket work by priority, within the request limit and the memory budget. Thread-safe."""
+
+    def __init__(self, clock: Clock | None = None, memory_bytes: int = 128 * MIB) -> None:
+        self.concurrency = ConcurrencyLimiter(clock or SystemClock())
+        self.memory = MemoryBudget(memory_bytes)
+        self._pool = WorkerPool(lambda: self.width)
+
+    @property
+    def width(self) -> int:
+        """The number of tasks of one priority and nesting level that can run at once."""
+        return max(_MIN_SLOTS, self.concurrency.limit)
+
+    def group(self, priority: Priority | None = None, max_running: int | None = None) -> TaskGroup:
+        """Create a group of tasks. Without a *priority*, each has that of the thread that submits it."""
+        return TaskGroup(self._pool, priority, max_running)
+
+    async def run(self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
+        """Run *work* in a thread. Cancellation stops it only if it has not started."""
+        task = Task(work, priority)
+        self._pool.submit(task)
+        return await asyncio.wrap_future(task.future)
+
+    async def for_each(
+        self, items: Iterable[Item], work: Callable[[Item], Awaitable[object]], max_running: int | None = None
+    ) -> None:
+        """Await `work(item)` for all *items*, `width` at a time, so that other work never queues behind all of them.
+
+        After an error, start no further item, wait for those in progress, and raise the first error.
+        """
+        remaining = iter(items)
+        running: set[asyncio.Future[object]] = set()
+        finished: asyncio.Queue[asyncio.Future[object]] = asyncio.Queue()
+        try:
+            while True:
+                for item in islice(remaining, max(0, min(self.width, max_running or self.width) - len(running))):
+                    task: asyncio.Future[object] = asyncio.ensure_future(work(item))
+                    running.add(task)
+                    task.add_done_callback(finished.put_nowait)
+                if not running:
+                    return
+                running.remove(task := await finished.get())
+                task.result()
+        except asyncio.CancelledError:
+            for task in running:
+                task.cancel()
+            raise
+        finally:
+            await asyncio.gather(*running, return_exceptions=True)

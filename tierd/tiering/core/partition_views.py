@@ -1,10 +1,13 @@
 """The tierer's snapshots of the local logs: closed segments, offsets and topic settings of each partition."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from tierd.base.ids import PartitionId
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import Catalog
+
+ViewListener = Callable[[PartitionView | None, PartitionView | None], None]
+"""Receives a partition's view before and after a change. None means that it was added or removed."""
 
 
 class PartitionViews(Mapping[PartitionId, PartitionView]):
@@ -13,6 +16,7 @@ class PartitionViews(Mapping[PartitionId, PartitionView]):
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._views: dict[PartitionId, PartitionView] = {}
+        self._listeners: list[ViewListener] = []
 
     def __getitem__(self, part: PartitionId) -> PartitionView:
         return self._views[part]
@@ -23,11 +27,22 @@ class PartitionViews(Mapping[PartitionId, PartitionView]):
     def __len__(self) -> int:
         return len(self._views)
 
+    def subscribe(self, listener: ViewListener) -> None:
+        """Call *listener* after each later change. Storing an equal view is not a change."""
+        self._listeners.append(listener)
+
     def put(self, view: PartitionView) -> None:
-        self._views[view.id] = view
+        before, self._views[view.id] = self._views.get(view.id), view
+        if view != before:
+            for listener in self._listeners:
+                listener(before, view)
 
     def remove(self, part: PartitionId) -> PartitionView | None:
-        return self._views.pop(part, None)
+        before = self._views.pop(part, None)
+        if before is not None:
+            for listener in self._listeners:
+                listener(before, None)
+        return before
 
     def name_of(self, part: PartitionId) -> str:
         """Return "topic-partition" for messages. Falls back to the catalog, and then to the topic id."""

@@ -56,6 +56,7 @@ _DELETE_SEGMENT = f"DELETE FROM segments {_OF_SEGMENT}"  # noqa: S608
 _READABLE = f"AND state = {int(CopyState.COPY_FINISHED)} "
 _PARTITIONS = "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty FROM partitions "
 _TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty FROM topics "
+_TOMBSTONED = "SELECT topic_id FROM topics WHERE deleted_ms IS NOT NULL AND dirty = 0"
 _INTO_TOPICS = (
     "INTO topics (topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty)"
     " VALUES (?, ?, ?, ?, ?, ?, ?"
@@ -172,7 +173,9 @@ class Catalog:
         return {Uuid(raw) for (raw,) in self._rows(query, (*_key(part), stop, start))}
 
     def in_state(self, state: CopyState) -> list[CatalogSegment]:
-        return self._segments(f"WHERE state = {int(state)} ORDER BY topic_id, partition, base")
+        # SQLite uses the partial index `segments_unfinished` only if the query repeats its condition.
+        unfinished = "" if state is CopyState.COPY_FINISHED else f"AND state <> {int(CopyState.COPY_FINISHED)}"
+        return self._segments(f"WHERE state = {int(state)} {unfinished} ORDER BY topic_id, partition, base")
 
     def segment(self, part: PartitionId, base: int, segment_id: Uuid) -> CatalogSegment | None:
         found = self._segments(_OF_SEGMENT, (*_key(part), base, segment_id.raw))
@@ -277,6 +280,32 @@ class Catalog:
         """Return the partitions that have released segments whose deletion has not started."""
         query = "SELECT DISTINCT topic_id, partition FROM segments WHERE released_ms IS NOT NULL " + _READABLE  # noqa: S608
         return [PartitionId(Uuid(raw), number) for raw, number in self._rows(query)]
+
+    def partitions_due_for_deletion(self, now_ms: int, default_delay_ms: int) -> list[PartitionId]:
+        """Return the partitions that have a released segment whose delete delay has elapsed."""
+        query = (
+            "SELECT DISTINCT topic_id, partition FROM segments INDEXED BY segments_released"  # noqa: S608
+            " LEFT JOIN partitions USING (topic_id, partition)"
+            " WHERE released_ms <= ?1 - (SELECT min(?2, coalesce(min(delete_delay_ms), ?2)) FROM partitions)"
+            f" AND released_ms <= ?1 - coalesce(delete_delay_ms, ?2) {_READABLE}"
+        )
+        return sorted(PartitionId(Uuid(raw), number) for raw, number in self._rows(query, (now_ms, default_delay_ms)))
+
+    def release_deleted_topics(self) -> None:
+        """Release all segments of the deleted topics whose tombstone is in the bucket, as of the time of deletion."""
+        with self._commit() as db:
+            db.execute(
+                "UPDATE segments SET released_ms = (SELECT deleted_ms FROM topics WHERE topic_id = segments.topic_id)"  # noqa: S608
+                f" WHERE topic_id IN ({_TOMBSTONED}) AND released_ms IS NULL {_READABLE}"
+            )
+
+    def emptied_partitions(self) -> list[CatalogPartition]:
+        """Return the partitions without segments of the deleted topics whose tombstone is in the bucket."""
+        where = (
+            f"WHERE topic_id IN ({_TOMBSTONED}) AND NOT EXISTS"  # noqa: S608
+            " (SELECT 1 FROM segments WHERE topic_id = partitions.topic_id AND partition = partitions.partition)"
+        )
+        return [_partition(row) for row in self._rows(_PARTITIONS + where)]
 
     def released_before(self, part: PartitionId, limit_ms: int) -> list[CatalogSegment]:
         return self._segments(_OF + _READABLE + "AND released_ms <= ? ORDER BY base", (*_key(part), limit_ms))

@@ -23,6 +23,7 @@ from tierd.storage.fs.database import open_database, transaction, translate_erro
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog import segment_lifecycle
 from tierd.tiering.catalog.gap_records import AcceptedGaps, DroppedOffsets
+from tierd.tiering.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import (
     ADOPTED,
@@ -75,6 +76,7 @@ class Catalog:
         self._lock = threading.Lock()
         self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
         self.dropped = DroppedOffsets(self.get(_DROPPED))
+        self.heads = HeadStates(self._rows, self._commit)
 
     @classmethod
     def open(cls, path: Path) -> Self:
@@ -86,9 +88,13 @@ class Catalog:
             self._db.close()
 
     @contextmanager
-    def _commit(self) -> Iterator[sqlite3.Connection]:
-        with self._lock, transaction(self._db, self._path) as db:
-            yield db
+    def _commit(self, *, durable: bool = True) -> Iterator[sqlite3.Connection]:
+        """Run a transaction. Unless it is *durable*, a power failure before the next durable one may undo it."""
+        with self._lock:
+            with translate_errors(self._path):
+                self._db.execute("PRAGMA synchronous = FULL" if durable else "PRAGMA synchronous = NORMAL")
+            with transaction(self._db, self._path) as db:
+                yield db
 
     def _rows(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         with self._lock, translate_errors(self._path):
@@ -103,7 +109,8 @@ class Catalog:
             db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, value))
 
     def meta_items(self) -> dict[str, str]:
-        return {key: value for key, value in self._rows("SELECT key, value FROM meta")}
+        """Return the `meta` table, except for the written heads."""
+        return dict(self._rows("SELECT key, value FROM meta WHERE key NOT GLOB ?", (KEY_PREFIX + "*",)))
 
     def _segments(self, where: str, values: Sequence[Any] = ()) -> list[CatalogSegment]:
         return [from_row(row) for row in self._rows(_SELECT + where, values)]
@@ -364,7 +371,7 @@ class Catalog:
         return covers((*self.gaps.spans(part), *dropped), start, stop)
 
     def dirty_heads(self) -> list[PartitionId]:
-        rows = self._rows("SELECT topic_id, partition FROM partitions WHERE head_dirty = 1")
+        rows = self._rows("SELECT topic_id, partition FROM partitions WHERE head_dirty <> 0")
         return [PartitionId(Uuid(raw), number) for raw, number in rows]
 
     def mark_head_dirty(self, part: PartitionId) -> None:
@@ -391,6 +398,7 @@ class Catalog:
             self.dropped.load(text)
         with self._commit() as db:
             db.execute(f"DELETE FROM partitions {_OF}", _key(part))  # noqa: S608
+            forget_written_head(db, part)
 
     def reset_partition(self, part: PartitionId) -> None:
         """Remove the partition so that it can be reloaded. The rows of unresolved uploads are kept."""

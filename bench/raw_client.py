@@ -1,6 +1,6 @@
 """A minimal Kafka client: it sends prebuilt Produce v9 frames and receives Fetch v12 responses into one buffer.
 
-Its CPU cost is negligible, so the server is the bottleneck. It uses one connection and partition 0 of one topic. The
+Its CPU cost is negligible, so the server is the bottleneck. It uses one connection and one topic. The
 frames follow the public protocol specification and work with any broker.
 """
 
@@ -47,9 +47,9 @@ def frame(api_key: int, version: int, body: bytes) -> bytes:
     return struct.pack(">i", len(header) + len(body)) + header + body
 
 
-def produce_frame(topic: str, batch: bytes) -> bytes:
-    partition = struct.pack(">i", 0) + uvarint(len(batch) + 1) + batch + b"\0"
-    topics = uvarint(2) + compact(topic) + uvarint(2) + partition + b"\0"
+def produce_frame(topic: str, batch: bytes, partition: int = 0) -> bytes:
+    entry = struct.pack(">i", partition) + uvarint(len(batch) + 1) + batch + b"\0"
+    topics = uvarint(2) + compact(topic) + uvarint(2) + entry + b"\0"
     return frame(PRODUCE, 9, b"\0" + struct.pack(">hi", -1, 30_000) + topics + b"\0")
 
 
@@ -71,16 +71,17 @@ def _receive(sock: socket.socket, into: memoryview) -> None:
 def produce(address: str, topic: str, batch: bytes, total_bytes: int) -> int:
     """Send the same batch until *total_bytes* are acknowledged. Raise RuntimeError on any error code."""
     count = max(1, total_bytes // len(batch))
-    _produce(address, topic, repeat(produce_frame(topic, batch), count))
+    send_produce_frames(address, topic, repeat(produce_frame(topic, batch), count))
     return count * len(batch)
 
 
 def produce_all(address: str, topic: str, batches: Iterable[bytes]) -> None:
     """Send *batches* in order. Raise RuntimeError on any error code."""
-    _produce(address, topic, (produce_frame(topic, batch) for batch in batches))
+    send_produce_frames(address, topic, (produce_frame(topic, batch) for batch in batches))
 
 
-def _produce(address: str, topic: str, frames: Iterator[bytes]) -> None:
+def send_produce_frames(address: str, topic: str, frames: Iterator[bytes]) -> None:
+    """Send results of `produce_frame`, several at a time. Raise RuntimeError on any error code."""
     error_at = 4 + 1 + 1 + len(compact(topic)) + 1 + 4
     response, in_flight = memoryview(bytearray(4096)), 0
     with connect(address) as sock:

@@ -1,0 +1,57 @@
+"""librdkafka clients. Like the baseline, they run in the client process."""
+
+import time
+from contextlib import closing
+
+from confluent_kafka import Consumer, TopicPartition
+
+_BATCH_MESSAGES = 1000
+_MAX_IDLE_S = 60
+
+
+def replay(address: str, topic: str, partitions: int, partition_records: int) -> float:
+    """Consume all partitions from offset 0 and return the seconds that it took. Raise if a record is missing."""
+    with closing(_connect(address)) as consumer:
+        consumer.list_topics(topic, timeout=_MAX_IDLE_S)
+        assignment = [TopicPartition(topic, partition, 0) for partition in range(partitions)]
+        remaining = partitions * partition_records
+        started_s = progress_s = time.perf_counter()
+        consumer.assign(assignment)
+        while remaining:
+            messages = consumer.consume(min(remaining, _BATCH_MESSAGES), 1)
+            remaining -= len(messages)
+            if messages:
+                progress_s = time.perf_counter()
+            elif time.perf_counter() - progress_s > _MAX_IDLE_S:
+                raise RuntimeError(f"the replay stopped with {remaining} records left")
+        # An error is delivered in place of a record, so it leaves a partition short of its end.
+        incomplete = [entry.partition for entry in consumer.position(assignment) if entry.offset != partition_records]
+        if incomplete:
+            raise RuntimeError(f"the replay did not reach the end of partitions {incomplete}")
+        return progress_s - started_s
+
+
+def look_up_time(address: str, topic: str, partitions: int, timestamp_ms: int, expected_offset: int) -> float:
+    """Look up a timestamp in all partitions and return the seconds that it took. Raise if an offset is wrong."""
+    with closing(_connect(address)) as consumer:
+        consumer.list_topics(topic, timeout=_MAX_IDLE_S)
+        started_s = time.perf_counter()
+        query = [TopicPartition(topic, partition, timestamp_ms) for partition in range(partitions)]
+        offsets = {entry.offset for entry in consumer.offsets_for_times(query, timeout=_MAX_IDLE_S)}
+        if offsets != {expected_offset}:
+            raise RuntimeError(f"the time lookup returned offsets {sorted(offsets)} instead of {expected_offset}")
+        return time.perf_counter() - started_s
+
+
+def _connect(address: str) -> Consumer:
+    return Consumer(
+        {
+            "bootstrap.servers": address,
+            "group.id": "bench",
+            "enable.auto.commit": False,
+            "auto.offset.reset": "error",
+            # By default, librdkafka sleeps for a second whenever its queue is full, which hides the server's speed.
+            "fetch.queue.backoff.ms": 10,
+            "log_level": 3,
+        }
+    )

@@ -1,0 +1,71 @@
+"""Turns the selected rows, shapes and variants into a list of jobs."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from bench.archive import transfer_rows
+from bench.archive.results import Result
+from bench.archive.scenario import VARIANTS, Scenario
+from bench.archive.testbed import Testbed
+from bench.archive.transfer_rows import LIFECYCLE_ROWS
+from bench.archive.workload import Shape
+
+TRANSFER_SHAPES = ("1x512MiB", "48x16MiB", "500x128KiB")
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A row with a testbed of its own, and the shapes that it runs with unless others are given."""
+
+    measure: Callable[[Testbed], Iterator[Result]]
+    shapes: tuple[str, ...] = TRANSFER_SHAPES
+
+
+STANDALONE_TRANSFER_ROWS = {
+    "import": Row(transfer_rows.measure_import),
+}
+FIGURE_ROWS: dict[str, Row] = {}
+TRANSFER_ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS)
+ROWS = (*TRANSFER_ROWS, *FIGURE_ROWS)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The rows that are measured on one testbed."""
+
+    rows: Sequence[str]
+    scenario: Scenario
+    measure: Callable[[Testbed], Iterator[Result]]
+
+
+def plan_jobs(
+    rows: Sequence[str], shapes: Sequence[Shape], variants: Sequence[str], make_scenario: Callable[[Shape], Scenario]
+) -> list[Job]:
+    """Return the jobs in the order of their tables. Without any selection, that is the complete benchmark."""
+    if not (rows or shapes or variants):
+        return [
+            *plan_jobs(TRANSFER_ROWS, (), (), make_scenario),
+            *plan_jobs(tuple(FIGURE_ROWS) or ("import",), (), (), make_scenario),
+            *plan_jobs(LIFECYCLE_ROWS, (), tuple(VARIANTS), make_scenario),
+        ]
+    rows = rows or TRANSFER_ROWS
+
+    def list_scenarios(default_shapes: Sequence[str]) -> list[Scenario]:
+        if not variants:
+            return [make_scenario(shape) for shape in shapes or map(Shape.parse, default_shapes)]
+        return [
+            VARIANTS[name].apply(replace(make_scenario(shape), variant=name))
+            for name in variants
+            for shape in shapes or map(Shape.parse, VARIANTS[name].shapes)
+        ]
+
+    jobs, lifecycle = [], [name for name in LIFECYCLE_ROWS if name in rows]
+    for scenario in list_scenarios(TRANSFER_SHAPES):
+        if lifecycle:
+            jobs.append(Job(lifecycle, scenario, partial(transfer_rows.measure_lifecycle, rows=lifecycle)))
+        jobs += [Job([name], scenario, row.measure) for name, row in STANDALONE_TRANSFER_ROWS.items() if name in rows]
+    for name, row in FIGURE_ROWS.items():
+        if name in rows:
+            jobs += [Job([name], scenario, row.measure) for scenario in list_scenarios(row.shapes)]
+    return jobs

@@ -217,6 +217,12 @@ class Catalog:
         where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}ORDER BY topic_id, partition, base"
         return self._segments(where, (key_id,))
 
+    def partitions_with_other_keys(self, key_id: str) -> list[PartitionId]:
+        """Return the partitions that have a committed segment that is encrypted with a key other than *key_id*."""
+        where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}"
+        query = f"SELECT DISTINCT topic_id, partition FROM segments {where}"  # noqa: S608
+        return sorted(PartitionId(Uuid(raw), number) for raw, number in self._rows(query, (key_id,)))
+
     def record_rewrap(self, segment: CatalogSegment, key_id: str, manifest_bytes: int) -> None:
         """Record that key rotation rewrote the segment's manifest, and mark the head dirty."""
         with self._commit() as db:

@@ -7,8 +7,8 @@ the bucket must be rewritten.
 import json
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -19,10 +19,11 @@ from tierd.base.offset_ranges import Span, covers
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.status.views import RemotePartition
-from tierd.storage.fs.database import open_database, transaction, translate_errors
+from tierd.storage.fs.database import BUSY_TIMEOUT_S, open_database, translate_errors
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog import segment_lifecycle
 from tierd.tiering.catalog.gap_records import AcceptedGaps, DroppedOffsets
+from tierd.tiering.catalog.group_commit import GroupCommitter
 from tierd.tiering.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import (
@@ -48,6 +49,8 @@ the catalog has a smaller value than any head written since."""
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
 _PREFIX = "key_prefix"
+_IN_MEMORY = Path(":memory:")
+"""A database with this path is private to its connection."""
 _MARKS = ", ".join("?" * len(COLUMNS.split(",")))
 _SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
 _VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
@@ -55,6 +58,7 @@ _OF = "WHERE topic_id = ? AND partition = ? "
 _OF_SEGMENT = _OF + "AND base = ? AND segment_id = ? "
 _DELETE_SEGMENT = f"DELETE FROM segments {_OF_SEGMENT}"  # noqa: S608
 _READABLE = f"AND state = {int(CopyState.COPY_FINISHED)} "
+_UNFINISHED = f"INDEXED BY segments_unfinished WHERE state <> {int(CopyState.COPY_FINISHED)} AND state = ? "
 _PARTITIONS = "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty FROM partitions "
 _TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty FROM topics "
 _TOMBSTONED = "SELECT topic_id FROM topics WHERE deleted_ms IS NOT NULL AND dirty = 0"
@@ -67,13 +71,16 @@ _INTO_TOPICS = (
 class Catalog:
     """The SQLite database that caches the metadata of the bucket's segments, partitions and topics.
 
-    Thread-safe: one connection under one lock. Each write is a durable transaction and may raise DiskFull.
+    Thread-safe. Each write is atomic and durable when it returns, and may raise DiskFull. Concurrent writes share one
+    fsync. Reads use their own connection, so they see only committed changes and never wait for a write.
     """
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._db = connection
         self._path = path
-        self._lock = threading.Lock()
+        self._committer = GroupCommitter(connection, path)
+        self._reader = None if path == _IN_MEMORY else _open_reader(path)
+        self._read_lock = threading.Lock()
         self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
         self.dropped = DroppedOffsets(self.get(_DROPPED))
         self.heads = HeadStates(self._rows, self._commit)
@@ -84,21 +91,27 @@ class Catalog:
         return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog"), path)
 
     def close(self) -> None:
-        with self._lock:
-            self._db.close()
+        if self._reader is not None:
+            with self._read_lock:
+                self._reader.close()
+        self._committer.close()
 
-    @contextmanager
-    def _commit(self, *, durable: bool = True) -> Iterator[sqlite3.Connection]:
-        """Run a transaction. Unless it is *durable*, a power failure before the next durable one may undo it."""
-        with self._lock:
-            with translate_errors(self._path):
-                self._db.execute("PRAGMA synchronous = FULL" if durable else "PRAGMA synchronous = NORMAL")
-            with transaction(self._db, self._path) as db:
-                yield db
+    def _commit(self, *, durable: bool = True) -> AbstractContextManager[sqlite3.Connection]:
+        return self._committer.write(durable=durable)
 
     def _rows(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
-        with self._lock, translate_errors(self._path):
-            return self._db.execute(query, values).fetchall()
+        if self._reader is None:
+            with self._commit() as db:
+                return db.execute(query, values).fetchall()
+        with self._read_lock, translate_errors(self._path):
+            return self._reader.execute(query, values).fetchall()
+
+    def _update(self, table: str, assignments: str, new: Sequence[Any], where: str, values: Sequence[Any]) -> int:
+        """Update the matching rows and return how many. If none matches, do not wait for other writers."""
+        if not self._rows(f"SELECT 1 FROM {table} {where} LIMIT 1", values):  # noqa: S608
+            return 0
+        with self._commit() as db:
+            return db.execute(f"UPDATE {table} SET {assignments} {where}", (*new, *values)).rowcount  # noqa: S608
 
     def get(self, key: str) -> str | None:
         rows = self._rows("SELECT value FROM meta WHERE key = ?", (key,))
@@ -151,7 +164,14 @@ class Catalog:
         """Return the partition's rows in offset order, optionally only those in *state*."""
         if state is None:
             return self._segments(_OF + "ORDER BY base", _key(part))
-        return self._segments(_OF + "AND state = ? ORDER BY base", (*_key(part), int(state)))
+        if state is CopyState.COPY_FINISHED:
+            return self._segments(_OF + _READABLE + "ORDER BY base", _key(part))
+        where = _UNFINISHED + "AND topic_id = ? AND partition = ? ORDER BY base"
+        return self._segments(where, (int(state), *_key(part)))
+
+    def committed_exactly(self, part: PartitionId, base: int, next_base: int) -> list[CatalogSegment]:
+        """Return the committed segments whose offset range is [base, next_base)."""
+        return self._segments(_OF + _READABLE + "AND base = ? AND next_base = ?", (*_key(part), base, next_base))
 
     def committed(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
         """Return the committed segments that overlap [start, stop), ascending."""
@@ -180,9 +200,8 @@ class Catalog:
         return {Uuid(raw) for (raw,) in self._rows(query, (*_key(part), stop, start))}
 
     def in_state(self, state: CopyState) -> list[CatalogSegment]:
-        # SQLite uses the partial index `segments_unfinished` only if the query repeats its condition.
-        unfinished = "" if state is CopyState.COPY_FINISHED else f"AND state <> {int(CopyState.COPY_FINISHED)}"
-        return self._segments(f"WHERE state = {int(state)} {unfinished} ORDER BY topic_id, partition, base")
+        where = "WHERE state = ? " if state is CopyState.COPY_FINISHED else _UNFINISHED
+        return self._segments(where + "ORDER BY topic_id, partition, base", (int(state),))
 
     def segment(self, part: PartitionId, base: int, segment_id: Uuid) -> CatalogSegment | None:
         found = self._segments(_OF_SEGMENT, (*_key(part), base, segment_id.raw))
@@ -253,6 +272,8 @@ class Catalog:
 
     def mark_delete_started(self, *segments: CatalogSegment, due_ms: int | None = None) -> None:
         """Record the segments as DELETE_STARTED. Their objects are kept until *due_ms*, by the bucket's clock."""
+        if not segments:
+            return
         with self._commit() as db:
             for segment in segments:
                 _check_transition(db, segment, CopyState.DELETE_STARTED)
@@ -285,9 +306,8 @@ class Catalog:
 
     def release(self, part: PartitionId, log_start: int, now_ms: int) -> int:
         """Mark the segments below *log_start* as released, which starts their delete delay. Return how many."""
-        with self._commit() as db:
-            query = f"UPDATE segments SET released_ms = ? {_OF} {_READABLE} AND next_base <= ? AND released_ms IS NULL"  # noqa: S608
-            return db.execute(query, (now_ms, *_key(part), log_start)).rowcount
+        where = _OF + _READABLE + "AND base <= ? AND next_base <= ? AND released_ms IS NULL"
+        return self._update("segments", "released_ms = ?", (now_ms,), where, (*_key(part), log_start, log_start))
 
     def released_partitions(self) -> list[PartitionId]:
         """Return the partitions that have released segments whose deletion has not started."""
@@ -347,21 +367,20 @@ class Catalog:
 
     def set_log_start(self, part: PartitionId, log_start: int) -> bool:
         """Raise the log start offset and mark the head dirty. Return False if it is already that high."""
-        with self._commit() as db:
-            query = f"UPDATE partitions SET log_start = ?, head_dirty = 1 {_OF} AND coalesce(log_start, -1) < ?"  # noqa: S608
-            return db.execute(query, (log_start, *_key(part), log_start)).rowcount > 0
+        return self._move_log_start(part, log_start, "coalesce(log_start, -1) < ?")
 
     def lower_log_start(self, part: PartitionId, log_start: int) -> None:
         """Lower the log start offset. Only an import does this, if its source has older records than the archive."""
-        with self._commit() as db:
-            query = f"UPDATE partitions SET log_start = ?, head_dirty = 1 {_OF} AND log_start > ?"  # noqa: S608
-            db.execute(query, (log_start, *_key(part), log_start))
+        self._move_log_start(part, log_start, "log_start > ?")
+
+    def _move_log_start(self, part: PartitionId, log_start: int, condition: str) -> bool:
+        where, values = f"{_OF} AND {condition}", (*_key(part), log_start)
+        return self._update("partitions", "log_start = ?, head_dirty = 1", (log_start,), where, values) > 0
 
     def set_copied_to(self, part: PartitionId, copied_to: int) -> None:
         """Raise the remote end offset to the head's value, which matters once all segments have expired."""
-        with self._commit() as db:
-            query = f"UPDATE partitions SET copied_to = ? {_OF} AND coalesce(copied_to, -1) < ?"  # noqa: S608
-            db.execute(query, (copied_to, *_key(part), copied_to))
+        where = _OF + "AND coalesce(copied_to, -1) < ?"
+        self._update("partitions", "copied_to = ?", (copied_to,), where, (*_key(part), copied_to))
 
     def drop_uncopied(self, part: PartitionId, topic: str, gap: Gap) -> None:
         """Atomically record that *gap* will never be uploaded, and advance the remote end offset past it."""
@@ -488,6 +507,13 @@ class Catalog:
                 "UPDATE topics SET dirty = 0 WHERE topic_id = ? AND config = ? AND partitions = ? AND deleted_ms IS ?",
                 (state.topic_id.raw, json.dumps(state.config, sort_keys=True), state.partitions, state.deleted_ms),
             )
+
+
+def _open_reader(path: Path) -> sqlite3.Connection:
+    with translate_errors(path):
+        db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+        db.execute("PRAGMA query_only = ON")
+        return db
 
 
 def _key(part: PartitionId) -> tuple[bytes, int]:

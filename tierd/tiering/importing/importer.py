@@ -7,38 +7,42 @@ consistent wherever an import is interrupted.
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile, TierdError
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.base.text import counted
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.topic_ids import list_topic_ids
 from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import MAX_OFFSET
 from tierd.storage.recovery.directory_inspection import measure_segment, resolve_files
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.lost_segments import fetch_faults
+from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.claim_ownership import BucketClaimOwnership
+from tierd.tiering.core.scratch_space import ScratchSpace
 from tierd.tiering.engine.own_tierer import OwnTierer
-from tierd.tiering.importing.partition_plan import ArchivedLog, PartitionPlan, plan_partition, read_archived_log
+from tierd.tiering.importing.object_check import find_damaged, group_for_listing
+from tierd.tiering.importing.partition_plan import PartitionPlan, plan_partition, read_archived_log
 from tierd.tiering.importing.report import ImportReport
 from tierd.tiering.importing.source_logs import (
     CLEANUP_POLICY,
     Notice,
+    SourceLog,
     SourcePartition,
     Sources,
     SourceTopic,
@@ -110,7 +114,7 @@ async def run_import(
 class _Importer:
     """Carries out one `tierd import`: claims the bucket, uploads each partition and writes the metadata.
 
-    Runs on the event loop; reads and uploads run in its threads.
+    Runs on the event loop. Topics and partitions are processed in parallel, on the transfer scheduler.
     """
 
     def __init__(self, tierer: OwnTierer, disk: Disk, report: ImportReport) -> None:
@@ -122,13 +126,21 @@ class _Importer:
         self._catalog = tierer.context.catalog
         self._disk = disk
         self._staging = self._context.options.state_dir / _STAGING
-        self._threads = ThreadPoolExecutor(self._context.options.remote.copy_threads, "import")
-        self._pending: dict[PartitionId, list[Upload]] = {}
+        self._transfers = self._context.bucket.transfers
+        self._tasks = self._transfers.group(Priority.BULK)
+        self._scratch = ScratchSpace(self._context.options.remote.copy_threads)
+        self._views: dict[TopicPartition, PartitionView] = {}
+        self._with_assigned_ids: Collection[str] = ()
+        """The names of the topics that have a topic id file in the bucket."""
+        self._damaged: set[Uuid] = set()
+        """The segments that were not intact before the import."""
+        self._uploaded: set[PartitionId] = set()
+        self._pending: dict[PartitionId, deque[Upload]] = {}
         self._fatal_error: str | None = None
         """Set when the bucket is unreachable or lost, so that the remaining partitions do not wait for it too."""
 
     def close(self) -> None:
-        self._threads.shutdown(cancel_futures=True)
+        self._tasks.shutdown(cancel_futures=True)
         shutil.rmtree(self._staging, ignore_errors=True)
 
     async def report_progress(self, on_progress: ProgressCallback) -> None:
@@ -149,18 +161,16 @@ class _Importer:
             self.report.errors += (Notice(p.name, f"not imported: {detail}") for t in topics for p in t.partitions)
             return
         self._retire_superseded()
-        partitions: list[tuple[SourcePartition, PartitionId]] = []
-        for topic in topics:
-            if (topic_id := await self._guarded(topic.partitions, partial(self._register, topic))) is not None:
-                partitions += ((p, PartitionId(topic_id, p.name.partition)) for p in topic.partitions)
-        queue = iter(partitions)
+        partitions = await self._register_topics(topics)
+        self._damaged = {row.remote.segment_id for row in await self._find_damaged(partitions)}
 
-        async def work() -> None:
-            for partition, part in queue:
-                await self._guarded([partition], partial(self._import_partition, partition, part))
+        async def import_partition(part: PartitionId) -> None:
+            await self._guarded([partitions[part]], partial(self._import_partition, partitions[part], part))
 
-        await asyncio.gather(*(work() for _ in range(self._context.options.remote.copy_threads)))
-        if await self._publish():
+        await self._transfers.for_each(partitions, import_partition, self._context.options.remote.copy_limit)
+        uploaded = {part: partitions[part] for part in self._uploaded & self._ownership.completed.keys()}
+        _, is_published = await asyncio.gather(self._report_missing_objects(uploaded), self._publish())
+        if is_published:
             await self._delete_superseded()
 
     async def _claim(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
@@ -168,18 +178,24 @@ class _Importer:
 
         The tierer gets views without segments: it compares leader epochs with the archive, but copies nothing.
         """
-        views: list[PartitionView] = []
-        for topic in topics:
+        bucket = self._context.bucket
+
+        async def describe(topic: SourceTopic) -> None:
             try:
-                resolve = partial(topic.resolve_id, self._context.bucket, self._context.clock.now_ms(), dry_run=True)
-                topic_id = (await self._retried(resolve)).topic_id
+                topic_id = await self._resolve_id(topic, dry_run=True)
             except (CorruptFile, OSError):
-                continue  # reported when the topic is registered
-            except BUCKET_ERRORS as error:
-                self._fatal_error = str(error)
-                self.report.fail(outcome_of(error), str(error))
-                return
-            views += (_view(source, PartitionId(topic_id, source.name.partition)) for source in topic.partitions)
+                return  # reported when the topic is registered
+            views = await self._blocking(lambda: [_view(partition, topic_id) for partition in topic.partitions])
+            self._views.update((view.name, view) for view in views)
+
+        try:
+            self._with_assigned_ids = await self._retried(partial(list_topic_ids, bucket.store, bucket.keys))
+            await self._transfers.for_each(topics, describe)
+        except BUCKET_ERRORS as error:
+            self._fatal_error = str(error)
+            self.report.fail(outcome_of(error), str(error))
+            return
+        views = sorted(self._views.values(), key=lambda view: view.name)
         await self._tierer.open(
             OpenRequest(
                 views=tuple(views),
@@ -203,12 +219,38 @@ class _Importer:
             if superseded := [old for old, new in pairwise(rows) if old.remote.base == new.remote.base]:
                 self._catalog.mark_delete_started(*superseded)
 
+    async def _resolve_id(self, topic: SourceTopic, *, dry_run: bool) -> Uuid:
+        if topic.kafka_topic_id is not None and topic.name not in self._with_assigned_ids:
+            return topic.kafka_topic_id
+        now_ms = self._context.clock.now_ms()
+        resolution = await self._retried(partial(topic.resolve_id, self._context.bucket, now_ms, dry_run=dry_run))
+        if not dry_run:
+            self.report.warnings += topic.new_history_warning(resolution)
+        return resolution.topic_id
+
+    async def _register_topics(self, topics: Sequence[SourceTopic]) -> dict[PartitionId, SourcePartition]:
+        """Record the topics and their partitions in the catalog, and return the partitions that can be imported."""
+        ids: dict[int, Uuid | None] = {}
+
+        async def register(at: int) -> None:
+            ids[at] = await self._guarded(topics[at].partitions, partial(self._register, topics[at]))
+
+        await self._transfers.for_each(range(len(topics)), register)
+        partitions = {
+            PartitionId(topic_id, partition.name.partition): partition
+            for at, topic in enumerate(topics)
+            if (topic_id := ids[at]) is not None
+            for partition in topic.partitions
+        }
+        rows = [(part, p.name.topic, p.settings.tierd_delete_delay_ms) for part, p in partitions.items()]
+        await self._guarded(
+            partitions.values(), partial(self._blocking, partial(self._catalog.ensure_partitions, rows))
+        )
+        return partitions
+
     async def _register(self, topic: SourceTopic) -> Uuid:
         """Record the topic's id and topic file. Settings that the bucket already has are kept."""
-        now_ms = self._context.clock.now_ms()
-        resolution = await self._retried(partial(topic.resolve_id, self._context.bucket, now_ms, dry_run=False))
-        self.report.warnings += topic.new_history_warning(resolution)
-        topic_id = resolution.topic_id
+        topic_id, now_ms = await self._resolve_id(topic, dry_run=False), self._context.clock.now_ms()
         new = TopicState(topic=topic.name, topic_id=topic_id, partitions=0, config={}, created_ms=now_ms, adopted=True)
         known, _ = self._catalog.topic(topic_id) or (new, True)
         policy = topic.partitions[0].cleanup_policy
@@ -226,68 +268,95 @@ class _Importer:
 
         Start again if a running broker replaces a file, or if the uploader finds damage within a segment.
         """
-        view = _view(partition, part)
+        view = self._views.pop(partition.name, None)
+        if view is None or view.id != part:
+            view = await self._blocking(partial(_view, partition, part.topic_id))
         self._context.views.put(view)
-        self._catalog.ensure_partition(part, partition.name.topic, partition.settings.tierd_delete_delay_ms)
-        deep = False
+        deep, root = False, self._staging / str(part)
         for attempt in range(1, _ATTEMPTS + 1):
             try:
-                with TemporaryDirectory(dir=self._staging, ignore_cleanup_errors=True) as root:
-                    return await self._attempt(partition, view, Path(root), deep=deep)
+                return await self._attempt(partition, view, root, deep=deep)
             except (CorruptFile, FileNotFoundError) as error:
                 if attempt == _ATTEMPTS:
                     raise
                 deep |= isinstance(error, CorruptFile)
             finally:
                 self._pending.pop(part, None)
+                if root.exists():
+                    await asyncio.to_thread(shutil.rmtree, root, ignore_errors=True)
 
     async def _attempt(self, partition: SourcePartition, view: PartitionView, root: Path, *, deep: bool) -> None:
-        archived = await self._retried(partial(self._check_archived, view.id))
-        log = await self._blocking(partial(read_log, partition, deep_from=0 if deep else None))
-        workspace = Workspace(root, self._disk, log)
-        plan = await self._blocking(partial(plan_partition, partition, log, archived, workspace))
-        self._catalog.lower_log_start(view.id, plan.log_start)
-        self._catalog.set_log_start(view.id, plan.log_start)
-        pending = self._pending[view.id] = list(plan.uploads)
+        log, workspace, plan = await self._blocking(partial(self._plan, partition, view.id, root, deep=deep))
+        pending = self._pending[view.id] = deque(plan.uploads)
         while pending:
-            await self._upload(replace(view, log_start=plan.log_start), pending[0], workspace)
-            del pending[0]
-        if plan.uploads:
-            await self._report_missing_objects(view.id, plan, archived)
+            self._uploaded.add(view.id)
+            async with self._scratch.reserve(pending[0].scratch_bytes):
+                await self._upload(replace(view, log_start=plan.log_start), pending[0], workspace)
+            pending.popleft()
         if partition.cleanup_policy == "delete" and not plan.errors:
             self._report_sparse_segments(view.id, plan)
         self._ownership.completed[view.id] = replace(plan, uploads=[], intact=merge_spans(plan.intact))
-        self._catalog.mark_head_dirty(view.id)
+        await self._blocking(partial(self._catalog.mark_head_dirty, view.id))
         self.report.add_plan(partition.name, log, plan)
 
-    def _check_archived(self, part: PartitionId) -> ArchivedLog:
-        archived, bucket = read_archived_log(self._catalog, part), self._context.bucket
-        return replace(archived, damaged=fetch_faults(bucket.store, bucket.keys, archived.segments))
+    def _plan(
+        self, partition: SourcePartition, part: PartitionId, root: Path, *, deep: bool
+    ) -> tuple[SourceLog, Workspace, PartitionPlan]:
+        """Read the source, plan its uploads and record the log start offset. Blocking."""
+        archived = replace(read_archived_log(self._catalog, part), damaged=self._damaged)
+        log = read_log(partition, deep_from=0 if deep else None)
+        workspace = Workspace(root, self._disk, log)
+        plan = plan_partition(partition, log, archived, workspace)
+        if plan.log_start < archived.log_start:
+            self._catalog.lower_log_start(part, plan.log_start)
+        else:
+            self._catalog.set_log_start(part, plan.log_start)
+        return log, workspace, plan
 
     async def _upload(self, view: PartitionView, upload: Upload, workspace: Workspace) -> None:
         staged = await self._retried(partial(workspace.stage, upload, self._context.bucket))
         if staged is None:
+            await asyncio.to_thread(workspace.discard_staged)
             return
         directory, segment = staged
         replaced = set() if upload.replaces is None else {upload.replaces.remote.segment_id}
         copy = partial(self._tierer.scheduler.runner.run, replace(view, directory=directory), segment, replaced)
         self._context.losses.clear(view.id, await self._retried(copy))
+        if not upload.is_unchanged:
+            await asyncio.to_thread(workspace.discard_staged)
         self.report.segments += 1
         self.report.size_bytes += segment.size_bytes
         self.report.replaced += len(replaced)
         # Only the head records a range without records, so it is written before any later segment.
-        if not segment.size_bytes and (error := await self._tierer.publisher.flush()) is not None:
-            raise error
+        if not segment.size_bytes and not await self._tierer.publisher.ensure_head_current(view.id):
+            raise self._tierer.publisher.last_error or RemoteUnavailable(self._context.claim_status.why_not_owned)
 
-    async def _report_missing_objects(self, part: PartitionId, plan: PartitionPlan, before: ArchivedLog) -> None:
-        """List the partition's objects again, and report each segment that is not intact after its upload.
+    async def _find_damaged(self, partitions: dict[PartitionId, SourcePartition]) -> list[CatalogSegment]:
+        """Return the archived segments of *partitions* that are not intact.
+
+        Partitions whose objects cannot be listed are reported, and removed from *partitions*.
+        """
+        damaged: list[CatalogSegment] = []
+
+        async def check(group: Sequence[PartitionId]) -> None:
+            find = partial(self._retried, partial(find_damaged, self._context.bucket, self._catalog, group))
+            if (found := await self._guarded([partitions[part] for part in group], find)) is not None:
+                damaged.extend(found)
+            for part in group if found is None else ():
+                del partitions[part]
+
+        await self._transfers.for_each(list(group_for_listing(self._catalog, partitions)), check)
+        return damaged
+
+    async def _report_missing_objects(self, partitions: dict[PartitionId, SourcePartition]) -> None:
+        """List the objects of *partitions* again, and report each segment that is not intact after its upload.
 
         The user may delete the source after a successful import, so the server's acknowledgements are not enough.
         """
-        after = await self._retried(partial(self._check_archived, part))
-        for remote in (row.remote for row in after.segments):
-            if remote.segment_id in after.damaged and remote.segment_id not in before.damaged:
-                plan.errors.append(f"{remote.stem} is not intact after its upload; check the server and import again")
+        for remote in (row.remote for row in await self._find_damaged(partitions)):
+            if remote.segment_id not in self._damaged:
+                reason = f"{remote.stem} is not intact after its upload; check the server and import again"
+                self.report.errors.append(Notice(partitions[remote.part].name, reason))
 
     def _report_sparse_segments(self, part: PartitionId, plan: PartitionPlan) -> None:
         for row in self._catalog.committed(part, plan.log_start, MAX_OFFSET):
@@ -359,10 +428,10 @@ class _Importer:
         await asyncio.sleep(min(options.retry_ms * attempt, options.remote.retry_max_ms) / 1000)
 
     async def _blocking(self, work: Callable[[], Result]) -> Result:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        return await asyncio.get_running_loop().run_in_executor(self._tasks, work)
 
 
-def _view(partition: SourcePartition, part: PartitionId) -> PartitionView:
+def _view(partition: SourcePartition, topic_id: Uuid) -> PartitionView:
     """Build the tierer's view of a source partition, with offsets but no segments.
 
     It is marked as not tiered, so that the tierer records nothing about it.
@@ -375,7 +444,7 @@ def _view(partition: SourcePartition, part: PartitionId) -> PartitionView:
         start = end = 0
     return PartitionView(
         name=partition.name,
-        id=part,
+        id=PartitionId(topic_id, partition.name.partition),
         directory=partition.directory,
         settings=replace(partition.settings, remote_storage_enable=False),
         log_start=0,

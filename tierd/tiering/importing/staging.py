@@ -1,14 +1,17 @@
 """Prepares the files that the uploader reads for one upload of an import. Blocking.
 
-The uploader needs a complete segment under its plain name. A source segment that is used as it is gets symbolic links;
-anything else is written to a temporary file. Nothing here has to survive a crash.
+The uploader needs a complete segment under its plain name. A source segment that is used as it is stays in its
+directory, or gets symbolic links if that is untidy or lacks a producer snapshot. Anything else is written to a
+temporary file. Nothing here has to survive a crash.
 """
 
 import os
 import shutil
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -30,7 +33,7 @@ from tierd.tiering.restore.segment_download import fetch_segment
 from tierd.tiering.restore.segment_prefix import whole_segment
 from tierd.tiering.upload.index_files import snapshot_at
 
-_COPY_BYTES = 4 << 20
+_COPY_BYTES = 1 << 20
 
 
 class ByteRange(NamedTuple):
@@ -74,6 +77,19 @@ class Upload:
         return _size(self.ranges)
 
     @property
+    def is_unchanged(self) -> bool:
+        """Whether it is one complete source file, which needs no temporary copy."""
+        first = self.sources[0]
+        is_whole = (self.start, self.stop) == (first.base, first.next_base) and not self.merge
+        return is_whole and first.extent.valid_bytes == first.extent.file_bytes
+
+    @property
+    def scratch_bytes(self) -> int:
+        """The approximate size of its temporary copy."""
+        merged_bytes = self.replaces.remote.size_bytes if self.merge and self.replaces else 0
+        return 0 if self.is_unchanged else max(1, self.size_bytes, merged_bytes)
+
+    @property
     def is_certain(self) -> bool:
         """Whether the upload is known to be needed.
 
@@ -83,12 +99,15 @@ class Upload:
 
 
 class Workspace:
-    """A temporary directory for one partition. The caller creates and removes *root*."""
+    """A temporary directory for one partition. *root* is created when it is needed; the caller removes it."""
 
     def __init__(self, root: Path, disk: Disk, log: SourceLog) -> None:
         self._disk = disk
         self._log = log
         self._links, self._staged, self._fetched = root / "source", root / "staged", root / "archived"
+        bases = [segment.base for segment in log.segments]
+        self._is_tidy = not log.files.repairs and log.files.bases[: len(bases)] == bases
+        """Whether the source directory has no file that the uploader must not see."""
 
     def open_transactions(self, offset: int) -> list[tuple[int, int]]:
         """(first offset, producer id) of each transaction that is open at *offset*. Raises CorruptFile, OSError."""
@@ -97,11 +116,13 @@ class Workspace:
     def stage(self, upload: Upload, bucket: Bucket) -> tuple[Path, SegmentView] | None:
         """Return the directory and segment to copy; None if the archive already has all of its records. Raises
         CorruptFile, OSError, and what reading the bucket raises."""
-        first = upload.sources[0]
-        is_whole = (upload.start, upload.stop) == (first.base, first.next_base) and not upload.merge
-        if is_whole and first.extent.valid_bytes == first.extent.file_bytes:
+        if upload.is_unchanged:
+            source = self._log.files.directory
+            if self._is_tidy and _read_snapshot(source, upload.stop) is not None:
+                return source, upload.sources[0].view()
+            self._link_source()
             self._snapshot(upload.stop)
-            return self._links, first.view()
+            return self._links, upload.sources[0].view()
         _recreate(self._staged)
         ranges: Sequence[ByteRange] | None = upload.ranges
         aborted = [entry for source in upload.sources for entry in _aborted(source.extent.files.path(Suffix.TXN_INDEX))]
@@ -128,6 +149,11 @@ class Workspace:
             append_ms=max(append_ms, upload.replaces.remote.append_ms if upload.replaces else 0),
         )
 
+    def discard_staged(self) -> None:
+        """Delete the temporary copy that `stage` has made."""
+        for directory in (self._staged, self._fetched):
+            shutil.rmtree(directory, ignore_errors=True)
+
     def _write_sidecars(self, upload: Upload, aborted: Iterable[AbortedEntry]) -> None:
         """Stage the transaction index, producer snapshots and leader epochs.
 
@@ -147,17 +173,26 @@ class Workspace:
         self._link_epochs(staged)
 
     def _snapshot(self, offset: int) -> bytes:
-        """The producer state at *offset*. It is kept, so that no segment is replayed again for the next one."""
-        self._link_source()
-        path = self._links / file_names.snapshot_file(offset)
-        with suppress(FileNotFoundError, CorruptFile):
-            parse_snapshot(raw := path.read_bytes())
+        """The producer state at *offset*. Rebuilt snapshots are kept, so that no segment is replayed twice."""
+        if self._is_tidy and (raw := _read_snapshot(self._log.files.directory, offset)) is not None:
             return raw
-        before = [segment for segment in self._log.segments if segment.base < offset]
-        views = [segment.view() for segment in before]
-        if before and before[-1].next_base > offset:
-            views[-1] = replace(views[-1], next_base=offset, size_bytes=before[-1].byte_range(0, offset)[1])
-        raw = snapshot_at(self._links, views, offset)
+        self._link_source()
+        if (raw := _read_snapshot(self._links, offset)) is not None:
+            return raw
+        segments, views = self._log.segments, list[SegmentView]()
+        for segment in reversed(segments[: bisect_left(segments, offset, key=lambda segment: segment.base)]):
+            views.append(segment.view())
+            if segment.next_base > offset:
+                views[-1] = replace(views[-1], next_base=offset, size_bytes=segment.byte_range(0, offset)[1])
+            if _read_snapshot(self._links, segment.base) is not None:
+                break
+        views.reverse()
+        for view, following in pairwise(views):
+            self._rebuild_snapshot([view], following.base)
+        return self._rebuild_snapshot(views[-1:], offset)
+
+    def _rebuild_snapshot(self, replayed: Sequence[SegmentView], offset: int) -> bytes:
+        raw, path = snapshot_at(self._links, replayed, offset), self._links / file_names.snapshot_file(offset)
         path.unlink(missing_ok=True)  # never write through a link to the source
         self._disk.write_new(path, raw)
         return raw
@@ -165,7 +200,7 @@ class Workspace:
     def _link_source(self) -> None:
         if self._links.exists():
             return
-        self._links.mkdir()
+        self._links.mkdir(parents=True)
         files, bases = self._log.files, {segment.base for segment in self._log.segments}
         for suffix, marks in files.present.items():
             for offset, mark in marks.items():
@@ -195,7 +230,15 @@ def _size(ranges: Iterable[ByteRange]) -> int:
 
 def _recreate(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir()
+    directory.mkdir(parents=True)
+
+
+def _read_snapshot(directory: Path, offset: int) -> bytes | None:
+    try:
+        parse_snapshot(raw := (directory / file_names.snapshot_file(offset)).read_bytes())
+    except (FileNotFoundError, CorruptFile):
+        return None
+    return raw
 
 
 def _aborted(path: Path) -> list[AbortedEntry]:

@@ -25,7 +25,7 @@ ASSUMED = Assumptions(rate_bytes_s=100 * MIB)
 
 
 @pytest.mark.parametrize(
-    ("size_bytes", "parts"), [(0, None), (1, 0), (16 * MIB, 0), (16 * MIB + 1, 2), (32 * MIB, 2), (GIB, 64)]
+    ("size_bytes", "parts"), [(0, None), (1, 0), (20 * MIB, 0), (20 * MIB + 1, 2), (32 * MIB, 2), (GIB, 64)]
 )
 def test_upload_request_count_depends_on_the_segment_size(size_bytes: int, parts: int | None) -> None:
     if parts is None:

@@ -31,7 +31,6 @@ from tierd.tiering.catalog.lost_segments import fetch_faults
 from tierd.tiering.catalog.segment_loader import list_segments, load_row, to_head_entry
 from tierd.tiering.reader import ReaderOptions, RemoteReader
 from tierd.tiering.upload.log_object import is_worth_compressing
-from tierd.tiering.upload.multipart import PartBuffers
 from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
 
 ZSTD = RemoteSettings(url="file:/memory", compression="zstd", chunk_bytes=64 * KIB, part_bytes=5 * MIB)
@@ -211,7 +210,7 @@ def test_chunks_span_part_boundaries(tmp_path: Path) -> None:
         await harness.open(run_identity())
         for part_bytes in (100_000, 64 * MIB):
             row = SegmentUploader(
-                replace(harness.tierer.scheduler.runner.resources(), buffers=PartBuffers(part_bytes)),
+                replace(harness.tierer.scheduler.runner.resources(), part_bytes=part_bytes),
                 OWNER,
                 view,
                 segment,

@@ -5,7 +5,6 @@ import json
 import os
 import shutil
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from kit.fakes.local_tier import view_of
 from kit.golden import golden, partitions
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused
@@ -35,8 +35,8 @@ from tierd.tiering.retention import remote_deleter
 from tierd.tiering.startup.bucket_reconciler import resolve_interrupted_upload as settle
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.index_files import snapshot_at
-from tierd.tiering.upload.multipart import PartBuffers
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, UploadResources, WriterIdentity
+from tierd.tiering.upload.upload_window import UploadWindow
 
 SETTINGS = TopicSettings(index_interval_bytes=512)
 OWNER = WriterIdentity(epoch=5, incarnation=Uuid(b"i" * 16))
@@ -49,16 +49,16 @@ class Harness:
         self.clock = FakeClock()
         self.store = MemoryStore(self.clock)
         self.catalog = Catalog.open(root / "catalog.sqlite")
-        self.uploads = ThreadPoolExecutor(2)
         self.bucket = Bucket(self.store, Keys("p/"), "memory:")
         self.parts = UploadResources(
             store=self.store,
             keys=self.bucket.keys,
             catalog=self.catalog,
             clock=self.clock,
-            uploads=self.uploads,
+            transfers=self.bucket.transfers,
+            window=UploadWindow(self.bucket.transfers, RemoteSettings),
             node_id=1,
-            buffers=PartBuffers(part_bytes),
+            part_bytes=part_bytes,
             settle_ms=1000,
             abandon_ms=100_000,
         )
@@ -72,7 +72,6 @@ class Harness:
         return {info.key for info in self.store.list("")}
 
     def close(self) -> None:
-        self.uploads.shutdown()
         self.catalog.close()
 
 

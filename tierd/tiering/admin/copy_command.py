@@ -1,7 +1,6 @@
 """Runs `tierd copy` and its dry run in the tierer. Event loop thread only."""
 
 import asyncio
-from contextlib import suppress
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
@@ -9,6 +8,7 @@ from tierd.remote.status.failures import is_permanent, printable
 from tierd.remote.status.views import WaitReason
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.tiering.admin.backlog_reports import BUCKET_TIMEOUT_S, BacklogReports, final_outcome, planned_row
+from tierd.tiering.admin.copy_backlog import CopyBacklog
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.command_results import (
@@ -22,14 +22,11 @@ from tierd.tiering.model.command_results import (
 )
 from tierd.tiering.upload.scheduler import UploadScheduler
 
-_POLL_S = 0.2
 _MAX_ATTEMPTS = 3
 """`copy` gives up on a partition after this many consecutive failures, at least one of them during the command."""
 _BLOCKING_REASONS = frozenset(
     {WaitReason.OPEN_TRANSACTION, WaitReason.PAUSED, WaitReason.LOST, WaitReason.UNCLEANED, WaitReason.LAG}
 )
-_TRANSIENT_REASONS = frozenset({WaitReason.UNFLUSHED, WaitReason.CLEANING, WaitReason.EXPIRED})
-"""Conditions that clear by themselves shortly, so `copy` waits for them."""
 
 
 class CopyCommand:
@@ -58,22 +55,20 @@ class CopyCommand:
         if refused is not None:
             return refused
         initial_failures = {part: self._scheduler.failures(part) for part in self._context.views}
-        ends = {part: view.active_base for part, view in self._context.views.items()}  # ignore later rolls
         initial_totals = self._scheduler.totals.segments, self._scheduler.totals.bytes
         self._scheduler.retry_now()
         if not wait:
             return CommandResult(outcome=Outcome.DONE)
-        done = asyncio.Event()
-        self._scheduler.totals.listeners.append(done.set)
+        backlog = CopyBacklog(self._context.views, self._scheduler)
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
-                outcome, detail = await self._wait_for_uploads(initial_failures, ends, initial_totals, done, report)
+                outcome, detail = await self._wait_for_uploads(backlog, initial_failures, initial_totals, report)
                 if outcome in (Outcome.DONE, Outcome.PINNED):
                     outcome, detail = await self._publish() or (outcome, detail)
         except TimeoutError:
-            outcome, detail = self._timeout_outcome(ends, f"timed out after {timeout_ms} ms")
+            outcome, detail = self._timeout_outcome(backlog, f"timed out after {timeout_ms} ms")
         finally:
-            self._scheduler.totals.listeners.remove(done.set)
+            backlog.close()
         totals, left = self._scheduler.totals, self._reports.unfinished()
         if outcome is Outcome.DONE:  # a loss may have been found while the heads were written
             outcome, detail = final_outcome(left)
@@ -102,28 +97,23 @@ class CopyCommand:
 
     async def _wait_for_uploads(
         self,
+        backlog: CopyBacklog,
         initial_failures: dict[PartitionId, int],
-        ends: dict[PartitionId, int],
         initial_totals: tuple[int, int],
-        done: asyncio.Event,
         report: ProgressCallback,
     ) -> tuple[Outcome, str]:
         while True:
             refused = result_if_unclaimed(self._context.claim)
             if refused is not None:
                 return refused.outcome, refused.detail
-            busy = self._busy_partitions(ends)
-            self._report_progress(busy, initial_totals, report)
-            failing = [part for part in busy if self._keeps_failing(part, initial_failures.get(part, 0))]
-            if busy and len(failing) == len(busy):
-                return self._failure_outcome(failing[0])
+            busy = backlog.refresh()
+            self._report_progress(backlog, initial_totals, report)
+            if busy and all(self._keeps_failing(part, initial_failures.get(part, 0)) for part in busy):
+                return self._failure_outcome(next(iter(busy)))
             if not busy:
                 stuck = [row for row in self._reports.unfinished() if row.waiting.reason in _BLOCKING_REASONS]
                 return (Outcome.PINNED, stuck[0].waiting.detail) if stuck else (Outcome.DONE, "")
-            done.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_S):
-                    await done.wait()
+            await backlog.wait()
 
     def _keeps_failing(self, part: PartitionId, initial_failures: int) -> bool:
         """Whether `copy` should give up on the partition. The backoff is long by then, so it does not await another
@@ -131,10 +121,10 @@ class CopyCommand:
         failures = self._scheduler.failures(part)
         return failures > initial_failures and (failures >= _MAX_ATTEMPTS or self._scheduler.needs_operator(part))
 
-    def _timeout_outcome(self, ends: dict[PartitionId, int], detail: str) -> tuple[Outcome, str]:
+    def _timeout_outcome(self, backlog: CopyBacklog, detail: str) -> tuple[Outcome, str]:
         """Return UNAVAILABLE if an unreachable bucket explains the timeout for all remaining work, otherwise
         TIMEOUT."""
-        busy = self._busy_partitions(ends)
+        busy = backlog.refresh()
         errors = [self._scheduler.error(part) for part in busy]
         unavailable = next((error for error in errors if isinstance(error, RemoteUnavailable)), None)
         if unavailable is not None and all(isinstance(error, RemoteUnavailable) for error in errors):
@@ -149,23 +139,7 @@ class CopyCommand:
         error = self._scheduler.error(part)
         return outcome_of(error), printable(str(error))
 
-    def _busy_partitions(self, ends: dict[PartitionId, int]) -> list[PartitionId]:
-        """Return the partitions that have a segment below their offset in *ends* to upload now or shortly."""
-        return [part for part in self._context.views if self._is_busy(part, ends.get(part, 0))]
-
-    def _is_busy(self, part: PartitionId, end: int) -> bool:
-        plan = self._scheduler.plan(part)
-        if self._scheduler.repairs(part) or any(segment.base < end for segment in plan.segments):
-            return True
-        soon = plan.waiting is not None and plan.waiting.reason in _TRANSIENT_REASONS
-        return soon and any(segment.base < end for segment in self._scheduler.uncopied(part))
-
-    def _report_progress(
-        self, busy: list[PartitionId], initial_totals: tuple[int, int], report: ProgressCallback
-    ) -> None:
-        todo = [segment for part in busy for segment in self._scheduler.plan(part).segments]
+    def _report_progress(self, backlog: CopyBacklog, initial_totals: tuple[int, int], report: ProgressCallback) -> None:
         totals = self._scheduler.totals
         segments, size = totals.segments - initial_totals[0], totals.bytes - initial_totals[1]
-        report(
-            CommandProgress(segments, segments + len(todo), size, size + sum(segment.size_bytes for segment in todo))
-        )
+        report(CommandProgress(segments, segments + backlog.segments, size, size + backlog.size_bytes))

@@ -14,6 +14,7 @@ from tierd.config.prices import Prices
 from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.tiering.admin.cost_report import STANDARD, request_price, storage_price
 from tierd.tiering.model.options import OWNER_CHECK_INTERVAL_MS
+from tierd.tiering.upload.multipart import is_single_put
 
 MONTH_MS = 30 * DAY_MS
 MANIFEST_BYTES = 2_000
@@ -68,7 +69,7 @@ def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
     if not size_bytes:
         return Counter()
     requests = Counter(PutObject=2, ListObjectsV2=1)
-    if size_bytes <= part_bytes:
+    if is_single_put(size_bytes, part_bytes):
         requests["PutObject"] += 1
     else:
         requests.update(CreateMultipartUpload=1, UploadPart=-(-size_bytes // part_bytes), CompleteMultipartUpload=1)

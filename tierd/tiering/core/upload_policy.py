@@ -1,5 +1,6 @@
 """Decides which closed segments to upload next, and why the others must wait. Performs no I/O."""
 
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -37,16 +38,18 @@ class UploadPlan:
 
     segments: tuple[SegmentView, ...]
     waiting: Waiting | None
+    until_ms: int | None = None
+    """The time at which that wait ends without any other change, if there is one."""
 
 
 def uncopied(view: PartitionView, copied_to: int | None) -> tuple[SegmentView, ...]:
     """Return the closed segments that end above both the remote end offset and the log start offset, oldest first."""
     start = max(copied_to or 0, view.log_start)
-    return tuple(segment for segment in view.closed if segment.next_base > start)
+    return view.closed[bisect_right(view.closed, start, key=lambda segment: segment.next_base) :]
 
 
-def plan_uploads(view: PartitionView, inputs: UploadInputs) -> UploadPlan:
-    """Return the contiguous segments that can be uploaded now.
+def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = None) -> UploadPlan:
+    """Return the contiguous segments that can be uploaded now, but at most *limit*.
 
     A segment must be closed and below the last stable offset and the recovery point, so that the bucket is never ahead
     of the disk. Nothing is uploaded before the bucket is loaded and claimed, or while compaction replaces segments.
@@ -56,7 +59,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs) -> UploadPlan:
     if blocked is not None:
         return UploadPlan((), blocked)
     ready: list[SegmentView] = []
-    for segment in pending:
+    for segment in pending[:limit]:
         waiting = (
             _wait_for_expiry(segment, inputs)
             or _wait_for_stability(view, segment)
@@ -64,7 +67,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs) -> UploadPlan:
             or _wait_for_lag(view, segment, inputs.now_ms)
         )
         if waiting is not None:
-            return UploadPlan(tuple(ready), waiting)
+            return UploadPlan(tuple(ready), waiting, _wait_ends_ms(view, segment, waiting))
         ready.append(segment)
     return UploadPlan(tuple(ready), _wait_for_roll(view, ready))
 
@@ -167,12 +170,22 @@ def _wait_for_compaction(view: PartitionView, segment: SegmentView, now_ms: int)
     """
     if not view.settings.compacted or segment.next_base <= (view.cleaned_to or 0):
         return None
-    limits = (view.settings.max_compaction_lag_ms, view.settings.tierd_archive_max_age_ms)
-    limit_ms = min((limit for limit in limits if limit is not None), default=None)
+    limit_ms = _compaction_wait_limit_ms(view)
     if limit_ms is not None and now_ms - segment.append_ms >= limit_ms:
         return None
     until = "" if limit_ms is None else f", for at most {limit_ms} ms after its last append"
     return Waiting(WaitReason.UNCLEANED, f"segment {segment.base} is waiting for compaction{until}")
+
+
+def _compaction_wait_limit_ms(view: PartitionView) -> int | None:
+    limits = (view.settings.max_compaction_lag_ms, view.settings.tierd_archive_max_age_ms)
+    return min((limit for limit in limits if limit is not None), default=None)
+
+
+def _wait_ends_ms(view: PartitionView, segment: SegmentView, waiting: Waiting) -> int | None:
+    delays_ms = {WaitReason.LAG: view.settings.tierd_copy_lag_ms, WaitReason.UNCLEANED: _compaction_wait_limit_ms(view)}
+    delay_ms = delays_ms.get(waiting.reason)
+    return None if delay_ms is None else segment.append_ms + delay_ms
 
 
 def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:

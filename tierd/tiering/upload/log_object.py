@@ -1,6 +1,7 @@
 """Streams a segment file into its `.log` object, optionally compressed or encrypted.
 
-Each part is read and validated while the previous two are in flight. Blocking.
+Each part is validated while earlier ones are in flight. A plain part is then sent from the file, with the CRC-32C of
+the validated bytes. Blocking.
 """
 
 import os
@@ -14,16 +15,19 @@ from tierd.remote.crc import crc32c
 from tierd.remote.segment.chunk_index import ChunkIndex, encrypted_chunks, plain_chunks, variable_chunks
 from tierd.remote.segment.manifest import ManifestEncryption
 from tierd.remote.segment.transform import ENCRYPTION_OVERHEAD_BYTES, Transform
+from tierd.remote.store import FileRange
+from tierd.remote.transfer.memory import MemoryBudget
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.storage.segment.sparse_index import OffsetEntries
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator
-from tierd.tiering.upload.multipart import ObjectUpload
+from tierd.tiering.upload.encoded_parts import ChunkEncoder
+from tierd.tiering.upload.multipart import ObjectUpload, Part, is_single_put
 
 SAMPLES = 256
 """The number of batches to sample, spread evenly over the segment's bytes."""
-STEP_BYTES = 1024 * 1024
+STEP_BYTES = 512 * 1024
 """Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
 
 
@@ -73,89 +77,58 @@ def _header(fd: int, position: int) -> BatchHeader | None:
 
 @dataclass(slots=True)
 class ValidatingLogReader:
-    """Reads a closed segment sequentially and validates its batches. Not thread-safe."""
+    """Reads a closed segment sequentially and validates its batches. Not thread-safe. Methods raise CorruptFile."""
 
     path: Path
+    fd: int
     size_bytes: int
     validator: BatchValidator
 
-    def read(self, fd: int, into: memoryview, position: int) -> int:
-        """Fill *into*, validate its batches and return its CRC-32C. Raises CorruptFile."""
-        crc = 0
-        for start in range(0, len(into), STEP_BYTES):
-            step = into[start : start + STEP_BYTES]
-            read_bytes = os.preadv(fd, [step], position + start)
-            if read_bytes != len(step):
-                raise CorruptFile(str(self.path), position + start + read_bytes, "unexpected end of file")
-            self.validator.feed(step)
+    def read(self, position: int, size_bytes: int) -> memoryview:
+        """Return the next *size_bytes*, which begin at *position*."""
+        data = memoryview(os.pread(self.fd, size_bytes, position))
+        self._validate(data, position, size_bytes)
+        return data
+
+    def scan(self, start: int, stop: int) -> Part:
+        """Validate the next bytes, [start, stop), and return them as a part. Only a small part is held in memory."""
+        if stop - start <= STEP_BYTES:
+            data = self.read(start, stop - start)
+            return Part(data, len(data), crc32c(data))
+        crc, buffer = 0, memoryview(bytearray(STEP_BYTES))
+        for position in range(start, stop, STEP_BYTES):
+            wanted = buffer[: stop - position]
+            step = wanted[: os.preadv(self.fd, [wanted], position)]
+            self._validate(step, position, len(wanted))
             crc = crc32c(step, crc)
-        return crc
+        return Part(FileRange(self.fd, start, stop), stop - start, crc)
+
+    def _validate(self, data: memoryview, position: int, expected_bytes: int) -> None:
+        if len(data) != expected_bytes:
+            raise CorruptFile(str(self.path), position + len(data), "unexpected end of file")
+        self.validator.feed(data)
+        if position + len(data) == self.size_bytes:
+            self.validator.finish()
 
 
-def send_log(fd: int, reader: ValidatingLogReader, upload: ObjectUpload, encoding: StorageEncoding) -> ChunkIndex:
-    """Read the whole file into *upload*, which the caller then finishes. Raises CorruptFile."""
-    if encoding.transform.nothing:
-        return _send_plain(fd, reader, upload)
-    return _send_chunks(fd, reader, upload, encoding)
-
-
-def _send_plain(fd: int, reader: ValidatingLogReader, upload: ObjectUpload) -> ChunkIndex:
-    part_bytes = upload.buffers.part_bytes
-    if reader.size_bytes > part_bytes:
-        upload.begin()
-    for position in range(0, reader.size_bytes, part_bytes):
-        upload.check_cancelled()
-        buffer = upload.buffers.acquire()
-        length = min(part_bytes, reader.size_bytes - position)
-        upload.add_part(buffer, length, reader.read(fd, buffer[:length], position))
-    reader.validator.finish()
-    upload.close()
-    return plain_chunks(reader.size_bytes)
-
-
-def _send_chunks(fd: int, reader: ValidatingLogReader, upload: ObjectUpload, encoding: StorageEncoding) -> ChunkIndex:
-    """Compress or encrypt chunk by chunk. Chunk boundaries are independent of part boundaries."""
+def send_log(
+    reader: ValidatingLogReader, upload: ObjectUpload, encoding: StorageEncoding, memory: MemoryBudget
+) -> ChunkIndex:
+    """Add the whole file to *upload*. The file must stay open until the upload has ended. Raises CorruptFile."""
     size_bytes, chunk_bytes = reader.size_bytes, encoding.chunk_bytes
-    chunk = memoryview(bytearray(min(chunk_bytes, size_bytes)))
-    writer = _PartWriter(upload)
-    sizes = []
-    for position in range(0, size_bytes, chunk_bytes):
-        upload.check_cancelled()
-        piece = chunk[: size_bytes - position]
-        reader.read(fd, piece, position)
-        stored = encoding.transform.store(piece)
-        sizes.append(len(stored))
-        writer.add(memoryview(stored))
-    reader.validator.finish()
-    writer.flush()
-    upload.close()
+    if encoding.transform.nothing:
+        _send_plain(reader, upload)
+        return plain_chunks(size_bytes)
+    stored_sizes = ChunkEncoder(reader.read, size_bytes, encoding.transform, chunk_bytes).send(upload, memory)
     if encoding.transform.compressed:
-        return variable_chunks(size_bytes, chunk_bytes, tuple(sizes))
+        return variable_chunks(size_bytes, chunk_bytes, stored_sizes)
     return encrypted_chunks(size_bytes, chunk_bytes, ENCRYPTION_OVERHEAD_BYTES)
 
 
-class _PartWriter:
-    """Splits a byte stream into upload parts."""
-
-    def __init__(self, upload: ObjectUpload) -> None:
-        self._upload = upload
-        self._part_bytes = upload.buffers.part_bytes
-        self._buffer: memoryview | None = None
-        self._filled = 0
-
-    def add(self, data: memoryview) -> None:
-        while data:
-            if self._buffer is None:
-                self._buffer = self._upload.buffers.acquire()
-            fits = data[: self._part_bytes - self._filled]
-            self._buffer[self._filled : self._filled + len(fits)] = fits
-            self._filled += len(fits)
-            data = data[len(fits) :]
-            if self._filled == self._part_bytes:
-                self.flush()
-
-    def flush(self) -> None:
-        if self._buffer is not None:
-            buffer, length = self._buffer, self._filled
-            self._buffer, self._filled = None, 0
-            self._upload.add_part(buffer, length, crc32c(buffer[:length]))
+def _send_plain(reader: ValidatingLogReader, upload: ObjectUpload) -> None:
+    size_bytes = reader.size_bytes
+    part_bytes = size_bytes if is_single_put(size_bytes, upload.part_bytes) else upload.part_bytes
+    for start in range(0, size_bytes, part_bytes):
+        upload.wait_for_window()
+        stop = min(start + part_bytes, size_bytes)
+        upload.add_part(reader.scan(start, stop), last=stop == size_bytes)

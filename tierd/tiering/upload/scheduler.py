@@ -1,4 +1,8 @@
-"""Schedules segment uploads: round-robin over partitions, one segment per partition at a time, with retries."""
+"""Schedules segment uploads: round-robin over partitions, with retries.
+
+While a partition's uploads succeed, the data of its next segments is uploaded ahead. Such a segment is committed only
+after its predecessor, and only if it is then still the next one to upload. Otherwise it is discarded.
+"""
 
 import asyncio
 import logging
@@ -6,8 +10,8 @@ import random
 import threading
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 
 from tierd.base.backoff import Backoff
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -15,8 +19,10 @@ from tierd.base.ids import PartitionId
 from tierd.remote.errors import ClaimLost
 from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, printable
 from tierd.remote.status.views import Waiting, WaitReason
+from tierd.remote.transfer.priority import Priority
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.failure_tracker import is_reportable
 from tierd.tiering.core.retention_policy import log_start_target
@@ -29,7 +35,8 @@ from tierd.tiering.core.upload_policy import (
     uncopied,
     why_waiting,
 )
-from tierd.tiering.upload.segment_uploader import UploadCancelled, UploadRunner
+from tierd.tiering.upload.runner import StagedUpload, UploadRunner
+from tierd.tiering.upload.segment_uploader import UploadCancelled
 
 log = logging.getLogger(__name__)
 
@@ -38,14 +45,28 @@ _DELETION_NOTICE_MS = 5_000
 """A missing segment file is no error if the broker reports within this time that it deleted the segment."""
 _EXPIRY_REQUEST_INTERVAL_MS = 1000
 """The minimum interval between requests to delete a partition's expired segments."""
+MAX_UPLOADS_PER_PARTITION = 8
+_MIN_SENDING = 2
+"""This many segments may be sent regardless of the window, so that one that hangs does not block all others."""
+
+
+@dataclass(slots=True, eq=False)
+class _Upload:
+    """An upload in progress."""
+
+    view: PartitionView
+    segment: SegmentView
+    started_ms: int  # monotonic, like the other times here
+    task: asyncio.Task[None] = field(init=False)
+    committed: bool = False
 
 
 @dataclass(slots=True)
 class PartitionUploadState:
-    segment: SegmentView | None = None
-    """The segment that is being uploaded."""
-    started_ms: int = 0  # monotonic, like the other times here
-    task: asyncio.Task[None] | None = None
+    uploads: list[_Upload] = field(default_factory=list)
+    """The uploads in progress, in the order of their commits."""
+    streak: int = 0
+    """The number of consecutive successes in the current backlog. As many segments may be uploaded ahead."""
     failures: int = 0
     error: TierdError | OSError | None = None
     failed_base: int | None = None
@@ -61,14 +82,12 @@ class UploadTotals:
 
     segments: int = 0
     bytes: int = 0
-    listeners: list[Callable[[], None]] = field(default_factory=list)
-    """Called after every attempt, successful or not."""
 
 
 class UploadScheduler:
     """Decides which segment to upload next, round-robin over partitions, and retries failed uploads.
 
-    Runs on the event loop; the uploads run in threads.
+    Runs on the event loop; the uploads run on the transfer scheduler.
 
     *on_copied* is called after each commit, and *on_expired* when a partition's next segment has expired before upload.
     """
@@ -84,13 +103,17 @@ class UploadScheduler:
         self._ensure_head_current = ensure_head_current
         self._on_copied = on_copied
         self._on_expired = on_expired
-        threads = context.options.remote.copy_threads
-        self._executor = ThreadPoolExecutor(threads, "copy")
         self.runner = UploadRunner(context, self._count_bytes)
         self._queue: OrderedDict[PartitionId, None] = OrderedDict()
         self._attempts: dict[PartitionId, PartitionUploadState] = {}
+        """Only partitions with an upload in progress, a failure or an expired segment have an entry."""
         self._running: set[asyncio.Task[None]] = set()
-        self._deferred: set[PartitionId] = set()
+        self._sending: dict[_Upload, int] = {}
+        """The size of each segment whose data is not in the bucket yet."""
+        self._deferred: dict[PartitionId, range] = {}
+        """For each partition that waits for a point in time, the wall clock times at which it still has to wait."""
+        self.listeners: list[Callable[[PartitionId], None]] = []
+        """Called with a partition whose backlog may have changed: after a `wake`, and after every attempt."""
         self._recheck_timer: asyncio.TimerHandle | None = None
         self.totals = UploadTotals()
         self._totals_lock = threading.Lock()
@@ -102,6 +125,11 @@ class UploadScheduler:
         self._reset_backoff_if_segment_deleted(part)
         self._queue[part] = None
         self._start_uploads()
+        self._notify_listeners(part)
+
+    def _notify_listeners(self, part: PartitionId) -> None:
+        for listener in self.listeners:
+            listener(part)
 
     def _reset_backoff_if_segment_deleted(self, part: PartitionId) -> None:
         attempt, view = self._attempts.get(part), self._context.views.get(part)
@@ -114,6 +142,8 @@ class UploadScheduler:
     def wake_all(self) -> None:
         self._queue.update(dict.fromkeys(self._context.views))
         self._start_uploads()
+        for part in self._context.views if self.listeners else ():
+            self._notify_listeners(part)
 
     def retry_now(self) -> None:
         """Cancel all backoff delays, for `tierd copy`."""
@@ -126,10 +156,11 @@ class UploadScheduler:
 
     def forget(self, part: PartitionId) -> None:
         attempt = self._attempts.get(part)
-        if attempt is not None and attempt.segment is None:
+        if attempt is not None and not attempt.uploads:
             if attempt.timer is not None:
                 attempt.timer.cancel()
             del self._attempts[part]
+        self._notify_listeners(part)
 
     def plan(self, part: PartitionId, *, roll: bool = False) -> UploadPlan:
         """Plan the partition's uploads; with *roll*, as if its active segment were closed."""
@@ -137,12 +168,12 @@ class UploadScheduler:
         return plan_uploads(as_if_rolled(view, inputs.now_ms) if roll else view, inputs)
 
     def queued_segments(self, part: PartitionId) -> tuple[SegmentView, ...]:
-        """Return the segments that only wait for a thread or a retry; none while the partition is uploading."""
+        """Return the segments that only wait for their turn or a retry; none while the partition is uploading."""
         return () if self.is_busy(part) else self.plan(part).segments
 
     def is_busy(self, part: PartitionId) -> bool:
         attempt = self._attempts.get(part)
-        return attempt is not None and attempt.segment is not None
+        return attempt is not None and bool(attempt.uploads)
 
     def repairs(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """Return the local segments to upload again because their remote copies are lost."""
@@ -170,13 +201,37 @@ class UploadScheduler:
 
     def _next_segment(self, part: PartitionId, attempt: PartitionUploadState) -> SegmentView | None:
         """Return the next segment to upload. Repairs come first, except for one that has just failed."""
-        plan, repairs = self.plan(part), self.repairs(part)
+        inputs = self._inputs(part)
+        plan, repairs = plan_uploads(self._context.views[part], inputs, 1), self.repairs(part)
         failed = attempt.failed_base if attempt.error is not None else None
         queue = [*(segment for segment in repairs if segment.base != failed), *plan.segments, *repairs]
-        if not queue:
-            self._schedule_recheck(part, plan.waiting)
-            self._request_expiry(part, attempt, plan.waiting)
-        return queue[0] if queue else None
+        if queue:
+            return queue[0]
+        attempt.streak = 0
+        if plan.until_ms is not None:
+            self._defer(part, range(inputs.now_ms, plan.until_ms))
+        if plan.waiting is not None and plan.waiting.reason is WaitReason.EXPIRED:
+            self._request_expiry(part, attempt)
+        elif attempt.error is None:
+            del self._attempts[part]
+        return None
+
+    def _segment_ahead(self, part: PartitionId, attempt: PartitionUploadState) -> SegmentView | None:
+        """Return the segment after those in progress, if it may be uploaded ahead of their commits.
+
+        One partition takes at most half of the slots. Repairs and empty segments are never overlapped with others.
+        """
+        count = len(attempt.uploads) + 1
+        if count > min(1 + attempt.streak, MAX_UPLOADS_PER_PARTITION, self._max_uploads // 2):
+            return None
+        last = attempt.uploads[-1].segment
+        if not last.size_bytes or self._context.losses.of(part):
+            return None
+        segment = next((segment for segment in self._plan_next(part, count) if segment.base >= last.next_base), None)
+        return segment if segment is not None and segment.size_bytes else None
+
+    def _plan_next(self, part: PartitionId, count: int) -> tuple[SegmentView, ...]:
+        return plan_uploads(self._context.views[part], self._inputs(part), count).segments
 
     def uncopied(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """Return the closed segments that are not in the bucket yet."""
@@ -221,15 +276,16 @@ class UploadScheduler:
 
     def _inputs(self, part: PartitionId) -> UploadInputs:
         row = self._context.catalog.partition(part)
-        attempt = self._attempts.get(part, PartitionUploadState())
+        attempt = self._attempts.get(part) or PartitionUploadState()
+        first = attempt.uploads[0] if attempt.uploads else None
         store, limits = self._context.bucket.store, self._context.bucket.limits
         calls = store.calls if isinstance(store, MonitoredStore) else None
         return UploadInputs(
             claim=self._context.claim.state,
             copied_to=row.copied_to if row else None,
             loaded=row is not None,
-            copying=attempt.segment.base if attempt.segment else None,
-            copying_ms=self._context.clock.monotonic_ms() - attempt.started_ms,
+            copying=first.segment.base if first else None,
+            copying_ms=self._context.clock.monotonic_ms() - first.started_ms if first else 0,
             unresponsive_ms=calls.silent_ms if calls is not None and calls.refusal is None else 0,
             quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _describe_retry(attempt),
@@ -238,108 +294,176 @@ class UploadScheduler:
             now_ms=self._context.clock.now_ms(),
         )
 
+    @property
+    def _max_uploads(self) -> int:
+        """The limit of concurrent uploads, each of which has one file open."""
+        remote, width = self._context.options.remote, self._context.bucket.transfers.width
+        if remote.requests_per_second is not None:
+            width = min(width, max(_MIN_SENDING, remote.requests_per_second))
+        return min(width, remote.copy_limit or width)
+
+    def _has_capacity(self) -> bool:
+        if len(self._running) >= self._max_uploads:
+            return False
+        return len(self._sending) < _MIN_SENDING or sum(self._sending.values()) < self.runner.window.size_bytes
+
     def _start_uploads(self) -> None:
-        """Start uploads while threads are free. After each segment, its partition returns to the end of the queue."""
-        while self._queue and len(self._running) < self._context.options.remote.copy_threads:
+        """Start uploads while there is capacity. After each segment, its partition returns to the end of the queue."""
+        while self._queue and self._has_capacity():
             if not self._context.held or self._context.stopping or self._context.paused is not None:
                 return
             part, _ = self._queue.popitem(last=False)
+            if part not in self._context.views:
+                continue
             attempt = self._attempts.setdefault(part, PartitionUploadState())
-            if part not in self._context.views or attempt.segment is not None or attempt.timer is not None:
+            if attempt.timer is not None:
                 continue
-            segment = self._next_segment(part, attempt)
-            if segment is None:
-                continue
-            attempt.segment, attempt.started_ms = segment, self._context.clock.monotonic_ms()
-            task = asyncio.ensure_future(self._upload(self._context.views[part], segment, attempt))
-            attempt.task = task
-            self._running.add(task)
-            task.add_done_callback(self._on_task_done)
+            segment = self._segment_ahead(part, attempt) if attempt.uploads else self._next_segment(part, attempt)
+            if segment is not None:
+                self._start_upload(self._context.views[part], segment, attempt)
 
-    def _request_expiry(self, part: PartitionId, attempt: PartitionUploadState, waiting: Waiting | None) -> None:
+    def _start_upload(self, view: PartitionView, segment: SegmentView, attempt: PartitionUploadState) -> None:
+        if self._context.losses.of(view.id):
+            attempt.streak = 0
+        upload = _Upload(view, segment, self._context.clock.monotonic_ms())
+        previous = attempt.uploads[-1] if attempt.uploads else None
+        upload.task = asyncio.ensure_future(self._upload(upload, previous, attempt))
+        upload.task.add_done_callback(partial(self._on_task_done, view.id))
+        attempt.uploads.append(upload)
+        self._running.add(upload.task)
+        self._sending[upload] = segment.size_bytes
+        if attempt.streak:
+            self._queue[view.id] = None
+
+    def _request_expiry(self, part: PartitionId, attempt: PartitionUploadState) -> None:
         """Run retention early: an expired segment blocks the later ones until the log start offset passes it."""
         now_ms = self._context.clock.monotonic_ms()
-        is_due = now_ms >= attempt.expiry_requested_ms + _EXPIRY_REQUEST_INTERVAL_MS
-        if is_due and waiting is not None and waiting.reason is WaitReason.EXPIRED:
+        if now_ms >= attempt.expiry_requested_ms + _EXPIRY_REQUEST_INTERVAL_MS:
             attempt.expiry_requested_ms = now_ms
             self._on_expired(part)
 
-    def _schedule_recheck(self, part: PartitionId, waiting: Waiting | None) -> None:
-        """Poll a partition whose wait can end through time alone, without a change that would wake it."""
-        if waiting is None or waiting.reason not in (WaitReason.UNCLEANED, WaitReason.LAG):
-            return
-        self._deferred.add(part)
-        if self._recheck_timer is None:
+    def _defer(self, part: PartitionId, waiting_ms: range) -> None:
+        """Queue the partition once the wall clock, which may step in either direction, has left *waiting_ms*."""
+        self._deferred[part] = waiting_ms
+        self._schedule_recheck()
+
+    def _schedule_recheck(self) -> None:
+        if self._deferred and self._recheck_timer is None:
             self._recheck_timer = asyncio.get_running_loop().call_later(_RECHECK_S, self._recheck_deferred)
 
     def _recheck_deferred(self) -> None:
         self._recheck_timer = None
-        parts, self._deferred = self._deferred, set()
-        self._queue.update(dict.fromkeys(parts))
+        now_ms = self._context.clock.now_ms()
+        for part in [part for part, waiting_ms in self._deferred.items() if now_ms not in waiting_ms]:
+            del self._deferred[part]
+            self._queue[part] = None
+        self._schedule_recheck()
         self._start_uploads()
 
     async def wait_until_idle(self, part: PartitionId) -> None:
-        """Wait for the partition's upload in progress and resolve interrupted ones. Raises RemoteUnavailable.
+        """Wait for the partition's uploads in progress and resolve interrupted ones. Raises RemoteUnavailable.
 
         This precedes compaction. The view is already marked `cleaning`, so no new upload starts.
         """
         attempt = self._attempts.get(part)
-        if attempt is not None and attempt.segment is not None and attempt.task is not None:
-            await asyncio.wait({attempt.task})
+        if attempt is not None and attempt.uploads:
+            await asyncio.wait([upload.task for upload in attempt.uploads])
         if not self._context.held or self._context.catalog.partition(part) is None:
             raise RemoteUnavailable("the partition's remote state is not known yet")
         await self._context.blocking(lambda: self.runner.resolve_interrupted(part))
         self._context.notify_broker(part)
 
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, part: PartitionId, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
         if not task.cancelled():
             task.result()  # an unhandled exception is a bug; the loop's handler ends the process
-        self._start_uploads()
-        if not self._running:
-            self.runner.buffers.trim()
+            self._start_uploads()
+            self._notify_listeners(part)
 
     # --- one upload --------------------------------------------------------------------------------------------------
-    async def _upload(self, view: PartitionView, segment: SegmentView, attempt: PartitionUploadState) -> None:
-        context, part = self._context, view.id
-        loop = asyncio.get_running_loop()
-        started_ms = context.clock.monotonic_ms()
+    async def _upload(self, upload: _Upload, previous: _Upload | None, attempt: PartitionUploadState) -> None:
+        """Run *upload*, which is ahead of *previous* if that is given, and record the outcome."""
         try:
-            last = context.catalog.last(part)
+            try:
+                staged = await self._stage(upload, previous, attempt)
+                replaced = await self._context.blocking(staged.commit, Priority.METADATA)
+            finally:
+                attempt.uploads.remove(upload)
+        except (TierdError, OSError) as error:
+            self._on_failure(upload, attempt, error)
+        else:
+            self._on_commit(upload, attempt, replaced)
+
+    async def _stage(self, upload: _Upload, previous: _Upload | None, attempt: PartitionUploadState) -> StagedUpload:
+        """Upload the segment's data and wait for its turn to commit. Raise UploadCancelled if that never comes."""
+        try:
+            staged = await self._send(upload, is_first=previous is None and not attempt.streak)
+        except (TierdError, OSError):
+            attempt.streak = 0
+            await self._wait_for_turn(upload, previous)  # only the oldest upload reports a failure
+            raise
+        try:
+            await self._wait_for_turn(upload, previous)
+        except UploadCancelled:
+            await self._context.blocking(staged.discard)
+            raise
+        return staged
+
+    async def _send(self, upload: _Upload, *, is_first: bool) -> StagedUpload:
+        """Upload the segment's data. Only the first upload of a streak can follow an interrupted or an empty one."""
+        context, part = self._context, upload.view.id
+        try:
+            last = context.catalog.last(part) if is_first else None
             if last is not None and not last.remote.size_bytes and not await self._ensure_head_current(part):
                 raise RemoteUnavailable(
                     f"cannot record the empty range [{last.remote.base}, {last.remote.next_base}) in the head"
                 )
-            lost = context.losses.ids(part)
-            replaced = await loop.run_in_executor(self._executor, lambda: self.runner.run(view, segment, lost))
-        except UploadCancelled:
-            attempt.segment = None
-            self._queue[part] = None  # uploads may already have been resumed
-        except ClaimLost as lost:  # fenced before the commit; the new owner cleans up the uploaded objects
-            attempt.segment = None
-            context.ownership.mark_fenced(part, str(lost))
-        except (TierdError, OSError) as error:
-            attempt.segment = None
-            current = context.views.get(part)
-            if isinstance(error, FileNotFoundError) and current is not None and current.directory != view.directory:
-                self._queue[part] = None  # the partition moved to another data directory; retry at once
-            else:
-                self._schedule_retry(part, attempt, segment, error)
-            self._reset_backoff_if_segment_deleted(part)
+            stage = partial(self.runner.stage, upload.view, upload.segment, context.losses.ids(part), resolve=is_first)
+            staged = await context.blocking(stage, Priority.BULK)
+        finally:
+            del self._sending[upload]
+        self._start_uploads()
+        return staged
+
+    async def _wait_for_turn(self, upload: _Upload, previous: _Upload | None) -> None:
+        """Wait for *previous*. Raise UploadCancelled unless it is committed and *upload* is the one to follow it."""
+        if previous is None:
+            return
+        await asyncio.wait([previous.task])
+        view = self._context.views.get(upload.view.id)
+        may_follow = previous.committed and view is not None and view.directory == upload.view.directory
+        if not may_follow or self._plan_next(upload.view.id, 1) != (upload.segment,):
+            raise UploadCancelled(f"segment {upload.segment.base} of {upload.view.name} is no longer next")
+
+    def _on_failure(self, upload: _Upload, attempt: PartitionUploadState, error: TierdError | OSError) -> None:
+        part, current = upload.view.id, self._context.views.get(upload.view.id)
+        attempt.streak = 0
+        has_moved = current is not None and current.directory != upload.view.directory
+        if isinstance(error, ClaimLost):  # fenced before the commit; the new owner cleans up the uploaded objects
+            self._context.ownership.mark_fenced(part, str(error))
+        elif isinstance(error, UploadCancelled) or (isinstance(error, FileNotFoundError) and has_moved):
+            if self._context.ownership.owns(part):  # uploads may have been resumed, or continue in the new directory
+                self._queue[part] = None
         else:
-            attempt.segment, attempt.failures, attempt.error = None, 0, None
+            self._schedule_retry(part, attempt, upload.segment, _without_tracebacks(error))
+            self._reset_backoff_if_segment_deleted(part)
+
+    def _on_commit(self, upload: _Upload, attempt: PartitionUploadState, replaced: list[CatalogSegment]) -> None:
+        context, part, segment = self._context, upload.view.id, upload.segment
+        upload.committed = True
+        attempt.failures, attempt.error = 0, None
+        attempt.streak = attempt.streak + 1 if segment.size_bytes and not replaced else 0
+        with self._totals_lock:
             self.totals.segments += 1
-            took_ms = context.clock.monotonic_ms() - started_ms
-            fields = {"partition": str(view.name), "base": segment.base, "bytes": segment.size_bytes}
-            log.info("segment copied again" if replaced else "segment copied", extra={**fields, "took_ms": took_ms})
-            for row in replaced:
-                context.drop_cached(row.remote.segment_id)
-            context.losses.clear(part, replaced)
-            context.notify_broker(part)
-            self._on_copied(part)
-            self._queue[part] = None
-        for listener in list(self.totals.listeners):
-            listener()
+        took_ms = context.clock.monotonic_ms() - upload.started_ms
+        fields = {"partition": str(upload.view.name), "base": segment.base, "bytes": segment.size_bytes}
+        log.info("segment copied again" if replaced else "segment copied", extra={**fields, "took_ms": took_ms})
+        for row in replaced:
+            context.drop_cached(row.remote.segment_id)
+        context.losses.clear(part, replaced)
+        context.notify_broker(part)
+        self._on_copied(part)
+        self._queue[part] = None
 
     def count_upload(self, size_bytes: int) -> None:
         """Count a segment that was uploaded outside the scheduler. Thread-safe."""
@@ -377,8 +501,12 @@ class UploadScheduler:
             if attempt.timer is not None:
                 attempt.timer.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
-        self._executor.shutdown(wait=False, cancel_futures=True)
-        self.runner.close()
+
+
+def _without_tracebacks(error: TierdError | OSError) -> TierdError | OSError:
+    """Return *error* without its frames, which would keep the buffers of every failing partition in memory."""
+    error.__cause__ = error.__context__ = None
+    return error.with_traceback(None)
 
 
 def _describe_retry(attempt: PartitionUploadState) -> str:

@@ -1,7 +1,7 @@
 """Uploads one closed segment and commits it (remote/LAYOUT.md, "Writing a segment"). Blocking; runs in a thread.
 
 1. Record COPY_STARTED in the catalog, under a new segment id for each attempt.
-2. Upload `.log` and `.indexes`, validating every batch and the sizes and checksums in the responses.
+2. Upload `.log` and `.indexes` concurrently, validating every batch and the sizes and checksums in the responses.
 3. Check that this tierer has not been fenced.
 4. Write the `.rsm-manifest` object. This is the commit point.
 5. Record COPY_FINISHED.
@@ -9,14 +9,13 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import Uuid
 from tierd.config.topic_settings import MIB
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
@@ -28,20 +27,23 @@ from tierd.remote.segment.manifest import Manifest, ManifestEncryption, encode_m
 from tierd.remote.segment.transform import Transform
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.remote.store import ObjectStore
+from tierd.remote.transfer.priority import Priority, use_priority
+from tierd.remote.transfer.scheduler import TransferScheduler
+from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.records import iter_records
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
+from tierd.tiering.catalog.interrupted_uploads import server_time_ms
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import NO_LAYOUT, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
-from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload import index_files
 from tierd.tiering.upload.batch_validator import BatchValidator
 from tierd.tiering.upload.log_object import StorageEncoding, ValidatingLogReader, is_worth_compressing, send_log
-from tierd.tiering.upload.multipart import ObjectUpload, PartBuffers, check_response, is_definite_refusal
+from tierd.tiering.upload.multipart import ObjectUpload, check_response, is_definite_refusal
+from tierd.tiering.upload.upload_window import UploadWindow
 
 
 class UploadCancelled(TierdError):
@@ -62,9 +64,9 @@ class UploadResources:
     keys: Keys
     catalog: Catalog
     clock: Clock
-    uploads: Executor
-    """Sends the parts. Its size limits the concurrent requests of all uploads together."""
-    buffers: PartBuffers
+    transfers: TransferScheduler
+    window: UploadWindow
+    part_bytes: int
     node_id: int
     settle_ms: int
     """The longest time after which a request in flight can still take effect."""
@@ -78,7 +80,7 @@ class UploadResources:
 
 
 class SegmentUploader:
-    """One attempt to upload one segment. Call `run` once.
+    """One attempt to upload one segment. Call `run` once, or `stage` and then `commit` or `discard`.
 
     *stopping* is polled between parts. *require_owned* is called just before the commit and raises to prevent it.
     """
@@ -103,11 +105,14 @@ class SegmentUploader:
         self._on_bytes = on_bytes
         self._started_ms = resources.clock.monotonic_ms()
         self._indexes_sent = False
+        self._staged: tuple[CatalogSegment, bytes] | None = None
+        """The completed row and its manifest, once `.log` and `.indexes` are stored."""
         self._stored_nothing = False
         self._path = view.directory / file_names.log_file(segment.base)
         self._segment_id = Uuid(os.urandom(16))
         name = SegmentName(view.name.topic, view.id.topic_id, view.id.partition, segment.base, self._segment_id)
         self._stem = resources.keys.stem(name)
+        self._row = self._initial_row()
 
     def run(self) -> CatalogSegment:
         """Return the committed row.
@@ -117,22 +122,52 @@ class SegmentUploader:
         COPY_STARTED if the outcome of the commit is unknown, DELETE_STARTED if nothing was committed, and absent if
         nothing was stored.
         """
-        row = self._initial_row()
+        self.stage()
+        return self.commit()
+
+    def stage(self) -> None:
+        """Store everything but the manifest. Readers do not see the segment yet. Raises like `run`."""
         if self._segment.size_bytes == 0:
-            done = replace(row, state=CopyState.COPY_FINISHED)
-            self._resources.catalog.mark_copy_finished(done)
-            return done
-        self._resources.catalog.mark_copy_started(row)
+            return
+        self._check_cancelled()
+        self._resources.catalog.mark_copy_started(self._row)
+        with self._discard_on_error(), use_priority(Priority.BULK):
+            self._staged = self._upload(self._row)
+
+    def commit(self) -> CatalogSegment:
+        """Check for fencing, write the manifest and return the committed row. Raises like `run`.
+
+        It has the priority of metadata, so that the manifest does not queue behind segment data after the check.
+        """
+        row = self._row
+        if row.remote.size_bytes:
+            assert self._staged is not None
+            row, manifest = self._staged
+            with use_priority(Priority.METADATA):
+                with self._discard_on_error():
+                    self._check_cancelled()
+                    self._require_owned()
+                self._put_manifest(row, manifest)
+        done = replace(row, state=CopyState.COPY_FINISHED)
+        self._resources.catalog.mark_copy_finished(done)
+        return done
+
+    def discard(self) -> None:
+        """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
+        resources = self._resources
+        if self._stored_nothing:
+            resources.catalog.discard_unsent(self._row)
+        else:
+            due_ms = server_time_ms(resources.store, resources.clock) + resources.settle_ms
+            resources.catalog.mark_delete_started(self._row, due_ms=due_ms)
+
+    @contextmanager
+    def _discard_on_error(self) -> Iterator[None]:
         try:
-            ready, manifest = self._upload(row)
-            self._require_owned()
+            yield
         except (TierdError, OSError):
-            if self._stored_nothing:
-                self._resources.catalog.discard_unsent(row)
-            else:
-                self._schedule_cleanup(row)
+            self.discard()
             raise
-        return self._commit(ready, manifest)
 
     def _initial_row(self) -> CatalogSegment:
         segment = self._segment
@@ -158,11 +193,6 @@ class SegmentUploader:
         )
         return CatalogSegment(remote=remote, state=CopyState.COPY_STARTED, owner_epoch=self._owner.epoch)
 
-    def _schedule_cleanup(self, row: CatalogSegment) -> None:
-        """Schedule the uncommitted objects for deletion, at a time when no request for them can still take effect."""
-        due_ms = server_time_ms(self._resources.store, self._resources.clock) + self._resources.settle_ms
-        self._resources.catalog.mark_delete_started(row, due_ms=due_ms)
-
     def _check_cancelled(self) -> None:
         if self._stopping():
             raise UploadCancelled(f"upload of {self._path} was cancelled")
@@ -173,23 +203,21 @@ class SegmentUploader:
     def _upload(self, row: CatalogSegment) -> tuple[CatalogSegment, bytes]:
         """Upload `.indexes` while the last parts of `.log` are in flight. Return the completed row and its manifest."""
         validator = BatchValidator(self._segment.base, self._segment.next_base, str(self._path))
-        upload = self._create_log_upload()
-        try:
-            encoding = self._choose_encoding()
-            reader = ValidatingLogReader(self._path, row.remote.size_bytes, validator)
-            with _open_log(self._path, self._segment.size_bytes) as fd:
-                chunks = send_log(fd, reader, upload, encoding)
+        encoding, transfers = self._choose_encoding(), self._resources.transfers
+        with _open_log(self._path, self._segment.size_bytes) as fd, transfers.group() as tasks:
+            upload = self._create_log_upload(tasks)
+            try:
+                reader = ValidatingLogReader(self._path, fd, self._segment.size_bytes, validator)
+                chunks = send_log(reader, upload, encoding, transfers.memory)
                 largest_offset = _largest_timestamp_offset(validator, fd, str(self._path))
-            row = _as_stored(row, upload, encoding)
-            ready = self._send_indexes(row, validator, encoding, largest_offset)
-            log_info = upload.finish()
-        except (TierdError, OSError) as error:
-            upload.abort()
-            self._stored_nothing = is_definite_refusal(error) and not self._indexes_sent and upload.stored_nothing
-            raise
+                ready = self._send_indexes(_as_stored(row, upload, encoding), validator, encoding, largest_offset)
+                log_info = upload.finish()
+            except (TierdError, OSError) as error:
+                upload.abort()
+                self._stored_nothing = is_definite_refusal(error) and not self._indexes_sent and upload.stored_nothing
+                raise
         log_etag = log_info.etag or self._fetch_etag(ready.remote.log_key)
         ready = replace(ready, remote=replace(ready.remote, log_etag=log_etag))
-        self._check_cancelled()
         manifest = build_manifest(
             ready.remote,
             chunks,
@@ -206,12 +234,14 @@ class SegmentUploader:
         secret, encryption = self._resources.ring.new_secret() or (None, None)
         return StorageEncoding(Transform(compress, secret), encryption, self._resources.chunk_bytes)
 
-    def _create_log_upload(self) -> ObjectUpload:
+    def _create_log_upload(self, tasks: TaskGroup) -> ObjectUpload:
         resources = self._resources
         return ObjectUpload(
             store=resources.store,
-            uploads=resources.uploads,
-            buffers=resources.buffers,
+            tasks=tasks,
+            window=resources.window,
+            clock=resources.clock,
+            part_bytes=resources.part_bytes,
             key=self._stem + ".log",
             metadata=to_metadata(SegmentExtras(epoch=self._owner.epoch, incarnation=self._owner.incarnation)),
             check_cancelled=self._check_cancelled,
@@ -246,7 +276,7 @@ class SegmentUploader:
         return self._resources.store.head(key).etag or None
 
     # --- the commit --------------------------------------------------------------------------------------------------
-    def _commit(self, row: CatalogSegment, manifest: bytes) -> CatalogSegment:
+    def _put_manifest(self, row: CatalogSegment, manifest: bytes) -> None:
         """Write the manifest. If the outcome is unknown, the row stays COPY_STARTED and is resolved later."""
         store, key = self._resources.store, row.remote.manifest_key
         crc = crc32c(manifest)
@@ -254,11 +284,8 @@ class SegmentUploader:
             store.put(key, manifest, crc32c=crc, metadata=build_object_metadata(row, self._owner), if_none_match=True)
         except PreconditionFailed:
             if store.get(key) != manifest:  # not our own retry; with a random id, this is no accident
-                self._schedule_cleanup(row)
+                self.discard()
                 raise
-        done = replace(row, state=CopyState.COPY_FINISHED)
-        self._resources.catalog.mark_copy_finished(done)
-        return done
 
 
 def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: StorageEncoding) -> CatalogSegment:
@@ -337,74 +364,3 @@ def build_manifest(
         encryption=encryption,
         transactions_empty=remote.layout.transaction is None,
     )
-
-
-class UploadRunner:
-    """Runs upload attempts and owns the threads and buffers that they share. Thread-safe."""
-
-    def __init__(self, context: TiererContext, on_bytes: Callable[[int], None]) -> None:
-        self._context = context
-        self._on_bytes = on_bytes
-        self._uploads = ThreadPoolExecutor(2 * context.options.remote.copy_threads, "upload")
-        self.buffers = PartBuffers(context.options.remote.part_bytes)
-
-    def run(self, view: PartitionView, segment: SegmentView, lost: set[Uuid]) -> list[CatalogSegment]:
-        """Upload the segment, after resolving interrupted attempts so that no range is uploaded twice.
-
-        Return the *lost* copies that it replaces, whose remaining objects are scheduled for deletion.
-        """
-        resolved = self.resolve_interrupted(view.id)
-        overlapping = self._context.catalog.committed(view.id, segment.base, segment.next_base)
-        same = [
-            row for row in overlapping if (row.remote.base, row.remote.next_base) == (segment.base, segment.next_base)
-        ]
-        intact = [row for row in same if row.remote.segment_id not in lost]
-        if segment.base not in resolved and not intact:
-            self._upload(view, segment)
-        replaced = [row for row in same if row.remote.segment_id in lost]
-        self._context.catalog.mark_delete_started(*replaced)
-        return replaced
-
-    def _upload(self, view: PartitionView, segment: SegmentView) -> None:
-        context = self._context
-        epoch = context.ownership.leader_epoch(view.id)
-        owner = WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation)
-        SegmentUploader(
-            self.resources(),
-            owner,
-            view,
-            segment,
-            stopping=lambda: context.stopping or not context.held or context.paused is not None,
-            require_owned=lambda: context.ownership.require_can_commit(view.id, epoch),
-            on_bytes=self._on_bytes,
-        ).run()
-
-    def resolve_interrupted(self, part: PartitionId) -> set[int]:
-        """Resolve the attempts whose outcome is unknown. Return the base offsets of those that were committed."""
-        context, settle_ms = self._context, self._context.options.settle_ms
-        return {
-            row.remote.base
-            for row in context.catalog.segments(part, CopyState.COPY_STARTED)
-            if resolve_interrupted_upload(context.bucket, context.catalog, context.clock, row, settle_ms)
-            is CopyState.COPY_FINISHED
-        }
-
-    def resources(self) -> UploadResources:
-        context = self._context
-        return UploadResources(
-            store=context.bucket.store,
-            keys=context.bucket.keys,
-            catalog=context.catalog,
-            clock=context.clock,
-            uploads=self._uploads,
-            buffers=self.buffers,
-            node_id=context.options.node_id,
-            settle_ms=context.options.settle_ms,
-            abandon_ms=context.options.age_guard_ms // 2,
-            compress=context.options.remote.compression == "zstd",
-            chunk_bytes=context.options.remote.chunk_bytes,
-            ring=context.bucket.ring,
-        )
-
-    def close(self) -> None:
-        self._uploads.shutdown(wait=False, cancel_futures=True)

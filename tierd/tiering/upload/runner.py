@@ -1,0 +1,107 @@
+"""Runs upload attempts with the tierer's bucket, catalog and ownership. Blocking."""
+
+from collections.abc import Callable, Set
+from dataclasses import dataclass
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
+from tierd.tiering.upload.upload_window import UploadWindow
+
+
+@dataclass(frozen=True, slots=True)
+class StagedUpload:
+    """A segment that lacks only its manifest. Call `commit` or `discard` once."""
+
+    _catalog: Catalog
+    _uploader: SegmentUploader | None
+    """None if the range turned out to be committed already."""
+    _replaced: list[CatalogSegment]
+
+    def commit(self) -> list[CatalogSegment]:
+        """Return the lost copies that the segment replaces, whose remaining objects are scheduled for deletion."""
+        if self._uploader is not None:
+            self._uploader.commit()
+        self._catalog.mark_delete_started(*self._replaced)
+        return self._replaced
+
+    def discard(self) -> None:
+        if self._uploader is not None:
+            self._uploader.discard()
+
+
+class UploadRunner:
+    """Runs upload attempts, and owns the window that they share. Thread-safe."""
+
+    def __init__(self, context: TiererContext, on_bytes: Callable[[int], None]) -> None:
+        self._context = context
+        self._on_bytes = on_bytes
+        self.window = UploadWindow(context.bucket.transfers, lambda: context.options.remote)
+
+    def run(self, view: PartitionView, segment: SegmentView, lost: Set[Uuid]) -> list[CatalogSegment]:
+        """Upload and commit the segment, and return the *lost* copies that it replaces."""
+        return self.stage(view, segment, lost).commit()
+
+    def stage(
+        self, view: PartitionView, segment: SegmentView, lost: Set[Uuid], *, resolve: bool = True
+    ) -> StagedUpload:
+        """Upload the segment's data, after resolving interrupted attempts so that no range is committed twice.
+
+        Other uploads of the partition that are in progress would look interrupted, so they require `resolve=False`. The
+        caller must then commit in offset order, and discard all later segments once one has failed.
+        """
+        catalog = self._context.catalog
+        resolved = self.resolve_interrupted(view.id) if resolve else set()
+        same = catalog.committed_exactly(view.id, segment.base, segment.next_base)
+        replaced = [row for row in same if row.remote.segment_id in lost]
+        if segment.base in resolved or len(replaced) < len(same):
+            return StagedUpload(catalog, None, replaced)
+        uploader = self._create_uploader(view, segment)
+        uploader.stage()
+        return StagedUpload(catalog, uploader, replaced)
+
+    def _create_uploader(self, view: PartitionView, segment: SegmentView) -> SegmentUploader:
+        context = self._context
+        epoch = context.ownership.leader_epoch(view.id)
+        return SegmentUploader(
+            self.resources(),
+            WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation),
+            view,
+            segment,
+            stopping=lambda: context.stopping or not context.held or context.paused is not None,
+            require_owned=lambda: context.ownership.require_can_commit(view.id, epoch),
+            on_bytes=self._on_bytes,
+        )
+
+    def resolve_interrupted(self, part: PartitionId) -> set[int]:
+        """Resolve the attempts whose outcome is unknown. Return the base offsets of those that were committed."""
+        context, settle_ms = self._context, self._context.options.settle_ms
+        return {
+            row.remote.base
+            for row in context.catalog.segments(part, CopyState.COPY_STARTED)
+            if resolve_interrupted_upload(context.bucket, context.catalog, context.clock, row, settle_ms)
+            is CopyState.COPY_FINISHED
+        }
+
+    def resources(self) -> UploadResources:
+        context = self._context
+        return UploadResources(
+            store=context.bucket.store,
+            keys=context.bucket.keys,
+            catalog=context.catalog,
+            clock=context.clock,
+            transfers=context.bucket.transfers,
+            window=self.window,
+            part_bytes=context.options.remote.part_bytes,
+            node_id=context.options.node_id,
+            settle_ms=context.options.settle_ms,
+            abandon_ms=context.options.age_guard_ms // 2,
+            compress=context.options.remote.compression == "zstd",
+            chunk_bytes=context.options.remote.chunk_bytes,
+            ring=context.bucket.ring,
+        )

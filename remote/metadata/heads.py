@@ -151,19 +151,21 @@ def update_head(
     topic_id: Uuid,
     partition: int,
     known: StoredHead | None = None,
+    is_absent: bool = False,
     on_rotten: OnCorrupt | None = None,
 ) -> StoredHead:
     """Store `change(current head)` by compare-and-swap, and return the stored head. *change* may run several times.
 
-    The caller must first check its claim (`claims.check_not_fenced`). If *known*, the result of the previous update, is
-    given, the first attempt needs no GET. A corrupt head is replaced after *on_rotten* returns; without *on_rotten*,
-    CorruptFile is raised. Raise ClaimLost if the stored head was written by a later epoch.
+    The caller must first check its claim (`claims.check_not_fenced`). The first attempt needs no GET if *known*, the
+    result of the previous update, is given, or if the head *is_absent* as far as the caller knows. A corrupt head is
+    replaced after *on_rotten* returns; without *on_rotten*, CorruptFile is raised. Raise ClaimLost if the stored head
+    was written by a later epoch.
     """
     key = keys.head(topic, topic_id, partition)
     stored, etag = known, None if known is None else known.etag
     refused_etags: set[str | None] = set()
     for attempt in range(_TRIES):
-        if known is None or not known.etag or attempt:
+        if attempt or not (is_absent or etag):
             head, etag = load_head(store, keys, key, on_rotten)
             stored = _to_stored_head(head, etag)
         new = change(stored.head if stored else None)

@@ -98,7 +98,7 @@ def test_fenced_owner_does_not_rewrite(tmp_path: Path) -> None:
         other = run_identity("other")
         later = OwnerClaim(epoch=99, incarnation=other.incarnation, holder=other.holder, host="b", claimed_ms=1)
         harness.store.keep(KEYS.owner(99), CLAIM.encode(later), None)
-        harness.tierer.context.ownership.verified_ms = None
+        harness.tierer.context.ownership.check.passed_ms = None
         assert not await harness.tierer.integrity.repair_manifest(view, row, describe_missing(row.remote.manifest_key))
         assert harness.tierer.context.claim.state is ClaimState.LOST
         assert row.remote.manifest_key not in harness.objects()

@@ -63,7 +63,7 @@ def test_deleted_topic_without_segments_leaves_no_head(tmp_path: Path) -> None:
         topic = TopicState(topic="codec-none", topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
         harness.local.views[view.id] = replace(view, closed=())
         await harness.open(run_identity(), topics=(topic,))
-        await harness.tierer.publisher.tick()
+        assert await harness.tierer.publisher.write_heads([view.id])
         assert read_head(harness.store, KEYS, "codec-none", view.id.topic_id, 0) is not None
         del harness.local.views[view.id]
         harness.tierer.topic_changed(replace(topic, deleted_ms=harness.clock.now_ms()))
@@ -112,7 +112,7 @@ def test_head_update_needs_no_read_unless_another_writer_changed_it(tmp_path: Pa
             assert len(head.head.entries) == len(view.closed)
             return requests[:-1]
 
-        assert await moved(10) == ["get_with_info", "put"]
+        assert await moved(10) == ["put"]
         assert await moved(20) == ["put"]
         harness.store.keep(key, harness.store.get(key) + b"\n", None)
         assert await moved(30) == ["put", "get_with_info", "put"]

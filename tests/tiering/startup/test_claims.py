@@ -253,7 +253,7 @@ def test_idle_owner_detects_a_takeover(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("step", ["ensure_partition", "put", "mark_all_heads_dirty"])
+@pytest.mark.parametrize("step", ["ensure_partition", "put", "heads.mark_dirty"])
 def test_claim_is_retried_until_the_disk_has_space(tmp_path: Path, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         clock = FakeClock()
@@ -268,14 +268,15 @@ def test_claim_is_retried_until_the_disk_has_space(tmp_path: Path, step: str, mo
         store.before = unavailable
         assert (await harness.open(run_identity())).claim.state is ClaimState.PENDING
         attempts = iter(range(3))
-        original = getattr(harness.catalog, step)
+        owner, name = (harness.catalog.heads, step[len("heads.") :]) if "." in step else (harness.catalog, step)
+        original = getattr(owner, name)
 
         def full(*given: object) -> None:
             if next(attempts, None) is not None:
                 raise DiskFull("no space")
             original(*given)
 
-        monkeypatch.setattr(harness.catalog, step, full)
+        monkeypatch.setattr(owner, name, full)
         store.before = lambda operation, key: None
         await harness.local.until(lambda: harness.tierer.context.held)
         assert (await harness.copy()).segments == len(view.closed)

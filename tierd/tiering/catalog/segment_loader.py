@@ -40,8 +40,13 @@ class ListedSegment:
 
 def list_segments(store: ObjectStore, keys: Keys, folder: str, start_after: str | None = None) -> list[ListedSegment]:
     """List the segments under a topic or partition *folder* in offset order, including incomplete ones."""
+    return group_segments(keys, store.list(folder, start_after=start_after))
+
+
+def group_segments(keys: Keys, listed: Iterable[ObjectInfo]) -> list[ListedSegment]:
+    """Group the *listed* objects by segment, in offset order. Other objects are ignored."""
     found: dict[SegmentName, ListedSegment] = {}
-    for info in store.list(folder, start_after=start_after):
+    for info in listed:
         key = keys.parse(info.key)
         if isinstance(key, SegmentObject):
             found.setdefault(key.name, ListedSegment(key.name)).objects[key.kind] = info

@@ -1,7 +1,7 @@
 """Fencing in own mode: the run with the newest claim owns the whole bucket."""
 
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -10,7 +10,9 @@ from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import Head
 from tierd.remote.status.failures import Operation, printable
 from tierd.remote.status.views import Claim, ClaimState
+from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.storage.view import PartitionView
+from tierd.tiering.core.claim_check import SharedCheck
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import COMMIT_WITHIN_MS, Ownership
 
@@ -22,8 +24,10 @@ class BucketClaimOwnership(Ownership):
     """Checks ownership with one LIST request for newer claims. Once fenced, it stays fenced for all partitions."""
 
     context: TiererContext
-    verified_ms: int | None = None
-    """Monotonic start time of the last successful check."""
+    check: SharedCheck = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.check = SharedCheck(self._require_newest_claim, self.context.clock)
 
     @property
     def incarnation(self) -> Uuid | None:
@@ -35,7 +39,8 @@ class BucketClaimOwnership(Ownership):
         if not context.held:
             return False
         try:
-            await context.blocking(lambda: self._require_newest_claim(max_age_ms))
+            if not self.check.is_fresh(max_age_ms):
+                await context.blocking(lambda: self.check.require(max_age_ms))
         except ClaimLost as lost:
             self._mark_claim_lost(str(lost))
         except TierdError as error:  # includes a newer claim that cannot be read: nothing is written meanwhile
@@ -49,7 +54,7 @@ class BucketClaimOwnership(Ownership):
         return context.held
 
     def require_can_commit(self, part: PartitionId, epoch: int) -> None:
-        self._require_newest_claim(COMMIT_WITHIN_MS)
+        self.check.require(COMMIT_WITHIN_MS)
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
         return new
@@ -69,8 +74,7 @@ class BucketClaimOwnership(Ownership):
     def _mark_claim_lost(self, detail: str) -> None:
         self.context.claim_status.update(Claim(state=ClaimState.LOST, epoch=self.context.claim.epoch, detail=detail))
 
-    def _require_newest_claim(self, max_age_ms: int) -> None:
-        started_ms, bucket = self.context.clock.monotonic_ms(), self.context.bucket
-        if self.verified_ms is None or started_ms - self.verified_ms >= max_age_ms:
+    def _require_newest_claim(self) -> None:
+        bucket = self.context.bucket
+        with use_priority(Priority.METADATA):  # callers of any priority wait for this request
             claims.check_not_fenced(bucket.store, bucket.keys, self.context.claim.epoch)
-            self.verified_ms = started_ms

@@ -109,23 +109,29 @@ class OwnTierer(BaseTierer):
         context.claim_status.update(result.claim)
         if result.claim.state is not ClaimState.HELD:
             return
-        if result.reconciliation is not None and result.reconciliation.superseded:
-            due_ms = context.now_ms() + context.options.age_guard_ms
-            context.catalog.mark_delete_started(*result.reconciliation.superseded, due_ms=due_ms)
         self._apply_topic_tombstones()
         if result.reconciliation is not None:
-            context.corrupt_heads.update(result.reconciliation.corrupt_heads)
-            self._record_losses(result.reconciliation)
-        for topic in result.reconciliation.newer_topics if result.reconciliation is not None else ():
-            context.catalog.adopt_topic(topic)
-            self._drop_views(topic.topic_id)  # they have the old settings; the broker resends them
-            context.local.topic_is_newer(topic.topic_id, topic.config)
+            self._apply_reconciliation(result.reconciliation)
         for view in context.views.values():
             if view.settings.remote_storage_enable:
                 self._record_partition(view)
         if context.bucket.url.startswith("s3:"):  # only S3 servers need to be probed
             self._spawn(report_capabilities(self.context))
         self.scheduler.wake_all()
+
+    def _apply_reconciliation(self, reconciliation: Reconciliation) -> None:
+        context = self.context
+        if reconciliation.superseded:
+            due_ms = context.now_ms() + context.options.age_guard_ms
+            context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
+        context.corrupt_heads.update(reconciliation.corrupt_heads)
+        self._record_losses(reconciliation)
+        for part, stored in reconciliation.heads.known.items():
+            self.publisher.remember(part, stored)
+        for topic in reconciliation.newer_topics:
+            context.catalog.adopt_topic(topic)
+            self._drop_views(topic.topic_id)  # they have the old settings; the broker resends them
+            context.local.topic_is_newer(topic.topic_id, topic.config)
 
     async def _repair_manifests(self, reconciliation: Reconciliation) -> None:
         for segment in reconciliation.faulty:
@@ -177,6 +183,8 @@ class OwnTierer(BaseTierer):
         delay_ms = view.settings.tierd_delete_delay_ms
         if row is None or (row.topic, row.delete_delay_ms) != (view.name.topic, delay_ms):
             self.context.catalog.ensure_partition(view.id, view.name.topic, delay_ms)
+        if row is None and self.context.held:  # startup has created a row for every head in the bucket
+            self.publisher.remember(view.id, None)
         if view.log_start > (row.log_start or 0 if row else 0):
             self.retention.record_log_start(view.id, view.log_start)
 

@@ -7,10 +7,11 @@ Everything here blocks; `ClaimAcquirer` runs it in a thread and handles an unrea
 import heapq
 import logging
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import TypeVar
 
 from tierd.base.clock import Clock
@@ -19,10 +20,11 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import WrongBucket
 from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_claimed_epochs, read_claim
-from tierd.remote.metadata.heads import Head, list_heads, read_head
+from tierd.remote.metadata.heads import Head, StoredHead, read_head
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import HeadKey, TopicFileKey
+from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, Catalog
 from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
@@ -31,9 +33,10 @@ from tierd.tiering.catalog.overlap_resolution import RunStart
 from tierd.tiering.catalog.partition_loader import NOTHING_NEW, FaultySegment, LoadedPartition, PartitionLoader
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
-from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments
+from tierd.tiering.catalog.segment_loader import ListedSegment, group_segments
 from tierd.tiering.model.options import OpenRequest, TopicState
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
+from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.log_divergence import find_diverged
 from tierd.tiering.startup.owner_check import check_empty, check_owner, topic_folders
 
@@ -42,7 +45,11 @@ log = logging.getLogger(__name__)
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-_THREADS = 8
+HEADS_EPOCH = "heads_epoch"
+"""The catalog key of the last run that kept heads dirty until they were written. Earlier releases do not set it."""
+_SEGMENTS_PER_PAGE = 333
+_SEGMENTS_PER_LIST = 3
+"""Listing this many more segments costs about as much as one more LIST request."""
 _OFFERED = "archive_offered"
 _LATEST_HEADS = 8
 """The number of newest heads to read. Timestamps can be equal, and the clocks of a bucket's servers differ slightly."""
@@ -78,6 +85,7 @@ class Reconciliation:
     faulty: tuple[FaultySegment, ...] = ()
     corrupt_heads: Mapping[PartitionId, str] = field(default_factory=dict)
     """The parse error of each corrupt head. These partitions were loaded from their manifests alone."""
+    heads: HeadPlan = field(default_factory=HeadPlan)
 
     @property
     def claimed_ms(self) -> int | None:
@@ -108,13 +116,36 @@ class BucketReconciler:
         if archive_id is not None:
             self.catalog.put(ARCHIVE_ID, str(archive_id))
         self._load_topics()
-        self._load_all_segments(self._read_claims())
+        self._load_all_segments(self._read_claims(), self._list_heads())
 
     def run(self, request: OpenRequest) -> Reconciliation:
         """Check the bucket's identity and owner, then load its claims, topics and segments into the catalog.
 
         Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable.
         """
+        with self.bucket.transfers.group() as group:
+            reading_claims = group.submit(self._read_claims)
+            found = self._read_archive(request)
+            claims = reading_claims.result()
+        newest = claims[-1] if claims else None
+        check_owner(self.bucket, newest, request, self._server_ms)
+        if self.catalog.get(ARCHIVE_ID) is None:
+            self._load_archive_id(found, request)
+        with self.bucket.transfers.group() as group:
+            listing_heads = group.submit(self._list_heads)
+            newer = self._load_topics(request.topics if request.claimed is None else (), request.registry_epoch)
+            listing = listing_heads.result()
+        self._corrupt_heads = {}
+        parts, heads = self._load_partitions(request, claims, listing)
+        require_keys_decrypt(self.catalog, self.bucket)
+        superseded = tuple(row for part in parts for row in part.superseded)
+        self._resolve_interrupted({row.remote.segment_id for row in superseded})
+        diverged = () if request.claimed is not None else self._check_divergence(request)
+        faulty = tuple(segment for part in parts for segment in part.faulty)
+        return Reconciliation(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads, heads)
+
+    def _read_archive(self, request: OpenRequest) -> Archive | None:
+        """Return the archive object. Raise WrongBucket unless it is the expected one."""
         found = read_archive(self.bucket.store, self.bucket.keys)
         self.timer.reset()
         known = self.catalog.get(ARCHIVE_ID)
@@ -124,20 +155,7 @@ class BucketReconciler:
             if found is None:
                 raise ArchiveMissing(str(error)) from error
             raise
-        claims = self._read_claims()
-        newest = claims[-1] if claims else None
-        check_owner(self.bucket, newest, request, self._server_ms)
-        if known is None:
-            self._load_archive_id(found, request)
-        newer = self._load_topics(request.topics if request.claimed is None else (), request.registry_epoch)
-        self._corrupt_heads = {}
-        parts = self._load_partitions(request, claims)
-        require_keys_decrypt(self.catalog, self.bucket)
-        superseded = tuple(row for part in parts for row in part.superseded)
-        self._resolve_interrupted({row.remote.segment_id for row in superseded})
-        diverged = () if request.claimed is not None else self._check_divergence(request)
-        faulty = tuple(segment for part in parts for segment in part.faulty)
-        return Reconciliation(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads)
+        return found
 
     def _check_divergence(self, request: OpenRequest) -> tuple[PartitionId, ...]:
         found = find_diverged(self.catalog, request.views)
@@ -183,38 +201,47 @@ class BucketReconciler:
         return [claim for claim in claims if claim is not None]
 
     # --- topics and segments -----------------------------------------------------------------------------------------
-    def _load_partitions(self, request: OpenRequest, claims: list[OwnerClaim]) -> list[LoadedPartition]:
-        tiered = [view for view in request.views if view.settings.remote_storage_enable]
-        if self._is_last_writer(claims, request):
-            parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
-        else:
-            parts = self._load_all_segments(claims)
-        # This must come last, because a partition's row implies that its remote end offset is known.
-        self.catalog.ensure_partitions(
-            (view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered
-        )
-        return parts
+    def _list_heads(self) -> HeadListing:
+        return HeadListing.of(self.bucket.keys, self._list(self.bucket.keys.partitions_folder))
 
-    def _is_last_writer(self, claims: list[OwnerClaim], request: OpenRequest) -> bool:
+    def _load_partitions(
+        self, request: OpenRequest, claims: list[OwnerClaim], listing: HeadListing
+    ) -> tuple[list[LoadedPartition], HeadPlan]:
+        catalog = self.catalog
+        tiered = [view for view in request.views if view.settings.remote_storage_enable]
+        unchanged = find_unchanged(self.bucket.keys, listing, catalog.heads.written().values())
+        if self._is_last_writer(claims, request, listing, unchanged):
+            parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
+            must_fence = catalog.get(HEADS_EPOCH) != catalog.get(HELD_EPOCH)
+        else:
+            parts = self._load_all_segments(claims, listing)
+            must_fence = bool(claims or listing.heads)
+        # This must follow the load, because a partition's row implies that its remote end offset is known.
+        catalog.ensure_partitions((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)
+        return parts, plan_heads(catalog, listing, unchanged, tiered, must_fence=must_fence)
+
+    def _is_last_writer(
+        self,
+        claims: list[OwnerClaim],
+        request: OpenRequest,
+        listing: HeadListing,
+        unchanged: Mapping[PartitionId, StoredHead],
+    ) -> bool:
         """Return whether this catalog made the bucket's latest writes. That is not so for a stale copy or backup."""
         held, newest = self.catalog.get(HELD_EPOCH), claims[-1] if claims else None
         if held is None or newest is None or newest.epoch != int(held):
             return False
         if is_foreign(newest, request.identity.holder):
             return False
-        heads = self.bucket.store.list(self.bucket.keys.partitions_folder)
-        latest = heapq.nlargest(_LATEST_HEADS, heads, key=lambda info: info.modified_ms)
-        self.timer.reset()
+        others = (key for key in listing.heads if PartitionId(key.topic_id, key.partition) not in unchanged)
+        latest = heapq.nlargest(_LATEST_HEADS, others, key=lambda key: listing.heads[key].modified_ms)
         written_ms = int(self.catalog.get(HEADS_MS) or 0)
-        return all(self._map_parallel(lambda info: self._is_head_known(info.key, written_ms), latest))
+        return all(self._map_parallel(lambda key: self._is_head_known(key, written_ms), latest))
 
-    def _is_head_known(self, key: str, written_ms: int) -> bool:
+    def _is_head_known(self, key: HeadKey, written_ms: int) -> bool:
         """Return whether the head at *key* is no newer than this catalog. A corrupt head is assumed to be newer."""
-        parsed, store = self.bucket.keys.parse(key), self.bucket.store
-        if not isinstance(parsed, HeadKey):
-            return True
         try:
-            stored = read_head(store, self.bucket.keys, parsed.topic, parsed.topic_id, parsed.partition)
+            stored = read_head(self.bucket.store, self.bucket.keys, key.topic, key.topic_id, key.partition)
         except CorruptFile:
             return False
         return stored is None or stored.head.updated_ms <= written_ms
@@ -267,37 +294,48 @@ class BucketReconciler:
         return registry_epoch is None or epoch > registry_epoch or not dirty
 
     def _load_new_segments(self, claims: list[OwnerClaim], tiered: Mapping[PartitionId, str]) -> list[LoadedPartition]:
-        """Load incrementally: this catalog was the last writer, so list each partition from its last segment on."""
-        parts = {**tiered, **{row.part: row.topic for row in self.catalog.partitions()}}
-        lost = LostSegments(self.catalog)
-        interrupted = {row.remote.part for row in self.catalog.in_state(CopyState.COPY_STARTED)}
-        return self._map_parallel(
-            lambda item: self._load_new_segments_of(*item, claims, lost, item[0] in interrupted), parts.items()
-        )
+        """Load incrementally: this catalog was the last writer, so only look at each partition's last segments."""
+        keys, catalog = self.bucket.keys, self.catalog
+        parts = {**tiered, **{row.part: row.topic for row in catalog.partitions()}}
+        lost = LostSegments(catalog)
+        interrupted = {row.remote.part for row in catalog.in_state(CopyState.COPY_STARTED)}
+        segments = {topic: count for topic, count, _ in catalog.stored_by_topic()}
+        sizes = Counter((topic, part.topic_id) for part, topic in parts.items())
+        small = {topic for topic, count in sizes.items() if count > 1 and _is_small(segments.get(topic[0], 0), count)}
+        listings = self._map_parallel(lambda topic: self._list_segments(keys.topic_folder(*topic)), small)
+        by_part = _by_partition(listings)
 
-    def _load_new_segments_of(
-        self, part: PartitionId, topic: str, claims: list[OwnerClaim], lost: LostSegments, was_interrupted: bool
-    ) -> LoadedPartition:
-        keys = self.bucket.keys
-        folder = keys.partition_folder(topic, part.topic_id, part.partition)
-        last = self.catalog.last(part)
-        start_after = None if last is None else keys.at_base(topic, part.topic_id, part.partition, last.remote.base)
-        listed = list_segments(self.bucket.store, keys, folder, start_after)
-        faults = {loss.segment_id: loss.why for loss in lost.of(part)}
-        known = None if last is None or faults or was_interrupted else last.remote.segment_id
-        if known is not None and all(segment.name.segment_id == known for segment in listed):
-            return NOTHING_NEW  # the common case, which avoids reading all rows
-        return self._loader.load(part, listed, None, _run_starts(claims, part), faults=faults)
+        def load(part: PartitionId) -> LoadedPartition:
+            topic, last = parts[part], catalog.last(part)
+            if (topic, part.topic_id) in small:
+                listed = [found for found in by_part.get(part, ()) if not last or found.name.base >= last.remote.base]
+            else:
+                name = topic, part.topic_id, part.partition
+                start_after = None if last is None else keys.at_base(*name, last.remote.base)
+                listed = self._list_segments(keys.partition_folder(*name), start_after)
+            faults = {loss.segment_id: loss.why for loss in lost.of(part)}
+            known = None if last is None else last.remote.segment_id
+            if not faults and part not in interrupted and all(found.name.segment_id == known for found in listed):
+                return NOTHING_NEW  # the common case, which avoids reading all rows
+            return self._loader.load(part, listed, None, _run_starts(claims, part), faults=faults)
 
-    def _load_all_segments(self, claims: list[OwnerClaim]) -> list[LoadedPartition]:
+        return self._map_parallel(load, parts)
+
+    def _load_all_segments(self, claims: list[OwnerClaim], listing: HeadListing) -> list[LoadedPartition]:
         """Load every partition folder and head, because another run has written since or the catalog is new."""
-        store, keys = self.bucket.store, self.bucket.keys
         log.info("loading the catalog from the whole bucket", extra={"url": self.bucket.url})
-        heads = dict(self._map_parallel(self._read_head, list_heads(store, keys)))
-        folders = self._map_parallel(lambda folder: list_segments(store, keys, folder), topic_folders(self.bucket))
-        by_part: dict[PartitionId, list[ListedSegment]] = {part: [] for part in heads}
-        for found in (item for folder in folders for item in folder):
-            by_part.setdefault(found.part, []).append(found)
+        heads = dict(self._map_parallel(self._read_head, listing.heads))
+        segments: Counter[str] = Counter()
+        for head in filter(None, heads.values()):
+            segments[self.bucket.keys.topic_folder(head.topic, head.topic_id)] += len(head.entries)
+        sizes = Counter(self.bucket.keys.topic_folder(key.topic, key.topic_id) for key in listing.heads)
+
+        def split(folder: str) -> list[str]:
+            is_small = sizes[folder] < 2 or _is_small(segments[folder], sizes[folder])
+            return [folder] if is_small else list(self.bucket.store.list_folders(folder))
+
+        folders = chain.from_iterable(self._map_parallel(split, topic_folders(self.bucket)))
+        by_part = {part: [] for part in heads} | _by_partition(self._map_parallel(self._list_segments, folders))
 
         def load(part: PartitionId) -> LoadedPartition:
             runs, is_corrupt = _run_starts(claims, part), part in self._corrupt_heads
@@ -335,17 +373,39 @@ class BucketReconciler:
         resolve = partial(resolve_interrupted_upload, self.bucket, self.catalog, self.clock, settle_ms=self.settle_ms)
         self._map_parallel(resolve, unresolved)
 
+    def _list_segments(self, folder: str, start_after: str | None = None) -> list[ListedSegment]:
+        return group_segments(self.bucket.keys, self._list(folder, start_after))
+
+    def _list(self, folder: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
+        """List *folder*, and reset the timer as its pages arrive."""
+        for info in self.bucket.store.list(folder, start_after=start_after):
+            self.timer.reset()
+            yield info
+        self.timer.reset()
+
     def _map_parallel(
         self, work: Callable[[Item], Result], items: Iterable[Item], on_done: Callable[[int], None] = lambda done: None
     ) -> list[Result]:
-        """Run *work* on all items in a thread pool. Each result resets the timer and is counted to *on_done*."""
+        """Run *work* on all items in parallel. Each result resets the timer and is counted to *on_done*."""
         results: list[Result] = []
-        with ThreadPoolExecutor(_THREADS, "reconcile") as pool:
-            for result in pool.map(work, items):
+        with self.bucket.transfers.group() as group:
+            for result in group.imap(work, items):
                 self.timer.reset()
                 results.append(result)
                 on_done(len(results))
         return results
+
+
+def _is_small(segments: int, partitions: int) -> bool:
+    """Return whether one listing of a topic's folder is cheaper than a parallel listing of each partition."""
+    return segments <= max(_SEGMENTS_PER_PAGE, _SEGMENTS_PER_LIST * partitions)
+
+
+def _by_partition(listings: Iterable[list[ListedSegment]]) -> dict[PartitionId, list[ListedSegment]]:
+    by_part: dict[PartitionId, list[ListedSegment]] = {}
+    for found in chain.from_iterable(listings):
+        by_part.setdefault(found.part, []).append(found)
+    return by_part
 
 
 def _run_starts(claims: Iterable[OwnerClaim], part: PartitionId) -> list[RunStart]:

@@ -26,7 +26,7 @@ from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, printable
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tiering.catalog.catalog import HELD_EPOCH
 from tierd.tiering.model.options import OpenRequest
-from tierd.tiering.startup.bucket_reconciler import ArchiveMissing, BucketReconciler, Reconciliation
+from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation
 from tierd.tiering.startup.run_record import (
     Run,
     build_claim,
@@ -144,8 +144,10 @@ class ClaimAcquirer:
 
     def _record_held(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
         held = replace(run, held=True)
-        save_run(self._reconciler.catalog, held)
-        self._reconciler.catalog.mark_all_heads_dirty()
+        catalog = self._reconciler.catalog
+        catalog.heads.mark_dirty(reconciliation.heads.outdated)  # first: the next startup trusts a run that is held
+        catalog.put(HEADS_EPOCH, str(run.epoch))
+        save_run(catalog, held)
         return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation)
 
     def _return_pending(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> ClaimResult:

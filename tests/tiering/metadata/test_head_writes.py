@@ -1,0 +1,207 @@
+"""How many requests heads cost, their parallelism, and which of them a startup rewrites."""
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.remote.metadata import head_pages
+from tierd.remote.metadata.heads import Head, read_head
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.catalog import HEADS_MS
+from tierd.tiering.metadata import head_writer
+from tierd.tiering.model.options import TopicState
+from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH
+
+_TIMEOUT_S = 10
+
+
+def add_partitions(harness: TiererHarness, view: PartitionView, count: int) -> list[PartitionId]:
+    """Add *count* partitions without closed segments to the topic of *view*."""
+    parts = [PartitionId(view.id.topic_id, number) for number in range(1, count + 1)]
+    for part in parts:
+        name = TopicPartition(view.name.topic, part.partition)
+        harness.local.views[part] = replace(view, id=part, name=name, closed=())
+    return parts
+
+
+def record_requests(harness: TiererHarness, folder: str = KEYS.partitions_folder) -> list[str]:
+    requests: list[str] = []
+    harness.store.before = lambda operation, key: requests.append(operation) if key.startswith(folder) else None
+    return requests
+
+
+def head_of(harness: TiererHarness, view: PartitionView) -> Head:
+    stored = read_head(harness.store, KEYS, view.name.topic, view.id.topic_id, view.id.partition)
+    assert stored is not None
+    return stored.head
+
+
+async def restart(harness: TiererHarness, directory_id: str = "d") -> TiererHarness:
+    """Start another run on the same state directory. The previous one writes nothing more."""
+    again = TiererHarness(harness.root, harness.store, harness.clock)
+    again.local.views = dict(harness.local.views)
+    harness.tierer.context.stopping = True
+    harness.catalog.close()
+    await again.open(run_identity(directory_id), recover=directory_id != "d")
+    return again
+
+
+def test_batch_is_parallel_with_one_put_per_head_and_one_ownership_check(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        parts = add_partitions(harness, view, 8)
+        del harness.local.views[view.id]
+        await harness.open(run_identity())
+        harness.catalog.heads.mark_dirty(parts)
+        requests, barrier = Counter[str](), threading.Barrier(len(parts), timeout=_TIMEOUT_S)
+
+        def before(operation: str, key: str) -> None:
+            requests[operation] += 1
+            if operation == "put":
+                barrier.wait()
+
+        harness.store.before = before
+        assert await harness.tierer.publisher.flush() is None
+        assert requests == {"list": 1, "put": len(parts)}
+        assert harness.catalog.dirty_heads() == []
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_topic_files_are_written_in_parallel(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        ids = [Uuid(bytes([number]) * 16) for number in range(1, 5)]
+        topics = [TopicState(topic="t", topic_id=each, partitions=1, config={}, created_ms=1) for each in ids]
+        await harness.open(run_identity(), topics=tuple(topics))
+        barrier = threading.Barrier(len(topics), timeout=_TIMEOUT_S)
+        harness.store.before = lambda operation, key: barrier.wait() if operation == "put" else None
+        assert await harness.tierer.publisher.flush() is None
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_concurrent_batches_share_an_fsync(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        parts = add_partitions(harness, harness.adopt("codec-none-0"), 20)
+        await harness.open(run_identity())
+        assert all(await asyncio.gather(*(harness.tierer.publisher.write_heads([part]) for part in parts)))
+        assert int(harness.catalog.get(HEADS_MS) or 0) - harness.clock.now_ms() <= 1  # each fsync adds 1
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_change_during_a_write_keeps_the_head_dirty(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy_only()
+        harness.store.before = lambda operation, key: harness.catalog.set_log_start(view.id, 7)
+        assert await harness.tierer.publisher.write_heads([view.id])
+        assert (head_of(harness, view).log_start, harness.catalog.dirty_heads()) == (0, [view.id])
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_sparse_segments_are_measured_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("compacted-0")
+        measured, measure = [], head_writer.measure_segment
+        monkeypatch.setattr(head_writer, "measure_segment", lambda files: measured.append(files) or measure(files))
+        await harness.open(run_identity())
+        await harness.copy()
+        assert measured
+        measured.clear()
+        assert await harness.tierer.publisher.write_heads([view.id])
+        assert measured == []
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_restart_leaves_unchanged_heads_alone_and_remembers_their_etags(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        add_partitions(harness, view, 20)
+        await harness.open(run_identity())
+        await harness.copy()
+        requests = record_requests(harness, KEYS.topic_folder(view.name.topic, view.id.topic_id))
+        again = await restart(harness)
+        assert requests == ["list"], "a topic with few segments is listed at once"
+        requests = record_requests(harness)
+        again = await restart(again)
+        await again.tierer.publisher.tick()
+        assert requests == ["list"]
+        again.local.set(view.id, log_start=10)
+        await again.tierer.publisher.tick()
+        assert requests == ["list", "put"]
+        head = head_of(again, view)
+        assert (head.epoch, head.log_start, len(head.entries)) == (
+            again.tierer.context.claim.epoch,
+            10,
+            len(view.closed),
+        )
+        await again.close()
+
+    run_with_tierer(tmp_path, work)
+
+
+def _head_key(view: PartitionView) -> str:
+    return KEYS.head(view.name.topic, view.id.topic_id, 0)
+
+
+def _page_key(harness: TiererHarness) -> str:
+    return next(info.key for info in harness.store.list(KEYS.partitions_folder) if info.key.endswith(".zst"))
+
+
+def _overwrite_page(harness: TiererHarness, view: PartitionView) -> None:
+    harness.clock.advance(1_000)
+    harness.store.keep(_page_key(harness), b"garbage", None)
+
+
+_CAUSES: dict[str, Callable[[TiererHarness, PartitionView], object]] = {
+    "head is missing": lambda harness, view: harness.store.delete([_head_key(view)]),
+    "head is corrupt": lambda harness, view: harness.store.keep(_head_key(view), b"garbage", None),
+    "page is missing": lambda harness, view: harness.store.delete([_page_key(harness)]),
+    "page is corrupt": _overwrite_page,
+    "crash during a write": lambda harness, view: harness.catalog.heads.begin_write(view.id),
+    "earlier release ran": lambda harness, view: harness.catalog.put(HEADS_EPOCH, "0"),
+    "log lost records": lambda harness, view: harness.local.views.update({view.id: replace(view, lost=((900, 901),))}),
+}
+
+
+@pytest.mark.parametrize("cause", _CAUSES)
+def test_restart_rewrites_an_outdated_head(tmp_path: Path, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        _CAUSES[cause](harness, view)
+        again = await restart(harness)
+        await again.tierer.publisher.tick()
+        head = head_of(again, view)
+        assert (head.epoch, len(head.entries)) == (again.tierer.context.claim.epoch, len(view.closed))
+        await again.close()
+
+    monkeypatch.setattr(head_pages, "MAX_PAGE_ENTRIES", 2)
+    run_with_tierer(tmp_path, work)
+
+
+def test_takeover_fences_every_partition_even_across_a_crash(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        add_partitions(harness, view, 2)
+        await harness.open(run_identity())
+        await harness.copy()
+        again = await restart(await restart(harness, "other"), "other")
+        await again.tierer.publisher.tick()
+        epochs = [head_of(again, each).epoch for each in again.local.views.values()]
+        assert epochs == [again.tierer.context.claim.epoch] * 3
+        await again.close()
+
+    run_with_tierer(tmp_path, work)

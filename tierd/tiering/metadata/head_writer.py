@@ -1,0 +1,198 @@
+"""Builds one partition's head from the catalog and stores it by compare-and-swap. Blocking."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.offset_ranges import Span, merge_spans
+from tierd.remote.errors import ClaimLost, RequestRefused
+from tierd.remote.key_length_limit import is_limit_error
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, StoredHead, update_head
+from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.gap_records import subtract_committed
+from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.catalog.segment_loader import to_head_entry
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.model.options import TopicState
+from tierd.tiering.startup.log_divergence import local_epochs
+
+_UNKNOWN_REASON = "accepted; the reason was lost because the head was corrupt"
+
+
+class HeadWriter:
+    """Writes partition heads, and remembers each one so that its next update needs no GET.
+
+    Calls for different partitions may run concurrently. *on_corrupt* receives a corrupt head's bytes and parse error.
+    """
+
+    def __init__(self, context: TiererContext, on_corrupt: Callable[[TopicPartition, bytes, str], None]) -> None:
+        self._context = context
+        self._on_corrupt = on_corrupt
+        self._known: dict[PartitionId, StoredHead | None] = {}
+        """The head that each partition is expected to have, or None if it has none. The write's condition checks it."""
+
+    def remember(self, part: PartitionId, stored: StoredHead | None) -> None:
+        self._known[part] = stored
+
+    def forget(self, part: PartitionId) -> None:
+        self._known.pop(part, None)
+
+    def write(self, part: PartitionId, updated_ms: int, accepted: Sequence[Gap] = ()) -> Head | None:
+        """Write the head, with *accepted* added to its gaps. Return it, or None if the partition needs none.
+
+        Raises ClaimLost, other TierdErrors and OSError; the head is then dirty.
+        """
+        catalog, bucket = self._context.catalog, self._context.bucket
+        if not self._context.ownership.owns(part):
+            raise ClaimLost("the partition was released before its head was written")
+        write = catalog.heads.begin_write(part)
+        row = catalog.partition(part)
+        if row is None:
+            return None
+        try:
+            gaps = (*accepted, *self._dropped_gaps(part))
+            is_absent = part in self._known and self._known[part] is None
+            stored = update_head(
+                bucket.store,
+                bucket.keys,
+                lambda old: self._build_head(part, row.topic, old, gaps, updated_ms),
+                topic=row.topic,
+                topic_id=part.topic_id,
+                partition=part.partition,
+                known=self._known.pop(part, None),
+                is_absent=is_absent,
+                on_rotten=partial(self._on_corrupt_head, TopicPartition(row.topic, part.partition), part),
+            )
+        except TierdError as error:
+            if not is_obsolete(catalog, part.topic_id, error):
+                raise
+            catalog.heads.finish_write(write, None)
+            return None
+        self._known[part] = StoredHead(_trimmed(stored.head, self._context.views.get(part)), stored.etag)
+        catalog.heads.finish_write(write, stored)
+        return stored.head
+
+    def _dropped_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
+        """Return the dropped ranges, except for uploads that were committed after all. Raises RemoteUnavailable."""
+        context, catalog = self._context, self._context.catalog
+        if not (gaps := catalog.dropped.of(part)):
+            return ()
+        for row in catalog.segments(part, CopyState.COPY_STARTED):
+            if row.remote.next_base <= gaps[-1].stop:  # not in progress: uploads continue after the gap
+                resolve_interrupted_upload(context.bucket, catalog, context.clock, row, context.options.settle_ms)
+        return subtract_committed(gaps, [(segment.base, segment.next_base) for segment in catalog.views(part)])
+
+    def _on_corrupt_head(self, name: TopicPartition, part: PartitionId, raw: bytes, why: str) -> None:
+        """Record that the partition's head is corrupt, and report it.
+
+        The replacement head takes its log start offset and gaps from the catalog.
+        """
+        self._context.corrupt_heads[part] = why
+        self._on_corrupt(name, raw, why)
+
+    def _build_head(
+        self, part: PartitionId, topic: str, old: Head | None, new_gaps: Sequence[Gap], updated_ms: int
+    ) -> Head:
+        """Build the head from the catalog. Existing gaps and a higher log start offset in the bucket are preserved."""
+        context, incarnation = self._context, self._context.ownership.incarnation
+        assert incarnation is not None
+        row = context.catalog.partition(part)
+        rows = context.catalog.segments(part, CopyState.COPY_FINISHED)
+        log_start = row.log_start or 0 if row else 0
+        view = context.views.get(part)
+        epochs = () if view is None else local_epochs(view)
+        topic_row = context.catalog.topic(part.topic_id)
+        new = Head(
+            topic=topic,
+            topic_id=part.topic_id,
+            partition=part.partition,
+            epoch=context.ownership.leader_epoch(part),
+            node=context.node,
+            incarnation=incarnation,
+            updated_ms=updated_ms,
+            lineage=epochs or (old.lineage if old else ()),
+            log_start=max(log_start, old.log_start if old else 0),
+            copied_to=row.copied_to if row else None,
+            gaps=merge_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
+            lost=compute_lost(old, view, log_start, rows),
+            compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
+            entries=tuple(to_head_entry(segment) for segment in rows),
+        )
+        return context.ownership.prepare_head(part, old, new)
+
+
+def _trimmed(head: Head, view: PartitionView | None) -> Head:
+    """Keep only the entries that `compute_lost` would otherwise measure again: local segments that lack records.
+
+    The result has no `updated_ms`, so that `update_head` never takes it for an unchanged head.
+    """
+    local = () if view is None else (entry for entry in head.entries if entry.base >= view.local_start)
+    sparse = (entry for entry in local if not entry.size_bytes or entry.records != entry.next_base - entry.base)
+    return replace(head, entries=tuple(sparse), updated_ms=-1)
+
+
+def is_obsolete(catalog: Catalog, topic_id: Uuid, error: Exception) -> bool:
+    """Whether a write concerns a deleted topic whose name is too long for the server: no such object exists."""
+    if not isinstance(error, RequestRefused) or not is_limit_error(error.key, error.code):
+        return False
+    row = catalog.topic(topic_id)
+    return row is not None and row[0].deleted_ms is not None
+
+
+def known_gaps(catalog: Catalog, part: PartitionId) -> tuple[Gap, ...]:
+    """Return the accepted gaps from the catalog, which does not record who accepted them or why."""
+    return tuple(Gap(start=start, stop=stop, reason=_UNKNOWN_REASON) for start, stop in catalog.gaps.spans(part))
+
+
+def merge_gaps(old: Sequence[Gap], new: Sequence[Gap]) -> tuple[Gap, ...]:
+    """Return all gaps in ascending order. A new gap replaces the old ones that it contains."""
+    remaining = [gap for gap in old if not any(added.start <= gap.start and gap.stop <= added.stop for added in new)]
+    gaps = {(gap.start, gap.stop): gap for gap in (*remaining, *new)}
+    return tuple(gaps[span] for span in sorted(gaps))
+
+
+def compute_lost(
+    old: Head | None, view: PartitionView | None, log_start: int, rows: Iterable[CatalogSegment] = ()
+) -> tuple[Span, ...]:
+    """Return the next `Head.lost`, which lets `verify` tell lost records from compacted ones. Blocking.
+
+    A loss stays on record until the log start offset passes it.
+    """
+    listed = {entry.segment_id for entry in old.entries} if old else set()
+    added = (row for row in rows if row.remote.segment_id not in listed)
+    local = () if view is None else (*view.lost, *_find_truncated(view, added))
+    return tuple(span for span in merge_spans([*(old.lost if old else ()), *local]) if span[1] > log_start)
+
+
+def _find_truncated(view: PartitionView, rows: Iterable[CatalogSegment]) -> Iterator[Span]:
+    """The ends of committed segments whose local indexes refer to records after the last batch.
+
+    The bucket lacks this evidence: an invalid index is rebuilt for upload, and an empty segment has no objects.
+    """
+    for segment in (row.remote for row in rows if row.lacks_records and row.remote.base >= view.local_start):
+        try:
+            extent = measure_segment(SegmentFiles(view.directory, segment.base))
+        except OSError:
+            continue  # evicted or compacted in the meantime
+        if extent.valid_bytes == segment.size_bytes and extent.next_offset < extent.indexed_to <= segment.next_base:
+            yield extent.next_offset, segment.next_base
+
+
+def compute_compacted_below(old: Head | None, view: PartitionView | None, topic: TopicState | None) -> int | None:
+    """The next value of `Head.compacted_below`. It is lowered only when compaction is switched off."""
+    before = None if old is None else old.compacted_below
+    if view is None:
+        return before
+    if view.settings.compacted:
+        return ALL_OFFSETS
+    if topic is None or topic.adopted is not False:
+        return before  # Kafka wrote the log, under policies that are unknown here
+    if old is not None and before in (None, ALL_OFFSETS):
+        return view.log_end  # the policy was unknown or `compact` until now
+    return max(before or 0, view.cleaned_to or 0)

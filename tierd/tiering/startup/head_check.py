@@ -1,0 +1,87 @@
+"""Decides which heads a startup must rewrite (remote/LAYOUT.md, "When heads are written"). No bucket access."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from tierd.base.ids import PartitionId
+from tierd.remote.metadata.heads import StoredHead
+from tierd.remote.object_keys import HeadKey, Keys
+from tierd.remote.store import ObjectInfo
+from tierd.storage.view import PartitionView
+from tierd.tiering.catalog.catalog import Catalog
+
+
+@dataclass(frozen=True, slots=True)
+class HeadListing:
+    """The listed heads and head pages."""
+
+    heads: Mapping[HeadKey, ObjectInfo]
+    others: Mapping[str, ObjectInfo]
+    """The remaining objects of the folder by key, among them the pages."""
+
+    @classmethod
+    def of(cls, keys: Keys, listed: Iterable[ObjectInfo]) -> "HeadListing":
+        heads, others = {}, {}
+        for info in listed:
+            if isinstance(key := keys.parse(info.key), HeadKey):
+                heads[key] = info
+            else:
+                others[info.key] = info
+        return cls(heads, others)
+
+
+@dataclass(frozen=True, slots=True)
+class HeadPlan:
+    """What a run does with the heads once it holds the claim."""
+
+    outdated: tuple[PartitionId, ...] = ()
+    """The heads to write in addition to the dirty ones."""
+    known: Mapping[PartitionId, StoredHead | None] = field(default_factory=dict)
+    """The heads whose next write needs no GET, without entries. None means that there is no head."""
+
+
+def find_unchanged(keys: Keys, listing: HeadListing, written: Iterable[StoredHead]) -> dict[PartitionId, StoredHead]:
+    """Return those of the *written* heads that the bucket still has, with all their pages."""
+    listed = {info.key: info for info in listing.heads.values()}
+    unchanged = {}
+    for stored in written:
+        head = stored.head
+        name = head.topic, head.topic_id, head.partition
+        info = listed.get(keys.head(*name))
+        if info is None or not stored.etag or info.etag != stored.etag:
+            continue
+        pages = [listing.others.get(keys.page(*name, page.start, page.stop - 1, page.page_id)) for page in head.pages]
+        if all(page is not None and page.modified_ms <= info.modified_ms for page in pages):
+            unchanged[PartitionId(head.topic_id, head.partition)] = stored
+    return unchanged
+
+
+def plan_heads(
+    catalog: Catalog,
+    listing: HeadListing,
+    unchanged: Mapping[PartitionId, StoredHead],
+    views: Iterable[PartitionView],
+    *,
+    must_fence: bool,
+) -> HeadPlan:
+    """Select the heads to write: all if the run *must_fence* another writer, otherwise those that are out of date."""
+    listed = {PartitionId(key.topic_id, key.partition) for key in listing.heads}
+    local_losses = {view.id for view in views if view.lost}
+    outdated: list[PartitionId] = []
+    known: dict[PartitionId, StoredHead | None] = {}
+    for row in catalog.partitions():
+        part, stored = row.part, unchanged.get(row.part)
+        if stored is not None:
+            # A run may have crashed between writing an accepted gap and applying it to the catalog.
+            is_current = all(catalog.is_known_gap(part, gap.start, gap.stop) for gap in stored.head.gaps)
+            # Reading a head validates its pages, and its entries tell which compacted segments were measured.
+            if not stored.head.pages and not stored.head.compacted_below:
+                known[part] = stored
+        elif part in listed:
+            is_current = False
+        else:
+            is_current = row.copied_to is None and not row.log_start  # a head would have nothing to record
+            known[part] = None
+        if must_fence or not is_current or part in local_losses:
+            outdated.append(part)
+    return HeadPlan(tuple(outdated), known)

@@ -18,8 +18,9 @@ from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.offset_index import ENTRY_BYTES
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 from tierd.storage.format.time_index import ENTRY_BYTES as TIME_BYTES
-from tierd.tiering.verify.content_check import ExpectedSegment, ForwardReader, check_content
+from tierd.tiering.verify.content_check import ExpectedSegment, check_content
 from tierd.tiering.verify.findings import Finding, Verdict
+from tierd.tiering.verify.forward_reader import ForwardReader
 
 RECORDED = partitions("kafka", "clean")
 CHUNK = 5_000
@@ -124,10 +125,10 @@ def test_stream_error_gives_a_single_finding(segment: Segment) -> None:
     (found,) = check_content(segment.expected, breaking(), segment.files)
     assert (found.verdict, found.start, found.stop) == (
         Verdict.FAILURE,
-        segment.expected.base,
+        segment.batches[1][1].base_offset,
         segment.expected.next_base,
     )
-    assert found.reason == "x.log: byte 0: that does not decrypt"
+    assert found.reason == f"x.log: byte {segment.batches[1][0]}: that does not decrypt"
 
 
 def test_every_truncation_is_detected(segment: Segment) -> None:

@@ -210,7 +210,8 @@ def test_deleted_topic_is_not_verified(tmp_path: Path) -> None:
     with_copy(tmp_path, work)
 
 
-def test_concurrent_retention_is_not_a_failure(tmp_path: Path) -> None:
+@pytest.mark.parametrize("suffix", ["/0.json", ".rsm-manifest"], ids=["after the listing", "after the head"])
+def test_concurrent_retention_is_not_a_failure(tmp_path: Path, suffix: str) -> None:
     """The head's log start offset advances first, and then the objects are deleted."""
 
     def work(harness: TiererHarness, verify: VerifyHarness, rows: list[RemoteSegment]) -> None:
@@ -218,7 +219,7 @@ def test_concurrent_retention_is_not_a_failure(tmp_path: Path) -> None:
         plain = harness.store.list
 
         def late(operation: str, key: str) -> None:
-            if operation == "list" and key.endswith("/0/"):
+            if key.endswith(suffix):
                 harness.store.before = lambda operation, key: None
                 stored = read_head(harness.store, KEYS, rows[0].topic, rows[0].part.topic_id, 0)
                 assert stored is not None
@@ -228,7 +229,7 @@ def test_concurrent_retention_is_not_a_failure(tmp_path: Path) -> None:
                 )
 
         harness.store.before = late
-        report = verify()
+        report = verify(threads=1)
         assert plain == harness.store.list
         assert verdicts(report) == [(Verdict.OK, rows[1].next_base, rows[-1].next_base)]
 

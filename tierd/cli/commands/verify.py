@@ -39,7 +39,6 @@ from tierd.tiering.verify.local_state import LocalState, read_local_state
 from tierd.tiering.verify.request_budget import Budget
 from tierd.tiering.verify.verifier import Verifier, VerifyProgress, VerifyReport
 
-_THREADS = 4
 _RANGES_PER_REQUEST = 500
 
 
@@ -181,7 +180,7 @@ def _run_verification(
                 clock,
                 initial,
                 budget=budget,
-                threads=_THREADS,
+                threads=None,
                 save=save,
                 report=_progress_callback(update_progress),
                 local=local,

@@ -2,10 +2,8 @@
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
-from typing import TypeVar
+from collections.abc import Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
@@ -13,7 +11,7 @@ from tierd.base.offset_ranges import Span
 from tierd.base.text import counted
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
-from tierd.remote.metadata.archive_id import check_archive, read_archive
+from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import CLAIM, OwnerClaim
 from tierd.remote.metadata.heads import Head, load_head
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
@@ -21,11 +19,14 @@ from tierd.remote.object_keys import HeadKey, OwnerKey, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.tiering.catalog.overlap_resolution import RunStart
-from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments
 from tierd.tiering.inventory.document_cache import DocumentCache
 from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
+from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.verify.partition_objects import PartitionObjects, group_by_partition
+from tierd.tiering.verify.stoppable_group import stoppable_group
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,10 +51,16 @@ def assign_names(topics: Iterable[NameCandidate]) -> dict[Uuid, str]:
 
 log = logging.getLogger(__name__)
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-_THREADS = 8
+@dataclass(frozen=True, slots=True)
+class _Scanned:
+    """The result of scanning a partition, and its inputs."""
+
+    inventory: PartitionInventory
+    fingerprint: int
+    """A hash of the listing and the head."""
+    claims: Sequence[OwnerClaim]
+    runs: Sequence[RunStart]
 
 
 @dataclass(slots=True)
@@ -78,6 +85,8 @@ class BucketInventory:
 
     bucket: Bucket
     catalog: Catalog
+    segment_cache: SegmentCache = NO_CACHE
+    """Receives what a scan reads of segments."""
     deleted: tuple[TopicFile, ...] = ()
     """The topic tombstones found by the last scan."""
     deleted_with_objects: frozenset[PartitionId] = frozenset()
@@ -85,10 +94,11 @@ class BucketInventory:
     heads: Mapping[PartitionId, Head] = field(default_factory=dict)
     """The heads found by the last successful scan."""
     _claims: DocumentCache[OwnerClaim] = field(init=False)
+    _known_claims: Sequence[OwnerClaim] = ()
+    """Replaced only when the claims change, so that identity shows whether they have."""
     _files: DocumentCache[TopicFile] = field(init=False)
     _heads: DocumentCache[Head] = field(init=False)
-    _partitions: dict[PartitionId, tuple[int, PartitionInventory]] = field(default_factory=dict)
-    """The result for each partition, with a hash of its inputs."""
+    _partitions: dict[PartitionId, _Scanned] = field(default_factory=dict)
     _changes: InventoryChanges = field(default_factory=InventoryChanges)
 
     def __post_init__(self) -> None:
@@ -108,11 +118,12 @@ class BucketInventory:
         With *incremental*, partitions with an unchanged head are not listed again, provided that every partition has a
         head. Raises WrongBucket, RemoteUnavailable, DiskFull; the previous results then remain valid.
         """
-        self._check_archive()
-        keys = self.bucket.keys
-        claims = [claim for _, claim in sorted(self._claims.refresh(self._listed(keys.owner_folder, OwnerKey)).items())]
-        files = self._files.refresh(self._listed(keys.topics_folder, TopicFileKey))
-        heads = self._heads.refresh(self._listed(keys.partitions_folder, HeadKey))
+        with stoppable_group(self.bucket) as (bucket, group):
+            return self._scan(bucket, group, incremental=incremental)
+
+    def _scan(self, bucket: Bucket, group: TaskGroup, *, incremental: bool) -> dict[Uuid, ArchivedTopic]:
+        keys = bucket.keys
+        files, heads = self._read_metadata(group)
         by_head = {
             PartitionId(head.topic_id, head.partition): head
             for key, head in heads.items()
@@ -120,7 +131,7 @@ class BucketInventory:
         }
         unchanged = self._unchanged(by_head) if incremental else {}
         changed = [head for part, head in by_head.items() if part not in unchanged]
-        by_part = self._segments(changed if unchanged else None)
+        by_part = self._list_objects(group, changed if unchanged else None)  # after the heads, which must not be newer
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         self.deleted = tuple(file for file in own if file.deleted_ms is not None)
         deleted_ids = {file.topic_id for file in self.deleted}
@@ -128,10 +139,17 @@ class BucketInventory:
         topics = _topics(own, by_head.values(), by_part)
         if not topics and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
-        parts = [(part, by_part.get(part, []), by_head.get(part)) for part in {*by_part, *by_head} - unchanged.keys()]
-        alive = [item for item in parts if item[0].topic_id in topics]
-        scanned = dict(self._map_in_threads(lambda item: (item[0], self._scan_partition(*item, claims)), alive))
-        scanned |= {part: item for part, item in unchanged.items() if part.topic_id in topics}
+        scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
+        outdated = []
+        for part in (by_part.keys() | by_head.keys()) - unchanged.keys():
+            if part.topic_id not in topics:
+                continue
+            inputs = part, by_part.get(part), by_head.get(part)
+            if (current := self._current(*inputs)) is None:
+                outdated.append(inputs)
+            else:
+                scanned[part] = current
+        scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_partition(bucket, *item)), outdated))
         self.heads = by_head
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
         return _build_topics(topics, scanned)
@@ -139,12 +157,17 @@ class BucketInventory:
     def durable_ranges(self, part: PartitionId) -> tuple[Head | None, tuple[Span, ...]]:
         """Return the partition's head and its `PartitionInventory.durable_ranges`. Thread-safe."""
         entry = self._partitions.get(part)
-        return (None, ()) if entry is None else (entry[1].head, entry[1].durable_ranges)
+        return (None, ()) if entry is None else (entry.inventory.head, entry.inventory.durable_ranges)
 
     def is_uploaded_past(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether the remote end offset is at or after the end of [start, stop). Thread-safe."""
         entry = self._partitions.get(part)
-        return entry is not None and stop <= entry[1].view.log_end
+        return entry is not None and stop <= entry.inventory.view.log_end
+
+    @property
+    def topics_with_file(self) -> set[Uuid]:
+        """The topics whose file the last scan listed, even if it failed to parse."""
+        return {key.topic_id for key in map(self.bucket.keys.parse, self._files) if isinstance(key, TopicFileKey)}
 
     @property
     def has_owner(self) -> bool:
@@ -166,55 +189,87 @@ class BucketInventory:
             return f"cannot parse {objects} (first: {keys[0]}); deleted records may be served"
         return None
 
-    def _check_archive(self) -> None:
-        found, known = read_archive(self.bucket.store, self.bucket.keys), self.catalog.get(ARCHIVE_ID)
+    def _read_metadata(self, group: TaskGroup) -> tuple[dict[str, TopicFile], dict[str, Head]]:
+        """Check the archive id and refresh the claims. Return the topic files and the heads, by key."""
+        keys = self.bucket.keys
+        archive = group.submit(read_archive, self.bucket.store, keys)
+        claims = group.submit(self._listed, keys.owner_folder, OwnerKey, self._claims)
+        files = group.submit(self._listed, keys.topics_folder, TopicFileKey, self._files)
+        heads = group.submit(self._listed, keys.partitions_folder, HeadKey, self._heads)
+        self._check_archive(archive.result())
+        read_claims = group.submit(self._claims.refresh, claims.result(), group)
+        read_files = group.submit(self._files.refresh, files.result(), group)
+        read_heads = self._heads.refresh(heads.result(), group)
+        found = [claim for _, claim in sorted(read_claims.result().items())]
+        if found != self._known_claims:
+            self._known_claims = found
+        return read_files.result(), read_heads
+
+    def _check_archive(self, found: Archive | None) -> None:
+        known = self.catalog.get(ARCHIVE_ID)
         check_archive(found, None if known is None else Uuid.parse(known), self.bucket.url)
         if found is not None and known is None:
             self.catalog.put(ARCHIVE_ID, str(found.archive_id))
 
-    def _listed(self, folder: str, kind: type) -> list[ObjectInfo]:
-        keys = self.bucket.keys
-        return [info for info in self.bucket.store.list(folder) if isinstance(keys.parse(info.key), kind)]
+    def _listed(self, folder: str, kind: type, known: Container[str]) -> list[ObjectInfo]:
+        store, keys = self.bucket.store, self.bucket.keys
+        return [info for info in store.list(folder) if info.key in known or isinstance(keys.parse(info.key), kind)]
 
     def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, PartitionInventory]:
         if self._partitions.keys() - heads.keys():
             return {}
         return {
-            part: inventory
-            for part, (_, inventory) in self._partitions.items()
-            if heads[part] is self.heads.get(part) and not inventory.is_provisional
+            part: scanned.inventory
+            for part, scanned in self._partitions.items()
+            if heads[part] is self.heads.get(part) and not scanned.inventory.is_provisional
         }
 
-    def _segments(self, only: Iterable[Head] | None) -> dict[PartitionId, list[ListedSegment]]:
-        """List the segments of all topics, or *only* of the given partitions, by partition and offset."""
+    def _list_objects(self, group: TaskGroup, only: Iterable[Head] | None) -> dict[PartitionId, PartitionObjects]:
+        """List the segment objects of all topics, or *only* of the given partitions."""
         store, keys = self.bucket.store, self.bucket.keys
         if only is None:
             folders = [item for item in store.list_folders(keys.prefix) if keys.parse_topic_folder(item) is not None]
         else:
             folders = [keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
-        by_part: dict[PartitionId, list[ListedSegment]] = defaultdict(list)
-        for found in self._map_in_threads(lambda folder: list_segments(store, keys, folder), folders):
-            for item in found:
-                if item.part.partition < MAX_PARTITIONS:  # every lower partition number must be served too
-                    by_part[item.part].append(item)
+        by_part: dict[PartitionId, PartitionObjects] = {}
+        for found in group.imap(lambda folder: group_by_partition(keys, store.list(folder)), folders):
+            for part, listed in found:
+                if (other := by_part.get(part)) is not None:  # the same topic id under another name
+                    by_part[part] = PartitionObjects(min(other.topic, listed.topic), [*other.objects, *listed.objects])
+                elif part.partition < MAX_PARTITIONS:  # every lower partition number must be served too
+                    by_part[part] = listed
         return by_part
 
-    def _scan_partition(
-        self, part: PartitionId, listed: list[ListedSegment], head: Head | None, claims: Iterable[OwnerClaim]
-    ) -> PartitionInventory:
-        firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
-        runs = [RunStart(epoch, first) for epoch, first in firsts if first is not None]
-        objects = [(info.key, info.size, info.etag) for found in listed for info in found.objects.values()]
+    def _current(
+        self, part: PartitionId, listed: PartitionObjects | None, head: Head | None
+    ) -> PartitionInventory | None:
+        """Return the partition's last result if none of its inputs has changed."""
+        before = self._partitions.get(part)
+        if before is None or before.inventory.is_provisional or before.fingerprint != self._fingerprint(listed, head):
+            return None
+        if before.claims is not self._known_claims:
+            if before.runs != self._runs(part):
+                return None
+            self._partitions[part] = replace(before, claims=self._known_claims)
+        return before.inventory
+
+    def _fingerprint(self, listed: PartitionObjects | None, head: Head | None) -> int:
         head_etag = None
         if head is not None:
             head_etag = self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
-        inputs_hash = hash((tuple(objects), tuple(runs), head_etag or head))
-        before = self._partitions.get(part)
-        if before is not None and before[0] == inputs_hash and not before[1].is_provisional:
-            return before[1]
-        inventory = PartitionScanner(self.bucket, self.catalog).scan(part, listed, head, runs)
-        self._record_offsets(part, listed[0].name.topic if listed else head.topic if head else "", inventory.view)
-        self._partitions[part] = inputs_hash, inventory
+        return hash((None if listed is None else listed.fingerprint, head_etag or head))
+
+    def _runs(self, part: PartitionId) -> list[RunStart]:
+        firsts = [(claim.epoch, claim.first_append(part)) for claim in self._known_claims]
+        return [RunStart(epoch, first) for epoch, first in firsts if first is not None]
+
+    def _scan_partition(
+        self, bucket: Bucket, part: PartitionId, listed: PartitionObjects | None, head: Head | None
+    ) -> PartitionInventory:
+        runs, segments = self._runs(part), [] if listed is None else listed.segments(bucket.keys)
+        inventory = PartitionScanner(bucket, self.catalog, self.segment_cache).scan(part, segments, head, runs)
+        self._record_offsets(part, listed.topic if listed else head.topic if head else "", inventory.view)
+        self._partitions[part] = _Scanned(inventory, self._fingerprint(listed, head), self._known_claims, runs)
         self._changes.removed += inventory.removed
         if inventory.rearranged:
             self._changes.rearranged.add(part)
@@ -242,21 +297,17 @@ class BucketInventory:
             self._changes.removed += [row.remote.segment_id for row in rows]
             self._changes.rearranged.add(part)
 
-    def _map_in_threads(self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
-        with ThreadPoolExecutor(_THREADS, "survey") as pool:
-            return list(pool.map(work, items))
-
 
 def _topics(
-    files: Iterable[TopicFile], heads: Iterable[Head], parts: Mapping[PartitionId, list[ListedSegment]]
+    files: Iterable[TopicFile], heads: Iterable[Head], parts: Mapping[PartitionId, PartitionObjects]
 ) -> dict[Uuid, _Topic]:
     """Return the topics that are not deleted. The partition count is the highest that any source implies."""
     found: dict[Uuid, _Topic] = {}
     for head in heads:
         topic = found.setdefault(head.topic_id, _Topic(head.topic))
         topic.partitions = max(topic.partitions, head.partition + 1)
-    for part, segments in parts.items():
-        topic = found.setdefault(part.topic_id, _Topic(segments[0].name.topic))
+    for part, listed in parts.items():
+        topic = found.setdefault(part.topic_id, _Topic(listed.topic))
         topic.partitions = max(topic.partitions, part.partition + 1)
     for file in files:
         if file.deleted_ms is not None:

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 
 from tierd.base.errors import StartRefused, TierdError
@@ -12,6 +13,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.features.bucket_config import lifecycle_warnings, read_bucket_config
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 
 log = logging.getLogger(__name__)
@@ -87,7 +89,7 @@ class BucketPoller:
 
         Raises StartRefused if nothing was ever archived there, RemoteUnavailable or DiskFull.
         """
-        await self._scan()
+        await self._scan(Priority.METADATA)
         if not self._topics and not self._inventory.has_owner:
             raise StartRefused(f"{self._inventory.bucket.url} contains no archived topics; check --remote")
         self._pending = PendingTopicChanges()
@@ -97,7 +99,7 @@ class BucketPoller:
 
     async def initial_scan(self) -> None:
         """Like `open`, but accept an empty bucket, and queue all topics as changes instead of returning them."""
-        await self._scan()
+        await self._scan(Priority.METADATA)
         self._set_error(self._inventory.error)
 
     async def run(self, *, incremental: bool = False) -> None:
@@ -108,10 +110,10 @@ class BucketPoller:
         scans_per_day = max(1, round(_DAY_S / self._interval_s))
         for scans in count():
             if scans % scans_per_day == 0:
-                await asyncio.to_thread(self.log_config_warnings)
+                await self.bucket.transfers.run(self.log_config_warnings, Priority.BACKGROUND)
             await asyncio.sleep(self._interval_s)
             try:
-                await self._scan(incremental=incremental and (scans + 1) % scans_per_day > 0)
+                await self._scan(Priority.BULK, incremental=incremental and (scans + 1) % scans_per_day > 0)
             except TierdError as error:
                 self._on_scan_failed(error)
             else:
@@ -141,9 +143,9 @@ class BucketPoller:
             self._has_changes.clear()
         return topics, removed, self._error
 
-    async def _scan(self, *, incremental: bool = False) -> None:
+    async def _scan(self, priority: Priority, *, incremental: bool = False) -> None:
         try:
-            topics = await asyncio.to_thread(self._inventory.scan, incremental=incremental)
+            topics = await self.bucket.transfers.run(partial(self._inventory.scan, incremental=incremental), priority)
         finally:
             changes = self._inventory.take_changes()
             for segment_id in changes.removed:

@@ -1,7 +1,7 @@
 """A cache of the bucket's small metadata objects, each of which is read again only if its ETag changes. Blocking."""
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
@@ -9,6 +9,7 @@ from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.store import ObjectInfo
+from tierd.remote.transfer.task_group import TaskGroup
 
 log = logging.getLogger(__name__)
 
@@ -25,13 +26,20 @@ class DocumentCache(Generic[T]):
     _entries: dict[str, tuple[str | None, T | None]] = field(default_factory=dict)
     """The ETag and value of each object. The ETag is None if the object failed to parse."""
 
-    def refresh(self, listed: Iterable[ObjectInfo]) -> dict[str, T]:
-        """Return the values of the *listed* objects, and forget all others. Raises RemoteUnavailable."""
-        current: dict[str, tuple[str | None, T | None]] = {}
-        for info in listed:
-            cached = self._entries.get(info.key)
-            is_unchanged = cached is not None and cached[0] == info.etag != ""  # an empty ETag proves nothing
-            current[info.key] = cached if cached is not None and is_unchanged else self._load(info)
+    def __contains__(self, key: str) -> bool:
+        return key in self._entries
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._entries)
+
+    def refresh(self, listed: Sequence[ObjectInfo], group: TaskGroup) -> dict[str, T]:
+        """Return the values of the *listed* objects, and forget all others. Raises RemoteUnavailable.
+
+        The new and changed objects are read in parallel in *group*.
+        """
+        changed = [info for info in listed if not info.etag or info.etag != self.etag(info.key)]  # "" proves nothing
+        loaded = {info.key: entry for info, entry in zip(changed, group.imap(self._load, changed), strict=True)}
+        current = {info.key: loaded.get(info.key) or self._entries[info.key] for info in listed}
         self._entries, self.unreadable = current, tuple(key for key, (etag, _) in current.items() if etag is None)
         return {key: value for key, (_, value) in current.items() if value is not None}
 

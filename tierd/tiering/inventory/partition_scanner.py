@@ -4,6 +4,7 @@ import json
 import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
@@ -37,6 +38,7 @@ from tierd.tiering.inventory.epoch_history import (
     without_contained,
 )
 from tierd.tiering.inventory.producer_state import load_seed
+from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +76,7 @@ class PartitionScanner:
 
     bucket: Bucket
     catalog: Catalog
+    cache: SegmentCache = NO_CACHE
 
     def scan(
         self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, runs: Sequence[RunStart]
@@ -119,16 +122,24 @@ class PartitionScanner:
         """Return rows for the complete segments, and for the empty ranges that only the head records."""
         named = {entry.segment_id: entry for entry in head.entries} if head else {}
         sizes = {info.key: info.size for found in listed for info in found.objects.values()}
-        rows = {}
+        load = partial(load_row, self.bucket.store, self.bucket.keys, head_entries=named)
+        loaded: dict[Uuid, CatalogSegment | None] = {}
+        without_entry = []
         for found in listed:
             segment_id = found.name.segment_id
             row = known.get(segment_id)
             # If the head no longer lists a segment, read its manifest to learn which claim epoch uploaded it.
             left_out = head is not None and row is not None and row.owner_epoch is None and segment_id not in named
             if row is None or left_out or describe_fault(row, sizes) is not None or self._is_rewritten(row, found):
-                row = load_row(self.bucket.store, self.bucket.keys, found, named)
-            if row is not None:
-                rows[segment_id] = row
+                if segment_id in named:
+                    row = load(found)
+                else:
+                    without_entry.append(found)
+            loaded[segment_id] = row
+        with self.bucket.transfers.group() as group:  # each needs a request for its manifest
+            for found, row in zip(without_entry, group.imap(load, without_entry), strict=True):
+                loaded[found.name.segment_id] = row
+        rows = {segment_id: row for segment_id, row in loaded.items() if row is not None}
         if head is not None:
             rows |= {key: self._row_from_head(head, entry) for key, entry in named.items() if not entry.size_bytes}
         return rows
@@ -171,7 +182,7 @@ class PartitionScanner:
             return LogHistory(tuple(EpochStart(epoch, start) for epoch, start in cached["epochs"]), cached["open_from"])
         others = sorted((row.remote for row in rows if row is not last), key=lambda segment: segment.base)
         try:
-            seed = load_seed(self.bucket, [*others, last.remote])
+            seed = load_seed(self.bucket, [*others, last.remote], self.cache)
         except (KeyMissing, ObjectArchived) as error:
             log.warning("cannot read a leader epoch checkpoint; using the epochs in the manifests: %s", error)
             return LogHistory(epochs_from_manifests(rows), is_provisional=True)

@@ -8,8 +8,6 @@ from typing import TypeVar
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound, ObjectArchived, RequestRefused
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
-from tierd.remote.segment.chunk_decoder import create_chunk_decoder
-from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs, parse_epochs
 from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
@@ -17,6 +15,7 @@ from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.view import LogSeed
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.remote_batches import remote_batches, replay_producers
+from tierd.tiering.inventory.segment_cache import NO_CACHE, CachedSegment, SegmentCache, open_segment
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +25,7 @@ _MAX_REPLAYED_SEGMENTS = 3
 """The maximum number of segments to replay when their producer snapshots are lost."""
 
 
-def load_seed(bucket: Bucket, segments: Sequence[RemoteSegment]) -> LogSeed:
+def load_seed(bucket: Bucket, segments: Sequence[RemoteSegment], cache: SegmentCache = NO_CACHE) -> LogSeed:
     """Return the state at the end of *segments*, which are all committed segments of a partition, ascending.
 
     If the last snapshot is missing or corrupt, replay the batches since an earlier one. Blocking. Raises
@@ -36,7 +35,7 @@ def load_seed(bucket: Bucket, segments: Sequence[RemoteSegment]) -> LogSeed:
     entries: list[ProducerEntry] = []
     since: list[RemoteSegment] = []
     for segment in reversed(with_objects[-_MAX_REPLAYED_SEGMENTS:]):
-        seed = _unless_lost(partial(read_seed, bucket, segment))
+        seed = _unless_lost(partial(read_seed, bucket, segment, cache))
         if seed is not None and not since:
             return seed
         if seed is not None:
@@ -69,28 +68,34 @@ def _unless_lost(read: Callable[[], T]) -> T | None:
 
 
 def _replay_segment(bucket: Bucket, segment: RemoteSegment, before: Iterable[ProducerEntry]) -> list[ProducerEntry]:
-    return replay_producers(ProducerStateManager.from_entries(before, 0), remote_batches(bucket, segment)).entries()
+    with remote_batches(bucket, segment) as batches:
+        return replay_producers(ProducerStateManager.from_entries(before, 0), batches).entries()
 
 
-def read_seed(bucket: Bucket, last: RemoteSegment) -> LogSeed:
+def read_seed(bucket: Bucket, last: RemoteSegment, cache: SegmentCache = NO_CACHE) -> LogSeed:
     """Read the seed in the `.indexes` object of *last*. Raises CorruptFile, KeyMissing and the store's errors."""
-    return retry_if_corrupt(partial(_read_once, bucket, last))
+    return retry_if_corrupt(partial(_read_once, bucket, last, cache))
 
 
-def _read_once(bucket: Bucket, last: RemoteSegment) -> LogSeed:
+def _read_once(bucket: Bucket, last: RemoteSegment, cache: SegmentCache) -> LogSeed:
     snapshot, epochs = last.layout.producer_snapshot, last.layout.leader_epoch
-    raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
+    indexes = bucket.store.get(last.indexes_key) if cache.wants_indexes(last) else None
+    if indexes is None:
+        raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
+    else:
+        raw = indexes[snapshot.start : epochs.stop]
     if len(raw) != epochs.stop - snapshot.start:
         reason = f"object is truncated; expected at least {epochs.stop} bytes"
         raise CorruptFile(last.indexes_key, snapshot.start + len(raw), reason)
     found = LogSeed(snapshot=raw[: snapshot.length], leader_epochs=raw[epochs.start - snapshot.start :])
-    if last.key_id is not None:
-        manifest = parse_manifest(bucket.store.get(last.manifest_key), last.manifest_key)
-        decrypt = create_chunk_decoder(manifest, bucket.ring, last.manifest_key).transform.restore_index
+    opened = None if last.key_id is None else open_segment(bucket, last)
+    if opened is not None:
+        decrypt = opened.decoder.transform.restore_index
         found = LogSeed(
             snapshot=decrypt(found.snapshot, last.indexes_key, snapshot.start),
             leader_epochs=decrypt(found.leader_epochs, last.indexes_key, epochs.start),
         )
     parse_snapshot(found.snapshot, last.indexes_key)
     parse_epochs(found.leader_epochs, last.indexes_key)
+    cache.put(last, CachedSegment(opened, indexes))
     return found

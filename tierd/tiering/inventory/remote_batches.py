@@ -1,16 +1,16 @@
 """Iterates over the record batches of a local or remote segment. Blocking."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
-from tierd.remote.segment.chunk_decoder import create_chunk_decoder
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.segment_scan import WINDOW_BYTES, SegmentScan
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.verify.content_check import ForwardReader
-from tierd.tiering.verify.listing import read_manifest
-from tierd.tiering.verify.segment_check import LogStream
+from tierd.tiering.inventory.segment_cache import open_segment
+from tierd.tiering.verify.forward_reader import ForwardReader
+from tierd.tiering.verify.log_stream import LogStream
 
 Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
 """Tuples of position, header and bytes. The bytes are empty for a batch larger than the scan window, unless it is a
@@ -28,14 +28,19 @@ def iter_batches(scan: SegmentScan) -> Iterator[tuple[int, BatchHeader, bytes | 
     scan.require_whole()
 
 
-def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | None = None) -> Batches:
-    """Stream the segment, or its first *size_bytes*. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable."""
+@contextmanager
+def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | None = None) -> Iterator[Batches]:
+    """Stream the batches of the segment, or of its first *size_bytes*, within the `with` block.
+
+    The thread must hold no memory reservation. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable.
+    """
     if not segment.size_bytes:
-        return ()
-    manifest, _ = read_manifest(bucket, segment.stem)
-    stream = LogStream(bucket, segment.stem, create_chunk_decoder(manifest, bucket.ring, segment.manifest_key))
+        yield ()
+        return
+    decoder = open_segment(bucket, segment).decoder
     size = segment.size_bytes if size_bytes is None else size_bytes
-    return iter_batches(SegmentScan(ForwardReader(stream.pieces()).read, size, segment.base, segment.stem))
+    with LogStream(bucket, segment.stem, decoder, size_bytes=size, extra_bytes=min(size, WINDOW_BYTES)) as stream:
+        yield iter_batches(SegmentScan(ForwardReader(stream.pieces()).read, size, segment.base, segment.stem))
 
 
 def replay_producers(producers: ProducerStateManager, batches: Batches) -> ProducerStateManager:

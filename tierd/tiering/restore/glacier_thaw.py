@@ -1,7 +1,6 @@
 """`tierd thaw`: requests S3 restores of objects in an archive storage class (Glacier), so that they become readable."""
 
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -9,8 +8,8 @@ from tierd.base.errors import UsageError
 from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStore, as_glacier_store
 from tierd.remote.object_keys import SegmentObject
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
 
-_THREADS = 8
 TIERS = ("Standard", "Bulk", "Expedited")
 _DURATIONS = {
     ("GLACIER", "Expedited"): "1 to 5 minutes",
@@ -54,8 +53,8 @@ def thaw(bucket: Bucket, topics: Sequence[str], *, days: int, tier: str, dry: bo
     if store is None:
         raise UsageError(f"{bucket.url} is not an S3 bucket, so it has no archived objects to thaw")
     summaries: dict[str, ThawSummary] = {}
-    with ThreadPoolExecutor(_THREADS, "thaw") as threads:
-        for cold, state in threads.map(
+    with bucket.transfers.group(Priority.BULK) as group:
+        for cold, state in group.imap(
             partial(_request_restore, store, days, tier, dry), _wanted(bucket, store, topics)
         ):
             takes = _DURATIONS.get((cold.storage_class, tier), "an unknown time, depending on the server")

@@ -5,9 +5,11 @@ broker serves a partial restore.
 """
 
 import hashlib
+import os
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from uuid import UUID
 
@@ -16,7 +18,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.metadata.heads import Gap
 from tierd.storage.format import file_names
-from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.format.file_names import (
     LEADER_EPOCH_CHECKPOINT,
     PARTITION_METADATA,
@@ -32,9 +34,9 @@ from tierd.storage.format.file_names import (
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
-from tierd.storage.recovery.leftover_files import read_end_offset
 from tierd.storage.segment.aborted_transactions import abort_open_transactions
-from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
+from tierd.storage.segment.log_reader import iter_batch_positions
+from tierd.storage.segment.sparse_index import OFFSET_ENTRY_BYTES, OffsetEntries, TimeEntries
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.tiering.integrity.gap_manager import find_holes
 from tierd.tiering.restore.plan import PartitionPlan
@@ -99,7 +101,7 @@ def staging_path(root: Path, name: TopicPartition, topic_id: Uuid) -> Path:
     return root / marked_directory(name, UUID(bytes=digest[:16]), DirectoryMark.DELETE)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PartitionDirectory:
     """A partition that is being restored into the data directory *root*."""
 
@@ -109,16 +111,16 @@ class PartitionDirectory:
     failed: dict[int, str] = field(default_factory=dict)
     """The error of each segment that could not be restored, by base offset."""
 
-    @property
+    @cached_property
     def final(self) -> Path:
         return self.root / partition_directory(self.plan.name)
 
-    @property
+    @cached_property
     def path(self) -> Path:
         return staging_path(self.root, self.plan.name, self.topic_id)
 
     def finish(self, disk: Disk) -> None:
-        """Write the remaining files and durably rename the directory to its final name. Raises DiskFull, OSError."""
+        """Make the directory complete and durable, and rename it. The caller syncs *root*. Raises DiskFull, OSError."""
         ends = [item.stop for item in self.plan.prefixes if item.base not in self.failed]
         bases = [item.base for item in self.plan.prefixes if item.base not in self.failed]
         if not bases or _end(self.path, bases[-1]) != self.plan.log_end:
@@ -132,12 +134,12 @@ class PartitionDirectory:
                 self._abort_open_transactions(disk, base, stop, following)
         epochs = LeaderEpochCache(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
         epochs.cut_start(max(self.plan.log_start, bases[0]))
-        epochs.save()
+        disk.write_new(self.path / LEADER_EPOCH_CHECKPOINT, encode_epochs(epochs.entries))
         disk.write_new(self.path / PARTITION_METADATA, encode_partition_metadata(self.topic_id))
+        disk.fsync_file(self.path / LEADER_EPOCH_CHECKPOINT)
         disk.fsync_file(self.path / PARTITION_METADATA)
         disk.fsync_dir(self.path)
         disk.replace(self.path, self.final)
-        disk.fsync_dir(self.root)
 
     def _abort_open_transactions(self, disk: Disk, base: int, stop: int, following: int) -> None:
         """Mark the transactions that are open at the gap [stop, following) as aborted, in segment *base*."""
@@ -196,10 +198,24 @@ class PartitionDirectory:
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:
-    files = ((parse_segment_file(path.name), path) for path in folder.iterdir())
-    return {file.offset: path.stat().st_size for file, path in files if file is not None and file.suffix is Suffix.LOG}
+    with os.scandir(folder) as entries:
+        files = [(parse_segment_file(entry.name), entry) for entry in entries if entry.name.endswith(Suffix.LOG)]
+    return {file.offset: entry.stat().st_size for file, entry in files if file is not None}
 
 
 def _end(folder: Path, base: int) -> int:
-    path = folder / log_file(base)
-    return read_end_offset(path, base) if path.stat().st_size else base
+    """Return the offset after the segment's last batch, reading only the batches from its last index entry on."""
+    path, end = folder / log_file(base), base
+    with path.open("rb", buffering=0) as file:
+        size_bytes = os.fstat(file.fileno()).st_size
+        start = _last_indexed_position(folder, base, size_bytes)
+        for _, _, last, _ in iter_batch_positions(file.fileno(), start, size_bytes, str(path)):
+            end = last + 1
+    return end
+
+
+def _last_indexed_position(folder: Path, base: int, log_bytes: int) -> int:
+    with suppress(FileNotFoundError, CorruptFile), (folder / file_names.index_file(base)).open("rb", 0) as file:
+        last = os.pread(file.fileno(), OFFSET_ENTRY_BYTES, max(0, file.seek(0, os.SEEK_END) - OFFSET_ENTRY_BYTES))
+        return max(OffsetEntries.from_bytes(last, base, "", log_bytes).positions, default=0)
+    return 0

@@ -8,7 +8,6 @@ from itertools import pairwise
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.topic_files import list_topic_keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
@@ -145,7 +144,7 @@ def make_plan(inventory: BucketInventory, wanted: Sequence[str]) -> RestorePlan:
         if not is_topic(topic.name):
             raise UsageError(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
     topics = (TopicPlan(topic=source, partitions=tuple(_partitions(inventory, source))) for source in chosen)
-    listed = {key.topic_id for key in list_topic_keys(inventory.bucket.store, inventory.bucket.keys)}
+    listed = inventory.topics_with_file
     without_file = tuple(source.name for source in chosen if inventory.has_owner and source.topic_id not in listed)
     return RestorePlan(url, inventory.has_owner, tuple(topics), inventory.unreadable, without_file)
 

@@ -8,13 +8,14 @@ the marker of a transaction that another partition keeps, and earlier ones may h
 import logging
 import threading
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority, use_priority
+from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.batch import ControlType, parse_control
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import iter_records
@@ -26,6 +27,7 @@ from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.restorer import RestoreProgress
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before, snapshot_at_end
 from tierd.tiering.restore.transaction_boundaries import SPREAD_MS, Transaction, find_consistent_cuts
+from tierd.tiering.verify.stoppable_group import stoppable_group
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,7 +180,8 @@ class CutPointFinder:
     """Computes the end offsets ("cuts") of a restore's partitions, so that no transaction is split. Call `run` once."""
 
     bucket: Bucket
-    threads: int
+    threads: int | None
+    """The most segments to read at once. None: the scheduler decides."""
     report: Callable[[RestoreProgress], None] = lambda _: None
     """Receives the number and size of the segments read so far."""
     _partitions: dict[PartitionId, _PartitionState] = field(default_factory=dict)
@@ -198,11 +201,11 @@ class CutPointFinder:
             plan.source: _PartitionState(plan, bounds.get(plan.source, _NO_TARGET), plan.log_end, plan.log_end)
             for plan in plans
         }
-        with ThreadPoolExecutor(self.threads, "cut") as pool:
-            list(pool.map(self._find_initial_cut, self._partitions.values()))
+        with use_priority(Priority.BULK), stoppable_group(self.bucket, self.threads) as (self.bucket, group):
+            list(group.imap(self._find_initial_cut, self._partitions.values()))
             while not settled:
-                while needed := self._needed(pool):
-                    list(pool.map(lambda arguments: self._scan(*arguments), needed))
+                while needed := self._needed(group):
+                    list(group.imap(lambda arguments: self._scan(*arguments), needed))
                 settled = self._lower()
         return [_truncated_plan(state) for state in self._partitions.values()]
 
@@ -248,8 +251,8 @@ class CutPointFinder:
         prefix, name, producers = state.prefixes[at], state.plan.name, list[ProducerEntry]()
         try:
             producers = producers_before(self.bucket, state.prefixes, at).entries()
-            batches = remote_batches(self.bucket, prefix.segment, prefix.size_bytes)
-            state.scans[at] = CutScan(state.bound).run(producers, batches)
+            with remote_batches(self.bucket, prefix.segment, prefix.size_bytes) as batches:
+                state.scans[at] = CutScan(state.bound).run(producers, batches)
         except (NotFound, CorruptFile) as error:
             if required:
                 message = f"cannot find the restore point of {name}: the segment is missing or corrupt: {error}"
@@ -271,7 +274,7 @@ class CutPointFinder:
                 state.snapshots[at] = []
         return state.snapshots[at]
 
-    def _needed(self, pool: ThreadPoolExecutor) -> list[tuple[_PartitionState, int, bool]]:
+    def _needed(self, group: TaskGroup) -> list[tuple[_PartitionState, int, bool]]:
         """Return the `_scan` arguments for the segments that must still be read to know all relevant transactions."""
         split = self._split_transactions()
         alone = len(self._partitions) == 1
@@ -285,7 +288,7 @@ class CutPointFinder:
         logs = list(self._partitions.values())
         return [
             (state, at, state.prefixes[at].base < state.cut < state.prefixes[at].stop)
-            for state, found in zip(logs, pool.map(needed_indexes, logs), strict=True)
+            for state, found in zip(logs, group.imap(needed_indexes, logs), strict=True)
             for at in sorted(found)
         ]
 

@@ -1,10 +1,8 @@
-"""Runs a restore. Segments are downloaded in parallel, partitions are finished in order, and reruns resume."""
+"""Runs a restore. Segments are downloaded and partitions are finished in parallel, and reruns resume."""
 
 import logging
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,14 +12,17 @@ from tierd.base.ids import TopicPartition
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, read_head
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import encode_checkpoint
 from tierd.storage.format.metadata_files import encode_clean_shutdown
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
+from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
 from tierd.tiering.restore.journal import RestoreJournal
 from tierd.tiering.restore.partition_directory import PartitionDirectory, RestoredPartition, find_missing_offsets
 from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
 from tierd.tiering.restore.segment_download import fetch_segment, is_restored
+from tierd.tiering.verify.stoppable_group import stoppable_group
 
 log = logging.getLogger(__name__)
 
@@ -40,13 +41,12 @@ class RestoreProgress:
     detail: str
 
 
-@dataclass(frozen=True, slots=True)
-class _Step:
-    """The download of one segment or, if *base* is None, the end of a partition."""
-
+@dataclass(slots=True)
+class _PartitionJob:
     folder: PartitionDirectory
-    base: int | None
-    work: Future[str | None] | None
+    steps: list[int | None]
+    """The indexes of the prefixes to download, or a single None if there is none."""
+    steps_done: int = 0
 
 
 @dataclass(slots=True)
@@ -61,11 +61,13 @@ class Restorer:
     root: Path
     plan: RestorePlan
     journal: RestoreJournal
-    threads: int
+    threads: int | None
+    """Limits the segments that are downloaded at once, and the requests for each. None: the scheduler decides."""
     report: Callable[[RestoreProgress], None]
     generated_ends: Mapping[TopicPartition, int] = field(default_factory=dict)
     """The log end offsets of the partitions that the caller generated itself."""
-    _todo: list[tuple[PartitionDirectory, list[int]]] = field(default_factory=list)
+    cache: SegmentCache = NO_CACHE
+    """What the bucket scan has already read of the segments."""
     _segments: int = 0
     _bytes: int = 0
     _done: int = 0
@@ -78,63 +80,47 @@ class Restorer:
         Raises StartRefused if the target has a directory of another topic with the same name. Raises KeyMissing,
         RemoteUnavailable, DiskFull or OSError, after which another run can resume.
         """
-        self._find_remaining_work()
-        restored = [self._finish(folder) for folder in self._folders()]
+        steps = ((job, at) for job in self._find_remaining_work() for at in job.steps)
+        with use_priority(Priority.BULK), stoppable_group(self.bucket, self.threads) as (self.bucket, group):
+            restored = [result for result in group.imap(lambda step: self._run_step(*step), steps) if result]
+        self.disk.fsync_dir(self.root)  # the renamed directories must be durable before the checkpoints
         self._write_checkpoints(restored)
         return restored
 
-    def _find_remaining_work(self) -> None:
+    def _find_remaining_work(self) -> list[_PartitionJob]:
         """List the segments that remain to be downloaded, and check the free disk space."""
-        needed = 0
+        jobs, needed, ids = [], 0, self.journal.ids
         for plan in self.plan.partitions:
-            folder = PartitionDirectory(self.root, plan, self.journal.new_id(plan.source.topic_id))
+            folder = PartitionDirectory(self.root, plan, ids[plan.source.topic_id])
             is_finished = folder.final.exists()
             if is_finished and read_topic_id(folder.final) != folder.topic_id:
                 raise StartRefused(f"{folder.final} belongs to another topic with this name; restore elsewhere")
-            prefixes = () if is_finished else plan.prefixes
-            missing = [at for at, prefix in enumerate(prefixes) if not is_restored(folder.path, prefix)]
-            self._todo.append((folder, missing))
+            is_started = not is_finished and folder.path.exists()
+            prefixes = enumerate(() if is_finished else plan.prefixes)
+            missing = {at: item.segment for at, item in prefixes if not (is_started and is_restored(folder.path, item))}
+            jobs.append(_PartitionJob(folder, [*missing] if missing else [None]))
             self._segments += len(missing)
-            self._bytes += sum(plan.segments[at].size_bytes for at in missing)
-            needed += sum(plan.segments[at].size_bytes + plan.segments[at].indexes_bytes for at in missing)
+            self._bytes += sum(segment.size_bytes for segment in missing.values())
+            needed += sum(segment.size_bytes + segment.indexes_bytes for segment in missing.values())
         free = self.disk.free_bytes(self.root)
         if needed and needed + _SLACK_BYTES > free:
             raise DiskFull(
                 f"not enough space in {self.root}: {needed} bytes are needed and {free} are free; free some "
                 "space, or restore fewer topics with --topic"
             )
+        return jobs
 
-    def _folders(self) -> Iterator[PartitionDirectory]:
-        """Yield each partition once all its downloads have ended, keeping a few downloads queued ahead."""
-        ahead: deque[_Step] = deque()
-        with ThreadPoolExecutor(self.threads, "restore") as pool:
-            try:
-                for step in self._steps(pool):
-                    ahead.append(step)
-                    if len(ahead) > 2 * self.threads:
-                        yield from self._wait_for(ahead.popleft())
-                while ahead:
-                    yield from self._wait_for(ahead.popleft())
-            finally:
-                for step in ahead:
-                    if step.work is not None:
-                        step.work.cancel()
-
-    def _steps(self, pool: ThreadPoolExecutor) -> Iterator[_Step]:
-        for folder, missing in self._todo:
-            if not folder.final.exists():
-                self.disk.mkdir(folder.path)
-            for at in missing:
-                yield _Step(folder, folder.plan.prefixes[at].base, pool.submit(self._fetch, folder, at))
-            yield _Step(folder, None, None)
-
-    def _wait_for(self, step: _Step) -> Iterable[PartitionDirectory]:
-        if step.base is None or step.work is None:
-            return [step.folder]
-        failed = step.work.result()
-        if failed is not None:
-            step.folder.failed[step.base] = failed
-        return []
+    def _run_step(self, job: _PartitionJob, at: int | None) -> RestoredPartition | None:
+        """Download one segment. The step that ends last also finishes the partition, and returns its result."""
+        folder = job.folder
+        if at is not None:
+            self.disk.mkdir(folder.path)
+            if (error := self._fetch(folder, at)) is not None:
+                folder.failed[folder.plan.prefixes[at].base] = error
+        with self._lock:
+            job.steps_done += 1
+            is_last = job.steps_done == len(job.steps)
+        return self._finish(folder) if is_last else None
 
     def _fetch(self, folder: PartitionDirectory, at: int) -> str | None:
         """Download one segment. Return the error text if it is missing or corrupt."""
@@ -145,13 +131,17 @@ class Restorer:
             received_bytes += size_bytes
             self._report_progress(folder.plan, size_bytes)
 
+        def fetch() -> None:
+            prefixes, limit = folder.plan.prefixes, self.threads
+            fetch_segment(self.bucket, self.disk, folder.path, prefixes, at, count, cache=self.cache, max_ranges=limit)
+
         try:
             try:
-                fetch_segment(self.bucket, self.disk, folder.path, folder.plan.prefixes, at, count)
+                fetch()
             except CorruptFile as error:  # it may have been damaged in transit
                 log.warning("downloading a corrupt segment again: %s", error)
                 self._report_progress(folder.plan, -received_bytes)
-                fetch_segment(self.bucket, self.disk, folder.path, folder.plan.prefixes, at, count)
+                fetch()
         except (NotFound, CorruptFile) as error:
             return str(error)
         self._report_progress(folder.plan, 0, done=1)
@@ -165,6 +155,8 @@ class Restorer:
 
     def _finish(self, folder: PartitionDirectory) -> RestoredPartition:
         if not folder.final.exists():
+            if not folder.path.exists():
+                self.disk.mkdir(folder.path)
             folder.finish(self.disk)
         missing = list(find_missing_offsets(folder.final, folder.plan))
         found = folder.result((), missing)

@@ -1,14 +1,14 @@
 """Downloads, validates and optionally truncates a segment, and recreates its local files. Blocking."""
 
+import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from tierd.base.disk import Disk
+from tierd.base.disk import Disk, DiskFile
 from tierd.base.errors import CorruptFile
 from tierd.remote.crc import crc32c
-from tierd.remote.segment.chunk_decoder import create_chunk_decoder
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import Manifest
 from tierd.remote.store_factory import Bucket
@@ -20,11 +20,13 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.remote_batches import iter_batches
+from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache, open_segment
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before
 from tierd.tiering.verify.content_check import check_content
 from tierd.tiering.verify.findings import Verdict
-from tierd.tiering.verify.listing import read_manifest
-from tierd.tiering.verify.segment_check import LogStream, describe_crc_mismatch, expected_segment, index_files
+from tierd.tiering.verify.segment_check import describe_crc_mismatch, expected_segment, index_files, open_log
+
+_WRITEBACK_BYTES = 8 * 1024 * 1024
 
 
 def truncate_segment(
@@ -80,35 +82,52 @@ def is_restored(folder: Path, prefix: SegmentPrefix) -> bool:
 
 
 def fetch_segment(
-    bucket: Bucket, disk: Disk, folder: Path, prefixes: Sequence[SegmentPrefix], at: int, report: Callable[[int], None]
+    bucket: Bucket,
+    disk: Disk,
+    folder: Path,
+    prefixes: Sequence[SegmentPrefix],
+    at: int,
+    report: Callable[[int], None],
+    *,
+    cache: SegmentCache = NO_CACHE,
+    max_ranges: int | None = None,
 ) -> None:
-    """Durably create the files of `prefixes[at]` in *folder*. *report* receives the size of each downloaded piece.
+    """Create the files of `prefixes[at]` in *folder*. *report* receives the size of each downloaded piece.
 
-    Raises NotFound or CorruptFile if the segment is incomplete; KeyMissing, RemoteUnavailable, DiskFull, OSError.
+    The `.log` gets its name last, when all contents are durable; that name is durable once *folder* is synced. The
+    thread must hold no memory reservation. Raises NotFound or CorruptFile if the segment is incomplete; KeyMissing,
+    RemoteUnavailable, DiskFull, OSError.
     """
     prefix = prefixes[at]
-    segment = prefix.segment
+    segment, path = prefix.segment, folder / (log_file(prefix.base) + TMP)
     if not segment.size_bytes:
-        _install_files(disk, folder, prefix, {Suffix.INDEX: b"", Suffix.TIME_INDEX: b"", Suffix.LOG: b""})
+        disk.write_new(path, b"")
+        _install_files(
+            disk, path, prefix, _write_files(disk, folder, prefix, {Suffix.INDEX: b"", Suffix.TIME_INDEX: b""})
+        )
         return
-    manifest, extras = read_manifest(bucket, segment.stem)
+    cached = cache.take(segment)
+    opened = cached.opened or open_segment(bucket, segment)
+    manifest, extras, decoder = opened.manifest, opened.extras, opened.decoder
     _check_manifest(segment, manifest)
-    decoder = create_chunk_decoder(manifest, bucket.ring, segment.manifest_key)
-    raw = bucket.store.get(segment.indexes_key)
-    _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
-    files = index_files(raw, manifest, decoder, segment.indexes_key)
-    stream = LogStream(bucket, segment.stem, decoder)
-    path = folder / (log_file(segment.base) + TMP)
-    pieces = _write_through(disk, path, stream.pieces(), report)
-    for finding in check_content(expected_segment(segment.stem, manifest), pieces, files):
-        if finding.verdict is Verdict.FAILURE:
-            raise CorruptFile(segment.stem, 0, finding.reason)
+    with open_log(bucket, segment.stem, manifest, decoder, max_ranges) as stream:
+        raw = cached.indexes or bucket.store.get(segment.indexes_key)
+        _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
+        files = index_files(raw, manifest, decoder, segment.indexes_key)
+        disk.write_new(path, b"")
+        with closing(disk.open(path)) as file:
+            pieces = _write_through(file, stream.pieces(), report)
+            for finding in check_content(expected_segment(segment.stem, manifest), pieces, files):
+                if finding.verdict is Verdict.FAILURE:
+                    raise CorruptFile(segment.stem, 0, finding.reason)
     _check_crc(stream.key, stream.crc, segment.log_crc, extras.log_crc)
     if prefix.is_whole:
         contents = _contents(files)
     else:
         contents = truncate_segment(disk, path, prefix, files, producers_before(bucket, prefixes, at))
-    _install_files(disk, folder, prefix, contents)
+    written = _write_files(disk, folder, prefix, contents)
+    del raw, files, contents  # they are not reserved any more, and syncing may take long
+    _install_files(disk, path, prefix, written)
 
 
 def _check_manifest(segment: RemoteSegment, manifest: Manifest) -> None:
@@ -125,19 +144,17 @@ def _check_crc(key: str, actual: int, *recorded: int | None) -> None:
         raise CorruptFile(key, 0, describe_crc_mismatch(key, actual, expected))
 
 
-def _write_through(
-    disk: Disk, path: Path, pieces: Iterator[bytes | bytearray], report: Callable[[int], None]
-) -> Iterator[bytes | bytearray]:
-    """Write each piece to *path* and yield it. The file is synced after the last piece."""
-    disk.write_new(path, b"")
-    with closing(disk.open(path)) as file:
-        at = 0
-        for piece in pieces:
-            file.pwrite(piece, at)
-            at += len(piece)
-            report(len(piece))
-            yield piece
-        file.fsync()
+def _write_through(file: DiskFile, pieces: Iterator[bytes], report: Callable[[int], None]) -> Iterator[bytes]:
+    """Write each piece to *file* and yield it. Writeback starts during the download, which shortens the final fsync."""
+    at = flushed = 0
+    for piece in pieces:
+        file.pwrite(piece, at)
+        at += len(piece)
+        if at - flushed >= _WRITEBACK_BYTES and hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(file.fd, flushed, at - flushed, os.POSIX_FADV_DONTNEED)
+            flushed = at
+        report(len(piece))
+        yield piece
 
 
 def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
@@ -149,20 +166,23 @@ def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
     return contents
 
 
-def _install_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: dict[Suffix, bytes]) -> None:
-    """Write *contents* and rename all files into place. The `.log` is last; it may be written already."""
-    names = {suffix: _name(prefix, suffix) for suffix in (*contents, Suffix.LOG)}
-    for suffix, raw in contents.items():
-        disk.write_new(folder / (names[suffix] + TMP), raw)
-        disk.fsync_file(folder / (names[suffix] + TMP))
+def _write_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: dict[Suffix, bytes]) -> list[Path]:
+    """Write *contents* under their final names. They mean nothing until the `.log` has its name too."""
+    paths = [folder / _name(prefix, suffix) for suffix in contents]
+    for path, raw in zip(paths, contents.values(), strict=True):
+        disk.write_new(path, raw)
+    return paths
+
+
+def _install_files(disk: Disk, log_path: Path, prefix: SegmentPrefix, others: Sequence[Path]) -> None:
+    """Sync the temporary `.log` and the segment's other files, and then give the `.log` its final name."""
+    folder = log_path.parent
     if prefix.segment.append_ms > 0:  # retention uses the mtime for records without timestamps
-        disk.set_mtime(folder / (names[Suffix.LOG] + TMP), prefix.segment.append_ms)
-    for suffix in names:
-        if suffix is not Suffix.LOG:
-            disk.replace(folder / (names[suffix] + TMP), folder / names[suffix])
+        disk.set_mtime(log_path, prefix.segment.append_ms)
+    for path in (log_path, *others):
+        disk.fsync_file(path)
     disk.fsync_dir(folder)  # after a power failure, a `.log` with its final name must have its indexes
-    disk.replace(folder / (names[Suffix.LOG] + TMP), folder / names[Suffix.LOG])
-    disk.fsync_dir(folder)
+    disk.replace(log_path, folder / log_file(prefix.base))
 
 
 def _name(prefix: SegmentPrefix, suffix: Suffix) -> str:

@@ -36,11 +36,13 @@ def whole_segment(segment: RemoteSegment) -> SegmentPrefix:
 
 def prefix_below(bucket: Bucket, segment: RemoteSegment, stop: int) -> SegmentPrefix:
     """Return the prefix before *stop*, where an overlapping segment starts. Raises what `remote_batches` raises."""
-    for position, header, _ in remote_batches(bucket, segment):
-        if header.next_offset > stop:
-            if header.base_offset < stop:
-                raise CorruptFile(segment.stem, position, f"a batch spans offset {stop}, where the next segment starts")
-            return SegmentPrefix(segment, stop, position)
+    with remote_batches(bucket, segment) as batches:
+        for position, header, _ in batches:
+            if header.next_offset > stop:
+                if header.base_offset < stop:
+                    reason = f"a batch spans offset {stop}, where the next segment starts"
+                    raise CorruptFile(segment.stem, position, reason)
+                return SegmentPrefix(segment, stop, position)
     return SegmentPrefix(segment, stop, segment.size_bytes)
 
 
@@ -60,7 +62,8 @@ def producers_before(bucket: Bucket, prefixes: Sequence[SegmentPrefix], at: int)
     if prefixes[last].is_whole:
         return ProducerStateManager.from_entries(snapshot_at_end(bucket, prefixes[last].segment), 0)
     producers = producers_before(bucket, prefixes, last)
-    return replay_producers(producers, remote_batches(bucket, prefixes[last].segment, prefixes[last].size_bytes))
+    with remote_batches(bucket, prefixes[last].segment, prefixes[last].size_bytes) as batches:
+        return replay_producers(producers, batches)
 
 
 def _are_contiguous(prefixes: Sequence[SegmentPrefix]) -> bool:

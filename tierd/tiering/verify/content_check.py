@@ -4,10 +4,9 @@ The log arrives as a stream of pieces, so this module does not access the bucket
 for the affected offsets.
 """
 
-from array import array
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
@@ -21,8 +20,13 @@ from tierd.storage.format.segment_scan import SegmentScan
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
+from tierd.tiering.verify.batch_scan import BatchTable, FastScan
 from tierd.tiering.verify.findings import Finding, Verdict
+from tierd.tiering.verify.forward_reader import ForwardReader
 from tierd.tiering.verify.missing_offsets import Coverage, indexed_offsets
+
+_MAX_TABLE_ROWS = 4096
+"""Beyond this, the scanned batches are compared with the indexes and forgotten, which bounds the memory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,62 +49,6 @@ class ExpectedSegment:
         return Finding(verdict, min(first, self.next_base - 1), max(last, first + 1), reason, self.segment_id)
 
 
-class ForwardReader:
-    """Adapts a stream of pieces to the positional reads of a SegmentScan, discarding the data that was passed."""
-
-    def __init__(self, pieces: Iterator[bytes | bytearray]) -> None:
-        self._pieces = pieces
-        self._buffer = b""
-        self._at = 0
-        self.broken = False
-        """Whether the stream itself raised an error, so that no more data follows."""
-
-    def read(self, position: int, length: int) -> memoryview:
-        """Return up to *length* bytes at *position*, which must not decrease. Raises CorruptFile if the stream does."""
-        while self._at + len(self._buffer) < position + length:
-            try:
-                piece = next(self._pieces, None)
-            except CorruptFile:
-                self.broken = True
-                raise
-            if piece is None:
-                break
-            passed = min(max(0, position - self._at), len(self._buffer))
-            self._buffer, self._at = self._buffer[passed:] + piece, self._at + passed
-        start = max(0, position - self._at)
-        return memoryview(self._buffer)[start : start + length]
-
-    def drain(self) -> None:
-        """Consume the rest of the stream, so that its producer can finish byte counts and checksums."""
-        for _ in self._pieces:
-            pass
-
-
-@dataclass(slots=True)
-class _ScanResult:
-    positions: "array[int]" = field(default_factory=lambda: array("q"))
-    bases: "array[int]" = field(default_factory=lambda: array("q"))
-    largest_ms: "array[int]" = field(default_factory=lambda: array("q"))
-    """The running maximum timestamp at each batch."""
-    aborts: dict[int, int] = field(default_factory=dict)
-    """The producer id by abort marker offset, for transactions that have records in this segment."""
-    controls: dict[int, int] = field(default_factory=dict)
-    """The producer id by control batch offset."""
-    open: set[int] = field(default_factory=set)
-    """Producers with transactional data since their last marker."""
-    wrong_epoch: tuple[int, int, int] | None = None
-    """The offset and leader epoch of the first mismatching batch, and the epoch that the manifest expects."""
-    is_complete: bool = True
-
-    def add_batch(self, position: int, header: BatchHeader) -> None:
-        self.positions.append(position)
-        self.bases.append(header.base_offset)
-        before = self.largest_ms[-1] if self.largest_ms else -1
-        self.largest_ms.append(max(before, header.max_timestamp_ms))
-        if header.transactional and not header.control:
-            self.open.add(header.producer_id)
-
-
 def check_content(
     expected: ExpectedSegment,
     log: Iterator[bytes | bytearray],
@@ -113,15 +61,16 @@ def check_content(
     """
     findings: list[Finding] = []
     indexes = _Indexes(expected, files, findings)
-    result = _scan_batches(expected, ForwardReader(log), indexes.offsets, findings, coverage)
+    result = _LogCheck(expected, ForwardReader(log), indexes, findings, coverage)
+    result.run()
     indexes.compare(result)
-    if coverage is not None:
+    if coverage is not None and coverage.holes:
         coverage.indexed += indexed_offsets(indexes.offsets, indexes.times)
     if result.wrong_epoch is not None:
         offset, epoch, manifest_epoch = result.wrong_epoch
         reason = f"the batch at offset {offset} has leader epoch {epoch}, but the manifest records {manifest_epoch}"
         findings.append(expected.finding(Verdict.FAILURE, f"{expected.log_key}: {reason}", offset))
-    largest_ms = result.largest_ms[-1] if result.largest_ms else -1
+    largest_ms = result.table.largest_ms
     manifest_ms = -1 if expected.largest_timestamp_ms is None else expected.largest_timestamp_ms
     if result.is_complete and largest_ms != manifest_ms:
         reason = f"{expected.log_key}: the largest timestamp is {largest_ms}, but the manifest records {manifest_ms}"
@@ -129,36 +78,96 @@ def check_content(
     return findings
 
 
-def _scan_batches(
-    expected: ExpectedSegment,
-    pieces: ForwardReader,
-    offsets: OffsetEntries | None,
-    findings: list[Finding],
-    coverage: Coverage | None,
-) -> _ScanResult:
-    """Scan all batches. After a corrupt one, resume at the next position in the offset index."""
-    result = _ScanResult()
-    position, next_offset = 0, expected.base
-    while position < expected.size_bytes:
-        scan = SegmentScan(pieces.read, expected.size_bytes, expected.base, expected.log_key, start=position)
-        scan.next_offset = next_offset
-        for at, header in scan:
-            result.add_batch(at, header)
-            if coverage is not None:
-                coverage.add(header)
-            _check_batch(expected, result, header, scan, findings)
-        next_offset = scan.next_offset
-        if scan.problem is None:
-            break
-        result.is_complete = False
-        position = _next_indexed(None if pieces.broken else offsets, scan.good_bytes, expected.size_bytes)
-        reason = f"{expected.log_key}: byte {scan.good_bytes}: {scan.problem.reason}"
-        findings.append(expected.finding(Verdict.FAILURE, reason, next_offset, _offset_at(pieces, position, expected)))
-    if next_offset > expected.next_base:
-        reason = f"{expected.log_key}: offset {next_offset - 1} is past the end of the segment"
-        findings.append(expected.finding(Verdict.FAILURE, reason))
-    pieces.drain()
-    return result
+class _LogCheck:
+    """Scans the batches of a log, and collects what is needed to check its indexes and its manifest."""
+
+    def __init__(
+        self,
+        expected: ExpectedSegment,
+        reader: ForwardReader,
+        indexes: "_Indexes",
+        findings: list[Finding],
+        coverage: Coverage | None,
+    ) -> None:
+        self._expected = expected
+        self._reader = reader
+        self._indexes = indexes
+        self._findings = findings
+        self._coverage = coverage
+        self.table = BatchTable()
+        self._fast = FastScan(reader, expected.size_bytes, expected.base, expected.epochs, self.table)
+        self.aborts: dict[int, int] = {}
+        """The producer id by abort marker offset, for transactions that have records in this segment."""
+        self.controls: dict[int, int] = {}
+        """The producer id by control batch offset."""
+        self.wrong_epoch: tuple[int, int, int] | None = None
+        """The offset and leader epoch of the first mismatching batch, and the epoch that the manifest expects."""
+        self.is_complete = True
+
+    def run(self) -> None:
+        for at, previous_end, header in self._fast:
+            self._extend_coverage(previous_end)
+            self._add_batch(at, header)
+            if header.control:
+                self._check_marker(header, self._reader.read(at, header.size_bytes))
+        self._extend_coverage(self._fast.next_offset)
+        self._scan_rest(self._fast.good_bytes, self._fast.next_offset)
+        self._reader.drain()
+
+    def _scan_rest(self, position: int, next_offset: int) -> None:
+        """Scan what the fast path left. After a corrupt batch, resume at the next position in the offset index."""
+        expected, reader = self._expected, self._reader
+        while position < expected.size_bytes:
+            scan = SegmentScan(reader.read, expected.size_bytes, expected.base, expected.log_key, start=position)
+            scan.next_offset = next_offset
+            for at, header in scan:
+                self._add_batch(at, header)
+                if header.control:
+                    self._check_marker(header, scan.batch(header))
+            next_offset = scan.next_offset
+            if scan.problem is None:
+                break
+            self.is_complete = False
+            offsets = None if reader.broken else self._indexes.offsets
+            position = _next_indexed(offsets, scan.good_bytes, expected.size_bytes)
+            reason = f"byte {scan.good_bytes}: {scan.problem.reason}"
+            self._fail(reason, next_offset, _offset_at(reader, position, expected))
+        if next_offset > expected.next_base:
+            self._fail(f"offset {next_offset - 1} is past the end of the segment")
+
+    def _extend_coverage(self, next_offset: int) -> None:
+        if self._coverage is not None:
+            self._coverage.extend_to(next_offset)
+
+    def _add_batch(self, position: int, header: BatchHeader) -> None:
+        """Record the batch and check its leader epoch."""
+        self.table.add(position, header)
+        if len(self.table.positions) > _MAX_TABLE_ROWS:
+            self._indexes.compare_scanned(self.table)
+        if self._coverage is not None:
+            self._coverage.add(header)
+        epoch = self._fast.epoch_at(header.base_offset)
+        if self.wrong_epoch is None and epoch is not None and -1 != header.leader_epoch != epoch:
+            self.wrong_epoch = (header.base_offset, header.leader_epoch, epoch)
+
+    def _check_marker(self, header: BatchHeader, batch: memoryview) -> None:
+        """Parse and record a transaction marker, unless compaction has emptied it."""
+        if not header.count:
+            return
+        self.controls[header.base_offset] = header.producer_id
+        try:
+            kind, _ = parse_control(next(iter_records(batch, header, self._expected.log_key)))
+        except (CorruptFile, StopIteration) as error:
+            reason = f"the marker at offset {header.base_offset} cannot be read: {error}"
+            self._fail(reason, header.base_offset, header.next_offset)
+            return
+        if kind == ControlType.ABORT and header.producer_id in self.table.open:
+            self.aborts[header.base_offset] = header.producer_id
+        self.table.open.discard(header.producer_id)
+
+    def _fail(self, reason: str, start: int | None = None, stop: int | None = None) -> None:
+        expected = self._expected
+        self._findings.append(expected.finding(Verdict.FAILURE, f"{expected.log_key}: {reason}", start, stop))
 
 
 def _next_indexed(offsets: OffsetEntries | None, position: int, size_bytes: int) -> int:
@@ -173,32 +182,6 @@ def _offset_at(pieces: ForwardReader, position: int, expected: ExpectedSegment) 
     return offset if expected.base < offset < expected.next_base else expected.next_base
 
 
-def _check_batch(
-    expected: ExpectedSegment, result: _ScanResult, header: BatchHeader, scan: SegmentScan, findings: list[Finding]
-) -> None:
-    """Check the batch's leader epoch, and record it if it is a transaction marker."""
-    epoch = _epoch_at(expected.epochs, header.base_offset)  # None if the log start offset has moved past this batch
-    if result.wrong_epoch is None and epoch is not None and -1 != header.leader_epoch != epoch:
-        result.wrong_epoch = (header.base_offset, header.leader_epoch, epoch)
-    if not header.control or not header.count:
-        return
-    result.controls[header.base_offset] = header.producer_id
-    try:
-        kind, _ = parse_control(next(iter_records(scan.batch(header), header, expected.log_key)))
-    except (CorruptFile, StopIteration) as error:
-        reason = f"{expected.log_key}: the marker at offset {header.base_offset} cannot be read: {error}"
-        findings.append(expected.finding(Verdict.FAILURE, reason, header.base_offset, header.next_offset))
-        return
-    if kind == ControlType.ABORT and header.producer_id in result.open:
-        result.aborts[header.base_offset] = header.producer_id
-    result.open.discard(header.producer_id)
-
-
-def _epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
-    at = bisect_right([entry.start for entry in epochs], offset)
-    return epochs[at - 1].epoch if at else None
-
-
 class _Indexes:
     """The parsed index files. An index that fails to parse is reported and is not compared with the batches."""
 
@@ -208,6 +191,9 @@ class _Indexes:
         self.offsets: OffsetEntries | None = None
         self.times: TimeEntries | None = None
         self._aborted: list[AbortedEntry] | None = None
+        self._offsets_compared = self._times_compared = 0
+        self._offset_mismatch: str | None = None
+        self._time_mismatch: str | None = None
         if files is not None:
             self._parse(expected, files)
 
@@ -235,33 +221,47 @@ class _Indexes:
                 verdict = Verdict.FAILURE if raw else Verdict.WARNING  # old segments have none, and it can be rebuilt
                 self._report(f"{name}: {error}", verdict=verdict)
 
-    def compare(self, result: _ScanResult) -> None:
-        """Compare the indexes with the batches, unless a corrupt batch left the scan incomplete."""
-        if result.is_complete:
-            self._compare_offsets(result)
-            self._compare_times(result)
-            self._compare_aborted(result)
+    def compare_scanned(self, table: BatchTable) -> None:
+        """Compare the entries that refer to batches before the last one of *table*, and remove those batches."""
+        if self.offsets is not None:
+            self._compare_offsets(self.offsets, bisect_left(self.offsets.positions, table.positions[-1]), table)
+        if self.times is not None:
+            self._compare_times(self.times, bisect_left(self.times.offsets, table.bases[-1]), table)
+        table.keep_last()
 
-    def _compare_offsets(self, result: _ScanResult) -> None:
+    def compare(self, result: _LogCheck) -> None:
+        """Compare the remaining entries and report mismatches, unless a corrupt batch left the scan incomplete."""
+        if not result.is_complete:
+            return
+        if self.offsets is not None:
+            self._compare_offsets(self.offsets, len(self.offsets), result.table)
+        if self.times is not None:
+            self._compare_times(self.times, len(self.times), result.table)
+        for reason in filter(None, (self._offset_mismatch, self._time_mismatch)):
+            self._report(reason)
+        self._compare_aborted(result)
+
+    def _compare_offsets(self, offsets: OffsetEntries, stop: int, table: BatchTable) -> None:
         """Each entry must point to a batch that starts at or before its offset, so that lookups skip nothing."""
-        base_by_position = dict(zip(result.positions, result.bases, strict=True))
-        offsets = self.offsets
-        for relative, position in zip(offsets.relatives, offsets.positions, strict=True) if offsets else ():
-            base, offset = base_by_position.get(position), self._expected.base + relative
-            if base is None or base > offset:
-                self._report(f"offset index: the entry for offset {offset} has the wrong position {position}")
+        start, self._offsets_compared = self._offsets_compared, stop
+        for relative, position in zip(offsets.relatives[start:stop], offsets.positions[start:stop], strict=True):
+            at, offset = bisect_left(table.positions, position), self._expected.base + relative
+            if at == len(table.positions) or table.positions[at] != position or table.bases[at] > offset:
+                reason = f"offset index: the entry for offset {offset} has the wrong position {position}"
+                self._offset_mismatch = self._offset_mismatch or reason
                 return
 
-    def _compare_times(self, result: _ScanResult) -> None:
+    def _compare_times(self, times: TimeEntries, stop: int, table: BatchTable) -> None:
         """No batch before an entry's batch may have a later timestamp than the entry."""
-        times = self.times
-        for timestamp_ms, offset in zip(times.timestamps, times.offsets, strict=True) if times else ():
-            at = bisect_right(result.bases, offset) - 1  # the batch with that offset
-            if at > 0 and result.largest_ms[at - 1] > timestamp_ms:
-                self._report(f"time index: records before offset {offset} are newer than its timestamp {timestamp_ms}")
+        start, self._times_compared = self._times_compared, stop
+        for timestamp_ms, offset in zip(times.timestamps[start:stop], times.offsets[start:stop], strict=True):
+            at = bisect_right(table.bases, offset) - 1  # the batch with that offset
+            if at >= 0 and table.positions[at] > 0 and table.earlier_ms[at] > timestamp_ms:
+                reason = f"time index: records before offset {offset} are newer than its timestamp {timestamp_ms}"
+                self._time_mismatch = self._time_mismatch or reason
                 return
 
-    def _compare_aborted(self, result: _ScanResult) -> None:
+    def _compare_aborted(self, result: _LogCheck) -> None:
         if self._aborted is None:
             return
         indexed = {entry.marker_offset: entry.producer_id for entry in self._aborted}

@@ -1,24 +1,38 @@
 """Reads the metadata that verification needs: heads, claims, topic files, listings and manifests. Blocking."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import islice
+from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.archive_id import Archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import list_heads, read_head
+from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES, HeadEntry
+from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
-from tierd.remote.object_keys import ObjectKind, SegmentName
+from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName
 from tierd.remote.segment.manifest import Manifest, parse_manifest
 from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.overlap_resolution import RunStart
-from tierd.tiering.catalog.segment_loader import list_segments, row_from_head
+from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments, row_from_head
 from tierd.tiering.verify.partition_check import CorruptManifest, PartitionListing, SegmentToVerify
+from tierd.tiering.verify.partition_objects import PartitionObjects, group_by_partition
+from tierd.tiering.verify.stoppable_group import stoppable_group
+
+T = TypeVar("T")
+
+MAX_PRELISTED_SEGMENTS = 20_000
+"""Limits the memory for listings of whole topics."""
+_HEAD_ENTRY_BYTES = 350
+_SMALL_PARTITION_SEGMENTS = 100
+"""A partition with fewer segments fills little of a LIST response, so it is listed together with its topic."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -51,61 +65,121 @@ class BucketListing:
     """The topic files, including tombstones."""
     unreadable_topics: frozenset[Uuid] = frozenset()
     """Topics whose file is among the `problems`."""
+    estimated_segments: Mapping[PartitionKey, int] = field(default_factory=dict)
+    """The number of segments of each partition with a head, estimated from the head's size."""
+    prelisted: Mapping[PartitionKey, PartitionObjects] = field(default_factory=dict)
+    """The objects of the partitions whose topic was listed as a whole."""
 
 
-def list_bucket(bucket: Bucket) -> BucketListing:
-    """Read the bucket's archive id, claims and topic files, and list its partitions. Raises RemoteUnavailable."""
+def list_bucket(
+    bucket: Bucket,
+    *,
+    first_topic: str = "",
+    max_prelisted: int = MAX_PRELISTED_SEGMENTS,
+    max_running: int | None = None,
+) -> BucketListing:
+    """Read the bucket's archive id, claims and topic files, and list its partitions, in two rounds of requests.
+
+    Topics of small partitions from *first_topic* on are listed as a whole, up to about *max_prelisted* segments in all.
+    Raises RemoteUnavailable.
+    """
     store, keys = bucket.store, bucket.keys
-    problems: list[str] = []
-    archive = None
-    try:
-        archive = read_archive(store, keys)
-    except CorruptFile as error:
-        problems.append(str(error))
-    claims = []
-    for epoch in list_claimed_epochs(store, keys):
-        try:
-            claim = read_claim(store, keys, epoch)
-        except CorruptFile as error:
-            problems.append(str(error))
-        else:
-            claims += [claim] if claim is not None else []
-    files: dict[Uuid, TopicFile] = {}
-    unreadable = set()
-    for key in list_topic_keys(store, keys):
-        try:
-            file = read_topic(store, keys, key.topic, key.topic_id)
-        except CorruptFile as error:
-            problems.append(str(error))
-            unreadable.add(key.topic_id)
-        else:
-            files |= {} if file is None else {key.topic_id: file}
+    with stoppable_group(bucket, max_running) as (_, group):
+        archive_read = group.submit(_parsed, partial(read_archive, store, keys))
+        epochs = group.submit(list_claimed_epochs, store, keys)
+        topic_keys = group.submit(list_topic_keys, store, keys)
+        heads = group.submit(_estimate_segments, bucket)
+        folders = group.submit(lambda: list(map(keys.parse_topic_folder, store.list_folders(keys.prefix))))
+        claim_reads = [group.submit(_parsed, partial(read_claim, store, keys, epoch)) for epoch in epochs.result()]
+        file_reads = {
+            key: group.submit(_parsed, partial(read_topic, store, keys, key.topic, key.topic_id))
+            for key in topic_keys.result()
+        }
+        whole = _choose_whole_topics(heads.result(), first_topic, max_prelisted)
+        listed: dict[PartitionKey, PartitionObjects | None] = {}
+        topics = filter(None, folders.result())
+        for found in group.imap(lambda topic: _list_topic(bucket, *topic, whole.get(topic)), topics):
+            listed |= found
+    reads = [read.result() for read in (archive_read, *claim_reads, *file_reads.values())]
+    files = {key.topic_id: file for key, read in file_reads.items() if isinstance(file := read.result(), TopicFile)}
     deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
-    partitions = {partition for partition in _list_partitions(bucket) if partition.topic_id not in deleted}
     return BucketListing(
-        archive=archive,
-        partitions=tuple(sorted(partitions)),
-        claims=tuple(claims),
-        problems=tuple(problems),
+        archive=next((read for read in reads if isinstance(read, Archive)), None),
+        partitions=tuple(sorted(key for key in {*heads.result(), *listed} if key.topic_id not in deleted)),
+        claims=tuple(read for read in reads if isinstance(read, OwnerClaim)),
+        problems=tuple(str(read) for read in reads if isinstance(read, CorruptFile)),
         files=files,
-        unreadable_topics=frozenset(unreadable),
+        unreadable_topics=frozenset(
+            key.topic_id for key, read in file_reads.items() if isinstance(read.result(), CorruptFile)
+        ),
+        estimated_segments=heads.result(),
+        prelisted={key: objects for key, objects in listed.items() if objects is not None},
     )
 
 
-def _list_partitions(bucket: Bucket) -> Iterator[PartitionKey]:
+def _parsed(read: Callable[[], T]) -> T | CorruptFile:
+    try:
+        return read()
+    except CorruptFile as error:
+        return error
+
+
+def _estimate_segments(bucket: Bucket) -> dict[PartitionKey, int]:
+    """List the heads, and estimate the number of segments in each from its size and its pages."""
+    heads, paged = dict[PartitionKey, int](), defaultdict[PartitionKey, int](int)
+    for info in bucket.store.list(bucket.keys.partitions_folder):
+        key = bucket.keys.parse(info.key)
+        if isinstance(key, HeadKey):
+            heads[PartitionKey(key.topic, key.topic_id, key.partition)] = max(1, info.size // _HEAD_ENTRY_BYTES)
+        elif isinstance(key, PageKey):
+            paged[PartitionKey(key.topic, key.topic_id, key.partition)] += MAX_PAGE_ENTRIES
+    return {key: segments + paged.get(key, 0) for key, segments in heads.items()}
+
+
+def _choose_whole_topics(
+    estimates: Mapping[PartitionKey, int], first_topic: str, max_segments: int
+) -> dict[tuple[str, Uuid], int]:
+    """Return the topics to list as a whole, each with its estimated number of segments."""
+    by_topic: dict[tuple[str, Uuid], list[int]] = defaultdict(list)
+    for key, segments in estimates.items():
+        by_topic[key.topic, key.topic_id].append(segments)
+    chosen = {}
+    for topic, counts in sorted(by_topic.items()):
+        if topic[0] >= first_topic and (total := sum(counts)) <= min(
+            max_segments, _SMALL_PARTITION_SEGMENTS * len(counts)
+        ):
+            chosen[topic] = total
+            max_segments -= total
+    return chosen
+
+
+def _list_topic(
+    bucket: Bucket, topic: str, topic_id: Uuid, estimated_segments: int | None
+) -> Mapping[PartitionKey, PartitionObjects | None]:
+    """Return the topic's partitions, with their objects unless there are far more than *estimated_segments*."""
     store, keys = bucket.store, bucket.keys
-    for head in list_heads(store, keys):
-        yield PartitionKey(head.topic, head.topic_id, head.partition)
-    for folder in store.list_folders(keys.prefix):
-        topic = keys.parse_topic_folder(folder)
-        for inner in store.list_folders(folder) if topic is not None else ():
-            number = inner[len(folder) : -1]
-            if topic is not None and number.isascii() and number.isdigit():
-                yield PartitionKey(*topic, int(number))
+    folder = keys.topic_folder(topic, topic_id)
+    if estimated_segments is not None:
+        max_objects = 4 * len(ObjectKind) * estimated_segments
+        objects = list(islice(store.list(folder), max_objects + 1))
+        if len(objects) <= max_objects:
+            found = group_by_partition(keys, objects)
+            return {PartitionKey(topic, topic_id, part.partition): item for part, item in found}
+    numbers = (inner[len(folder) : -1] for inner in store.list_folders(folder))
+    return {PartitionKey(topic, topic_id, int(text)): None for text in numbers if text.isascii() and text.isdigit()}
 
 
-def list_partition(bucket: Bucket, key: PartitionKey, claims: Sequence[OwnerClaim]) -> PartitionListing:
-    """Read a partition's head, its listing, and the manifests that the head lacks. Raises RemoteUnavailable."""
+def list_partition(
+    bucket: Bucket,
+    key: PartitionKey,
+    claims: Sequence[OwnerClaim],
+    prelisted: PartitionObjects | None = None,
+    max_running: int | None = None,
+) -> PartitionListing:
+    """Read a partition's head, its listing, and the manifests that the head lacks. Raises RemoteUnavailable.
+
+    *prelisted* is older than the head, so it is used only if it has all objects of the head's segments.
+    """
     store, keys = bucket.store, bucket.keys
     head, problem = None, None
     try:
@@ -113,10 +187,19 @@ def list_partition(bucket: Bucket, key: PartitionKey, claims: Sequence[OwnerClai
         head = None if stored is None else stored.head
     except CorruptFile as error:
         problem = str(error)
+    listed = None if prelisted is None else prelisted.segments(keys)
+    if listed is None or head is None or not _has_all_objects(listed, head):
+        listed = list_segments(store, keys, keys.partition_folder(key.topic, key.topic_id, key.partition))
     entries = {entry.segment_id: entry for entry in head.entries} if head is not None else {}
+    with bucket.transfers.group(max_running=max_running) as group:
+        unnamed = [item for item in listed if item.name.segment_id not in entries]
+        described = group.imap(lambda item: _describe_segment(bucket, item.name, item.objects, None), unnamed)
+        from_manifests = {item.name: segment for item, segment in zip(unnamed, described, strict=True)}
     found = [
-        _describe_segment(bucket, listed.name, listed.objects, entries.pop(listed.name.segment_id, None))
-        for listed in list_segments(store, keys, keys.partition_folder(key.topic, key.topic_id, key.partition))
+        from_manifests[item.name]
+        if item.name in from_manifests
+        else _describe_segment(bucket, item.name, item.objects, entries.pop(item.name.segment_id, None))
+        for item in listed
     ]
     for entry in entries.values():  # in the head, but without any object
         name = SegmentName(key.topic, key.topic_id, key.partition, entry.base, entry.segment_id)
@@ -131,6 +214,11 @@ def list_partition(bucket: Bucket, key: PartitionKey, claims: Sequence[OwnerClai
         corrupt_manifests=tuple(manifest for manifest in found if isinstance(manifest, CorruptManifest)),
         runs=tuple(RunStart(epoch, first) for epoch, first in runs if first is not None),
     )
+
+
+def _has_all_objects(listed: Sequence[ListedSegment], head: Head) -> bool:
+    committed = {item.name.segment_id for item in listed if item.committed}
+    return all(entry.segment_id in committed for entry in head.entries if entry.size_bytes)
 
 
 def _describe_segment(

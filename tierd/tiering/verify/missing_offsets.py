@@ -73,6 +73,10 @@ class Coverage:
         self._end = header.next_offset
         self.has_compacted_batch |= header.count <= header.last_offset_delta
 
+    def extend_to(self, next_offset: int) -> None:
+        """Add batches that have a record for every offset from the last added batch up to *next_offset*."""
+        self._end = next_offset
+
     @property
     def holes(self) -> list[Span]:
         end = self.base if self._end is None else self._end

@@ -25,6 +25,9 @@ class Cost:
     def plus(self, other: "Cost") -> "Cost":
         return Cost(self.requests + other.requests, self.bytes + other.bytes)
 
+    def times(self, factor: int) -> "Cost":
+        return Cost(self.requests * factor, self.bytes * factor)
+
 
 @dataclass(frozen=True, slots=True)
 class Budget:

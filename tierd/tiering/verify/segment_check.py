@@ -1,10 +1,8 @@
 """Checks one segment: its manifest and object metadata or, with `--deep`, all of its bytes. Blocking."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.byte_range import ByteRange
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived, RequestRefused
 from tierd.remote.object_keys import ObjectKind
@@ -17,12 +15,11 @@ from tierd.storage.segment.sparse_index import TimeEntries
 from tierd.tiering.verify.content_check import ExpectedSegment, check_content
 from tierd.tiering.verify.findings import NOT_CHECKED, Finding, Verdict
 from tierd.tiering.verify.listing import read_manifest
+from tierd.tiering.verify.log_stream import RANGE_BYTES, LogStream
 from tierd.tiering.verify.missing_offsets import Coverage, LossEvidence, check_coverage, check_record_count
 from tierd.tiering.verify.partition_check import SegmentToVerify
 from tierd.tiering.verify.request_budget import Cost
 
-RANGE_BYTES = 8 * 1024 * 1024
-"""The size of one GET in a deep check."""
 _SHALLOW_REQUESTS = 3
 """A shallow check makes one GET for the manifest and one HEAD for each of the other two objects."""
 
@@ -33,15 +30,23 @@ def estimate_cost(segment: SegmentToVerify, *, deep: bool) -> Cost:
     if not deep:
         cost = Cost(_SHALLOW_REQUESTS, sizes.get(ObjectKind.MANIFEST, 0))
         return cost.plus(Cost(1, segment.row.remote.layout.timestamp.length)) if _lacks_records(segment) else cost
-    log_bytes = sizes.get(ObjectKind.LOG, 0)
-    return Cost(2 + -(-log_bytes // RANGE_BYTES), sum(sizes.values()))
+    return Cost(2 + -(-segment.row.remote.size_bytes // RANGE_BYTES), sum(sizes.values()))
 
 
 def check_segment(
-    bucket: Bucket, segment: SegmentToVerify, *, deep: bool, crc_expected: bool, evidence: LossEvidence | None = None
+    bucket: Bucket,
+    segment: SegmentToVerify,
+    *,
+    deep: bool,
+    crc_expected: bool,
+    evidence: LossEvidence | None = None,
+    max_ranges: int | None = 1,
 ) -> list[Finding]:
     """Check a segment whose objects are all listed. *crc_expected* means that tierd wrote it and recorded its CRC-32Cs.
-    Missing offsets are reported only with *evidence*. Raises RemoteUnavailable."""
+
+    Missing offsets are reported only with *evidence*. At most *max_ranges* of the log are downloaded at once, or as
+    many as the scheduler allows if it is None. Raises RemoteUnavailable.
+    """
     try:
         manifest, extras = segment.manifest or read_manifest(bucket, segment.stem)
     except ObjectArchived as error:
@@ -58,9 +63,9 @@ def check_segment(
         findings += _check_object_checksums(bucket, segment, crcs)
         proven = evidence is not None and _lacks_records(segment) and _index_proves_loss(bucket, segment, manifest)
         return findings + check_count(segment, evidence, index_proves_loss=proven)
-    found, coverage = _check_bytes(bucket, segment, manifest, crcs)
+    found, coverage = _check_bytes(bucket, segment, manifest, crcs, max_ranges)
     if _has_failure(found):
-        found, coverage = _check_bytes(bucket, segment, manifest, crcs)  # it may have been damaged in transit
+        found, coverage = _check_bytes(bucket, segment, manifest, crcs, max_ranges)  # perhaps damaged in transit
     if evidence is None or _has_failure(found) or coverage is None:
         return findings + found + check_count(segment, evidence)
     return findings + found + check_coverage(coverage, evidence, segment.name.segment_id)
@@ -148,16 +153,16 @@ def _check_object_checksums(bucket: Bucket, segment: SegmentToVerify, crcs: _Crc
 
 
 def _check_bytes(
-    bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, crcs: _Crcs
+    bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, crcs: _Crcs, max_ranges: int | None
 ) -> tuple[list[Finding], Coverage | None]:
     """Check every byte of both objects. The coverage is None if the log could not be read."""
     findings: list[Finding] = []
     coverage = Coverage(manifest.base, manifest.next_base)
     try:
         decoder = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
-        stream = LogStream(bucket, segment.stem, decoder)
-        files = _read_indexes(bucket, segment, manifest, decoder, crcs, findings)
-        findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
+        with open_log(bucket, segment.stem, manifest, decoder, max_ranges) as stream:
+            files = _read_indexes(bucket, segment, manifest, decoder, crcs, findings)
+            findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
         return [_warning(segment, f"{NOT_CHECKED}: {error}")], None
     except (NotFound, RequestRefused, CorruptFile) as error:
@@ -203,33 +208,9 @@ def index_files(raw: bytes, manifest: Manifest, decoder: ChunkDecoder, key: str)
     )
 
 
-class LogStream:
-    """Streams the decoded contents of a `.log` object, and computes the CRC-32C of its stored bytes."""
-
-    def __init__(self, bucket: Bucket, stem: str, decoder: ChunkDecoder) -> None:
-        self.key = stem + ObjectKind.LOG
-        self.crc = 0
-        self.ended = False
-        """Whether the stream is complete. Until then, `crc` covers only a part."""
-        self._store = bucket.store
-        self._decoder = decoder
-
-    def pieces(self) -> Iterator[bytes | bytearray]:
-        """Download the object range by range, and yield the decoded bytes.
-
-        Raises NotFound, and CorruptFile at a chunk that does not decrypt or decompress.
-        """
-        chunks = self._decoder.chunks
-        step_bytes = max(1, RANGE_BYTES // chunks.original_chunk_bytes) * chunks.original_chunk_bytes
-        for start in range(0, chunks.original_file_bytes, step_bytes):
-            part = ByteRange(start, min(start + step_bytes, chunks.original_file_bytes))
-            stored = self._decoder.stored_range(part)
-            data = self._store.get(self.key, stored.start, stored.stop)
-            self.crc = crc32c(data, self.crc)
-            if len(data) != stored.length:
-                raise CorruptFile(self.key, stored.start + len(data), f"the object is shorter than {stored.stop} bytes")
-            yield self._decoder.restore(data, part, self.key)
-        self.ended = True
+def open_log(bucket: Bucket, stem: str, manifest: Manifest, decoder: ChunkDecoder, max_ranges: int | None) -> LogStream:
+    """Return a stream of the whole log that also reserves memory for the stored, split and parsed indexes."""
+    return LogStream(bucket, stem, decoder, extra_bytes=3 * manifest.layout.size_bytes, max_ranges=max_ranges)
 
 
 def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:

@@ -1,27 +1,51 @@
-"""Verifies a bucket one partition at a time, checking segments in parallel. It obeys a budget and can resume."""
+"""Verifies a bucket, checking partitions and segments in parallel. It obeys a budget and can resume.
+
+Results are recorded in the order of partitions and offsets, so a single cursor describes the progress.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence, Set
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from concurrent.futures import Future
+from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import Clock
-from tierd.base.errors import StartRefused
+from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import Uuid
 from tierd.remote.store_factory import Bucket
-from tierd.remote.wrappers.rate_limits import RequestPriority, set_thread_priority
+from tierd.remote.transfer.priority import Priority, use_priority
+from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.verify.checkpoint import Cursor, PartitionReport, VerifyCheckpoint
 from tierd.tiering.verify.findings import NOT_CHECKED, Finding, Verdict, is_in_sample, range_verdicts, worst_verdict
-from tierd.tiering.verify.listing import BucketListing, PartitionKey, list_bucket, list_partition
+from tierd.tiering.verify.listing import (
+    MAX_PRELISTED_SEGMENTS,
+    BucketListing,
+    PartitionKey,
+    list_bucket,
+    list_partition,
+)
 from tierd.tiering.verify.local_state import LocalState
 from tierd.tiering.verify.missing_offsets import LossEvidence
-from tierd.tiering.verify.partition_check import PartitionCheck, SegmentToVerify, check_partition, confirmed_findings
+from tierd.tiering.verify.partition_check import (
+    PartitionCheck,
+    PartitionListing,
+    SegmentToVerify,
+    check_partition,
+    confirmed_findings,
+)
 from tierd.tiering.verify.request_budget import Budget, Cost, CountedStore
 from tierd.tiering.verify.segment_check import check_count, check_segment, estimate_cost
+from tierd.tiering.verify.stoppable_group import stoppable_group
 from tierd.tiering.verify.topic_file_check import check_topic_files
 
 _SAVE_INTERVAL_MS = 5_000
-"""The interval at which the checkpoint is saved while a partition is verified."""
+"""The interval at which the checkpoint is saved."""
+_MAX_SEGMENTS_AHEAD = 5_000
+"""Limits the memory for partitions that are listed ahead, and for results that wait to be recorded."""
+_HEADLESS_SEGMENTS = 1_000
+"""The assumed number of segments in a partition without a head."""
+_LISTING_COST_PER_SEGMENT = Cost(10, 4_000)
+"""About ten times the highest cost of listing a segment. Partitions are listed ahead only if the budget has this much
+left, so that little of it is spent on partitions that the run does not reach."""
 
 
 class EmptyBucket(StartRefused):
@@ -60,6 +84,42 @@ class VerifyProgress:
     detail: str
 
 
+@dataclass(slots=True)
+class _PartitionProgress:
+    """A partition whose segments before *offset* have been recorded."""
+
+    key: PartitionKey
+    offset: int = 0
+    looked_into: int = 0
+    findings: list[Finding] = field(default_factory=list)
+
+    def cursor(self) -> Cursor:
+        return Cursor(
+            topic=self.key.topic,
+            topic_id=self.key.topic_id,
+            partition=self.key.partition,
+            offset=self.offset,
+            looked_into=self.looked_into,
+            findings=tuple(self.findings),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _SegmentStep:
+    partition: _PartitionProgress
+    segment: SegmentToVerify
+    result: Future[list[Finding]] | list[Finding]
+    """A future if the segment is in the sample."""
+    cost: Cost = field(default_factory=Cost)
+
+
+@dataclass(frozen=True, slots=True)
+class _ReportStep:
+    partition: _PartitionProgress
+    check: PartitionCheck
+    is_complete: bool
+
+
 class Verifier:
     """Verifies a whole bucket. Blocking. Call `run` once."""
 
@@ -70,25 +130,34 @@ class Verifier:
         checkpoint: VerifyCheckpoint,
         *,
         budget: Budget,
-        threads: int,
+        threads: int | None,
         save: Callable[[VerifyCheckpoint], None],
         report: Callable[[VerifyProgress], None],
         local: LocalState | None = None,
     ) -> None:
-        """*save* is called to save the checkpoint. The bucket is also compared with *local*."""
+        """*save* is called to save the checkpoint. The bucket is also compared with *local*.
+
+        *threads* limits the segments that are checked at once, and the requests for each. None: the scheduler decides.
+        """
         self._local = local or LocalState()
-        self._missing_heads: dict[PartitionKey, str] = {}
         self._store = CountedStore(bucket.store)
         self._bucket = replace(bucket, store=self._store)
         self._clock = clock
         self._checkpoint = checkpoint
-        self._spent = Cost(checkpoint.requests, checkpoint.bytes)
         self._budget = budget
         self._threads = threads
         self._save = save
         self._saved_ms = clock.monotonic_ms()
         self._report = report
-        self._planned = Cost()
+        self._listing = BucketListing(archive=None, partitions=())
+        self._missing_heads: dict[PartitionKey, str] = {}
+        self._reports = {_key_of(report): report for report in checkpoint.reports}
+        self._position = _resumed_partition(checkpoint.cursor)
+        """The partition of the last recorded step."""
+        self._steps: deque[_SegmentStep | _ReportStep] = deque()
+        self._running = 0
+        self._reserved = Cost()
+        """The estimated cost of the `_running` checks among the steps."""
         self._admitted = 0
         self._done = self._total = 0
 
@@ -98,70 +167,97 @@ class Verifier:
         Raises EmptyBucket, RemoteUnavailable. The results so far are saved in the checkpoint even then.
         """
         self._save(self._checkpoint)  # fail early if the checkpoint cannot be written
-        listing = self._local.with_committed_partitions(list_bucket(self._bucket))
-        if listing.archive is None and not listing.partitions and not listing.problems:
-            raise EmptyBucket(f"{self._bucket.url} contains no tierd archive and no segments; check the URL")
-        try:
-            with ThreadPoolExecutor(self._threads, "verify", set_thread_priority, (RequestPriority.LATER,)) as pool:
-                self._verify_partitions(listing, pool)
-        finally:
-            self._save_checkpoint()
+        with use_priority(Priority.BACKGROUND):
+            listing = self._listing = self._local.with_committed_partitions(self._list_bucket())
+            if listing.archive is None and not listing.partitions and not listing.problems:
+                raise EmptyBucket(f"{self._bucket.url} contains no tierd archive and no segments; check the URL")
+            try:
+                with stoppable_group(self._bucket, self._threads) as (self._bucket, group):
+                    if self._verify_partitions(group):
+                        self._ensure_sample(group)
+                        self._position = None
+            finally:
+                checkpoint = self._save_checkpoint()
         archive_id = None if listing.archive is None else str(listing.archive.archive_id)
         warnings = (
             *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
             *self._missing_heads.values(),
         )
-        return VerifyReport(self._checkpoint, listing.problems, archive_id, warnings)
+        return VerifyReport(checkpoint, listing.problems, archive_id, warnings)
 
-    def _verify_partitions(self, listing: BucketListing, pool: ThreadPoolExecutor) -> None:
-        cursor = self._checkpoint.cursor
-        at = None if cursor is None else PartitionKey(cursor.topic, cursor.topic_id, cursor.partition)
-        for key in listing.partitions:
-            if at is not None and key < at:
-                continue
-            if self._admitted and not self._budget.allows(self._store.cost.plus(Cost(1))):
-                self._set_cursor(key, 0)
-                return
-            if not self._verify_partition(listing, key, pool, cursor if key == at else None):
-                return
-        self._ensure_sample(listing, pool)
-        self._checkpoint = replace(self._checkpoint, cursor=None)
+    def _list_bucket(self) -> BucketListing:
+        return list_bucket(
+            self._bucket,
+            first_topic="" if self._position is None else self._position.key.topic,
+            max_prelisted=min(MAX_PRELISTED_SEGMENTS, self._budget.requests or MAX_PRELISTED_SEGMENTS),
+            max_running=self._threads,
+        )
 
-    def _ensure_sample(self, listing: BucketListing, pool: ThreadPoolExecutor) -> None:
+    def _verify_partitions(self, group: TaskGroup) -> bool:
+        """Verify the partitions from the cursor on. Return False if the budget ran out."""
+        resumed = self._position
+        keys = [key for key in self._listing.partitions if resumed is None or key >= resumed.key]
+        for key, listed in self._list_ahead(group, keys):
+            if not self._fits(Cost(1)):
+                self._position = _PartitionProgress(key)
+                return False
+            try:
+                partition = self._list_partition(key) if listed is None else listed.result()
+            except RemoteUnavailable:
+                self._record_all()
+                raise
+            progress = resumed if resumed is not None and resumed.key == key else _PartitionProgress(key)
+            if not self._start_partition(group, progress, partition):
+                self._record_all()
+                return False
+        self._record_all()
+        return True
+
+    def _list_ahead(
+        self, group: TaskGroup, keys: Sequence[PartitionKey]
+    ) -> Iterator[tuple[PartitionKey, Future[PartitionListing] | None]]:
+        """Yield each of *keys*, with its listing if that was started ahead."""
+        ahead: deque[Future[PartitionListing]] = deque()
+        weights = [self._listing.estimated_segments.get(key, _HEADLESS_SEGMENTS) for key in keys]
+        segments = 0
+        for number, key in enumerate(keys):
+            while (at := number + len(ahead)) < len(keys) and len(ahead) < 2 * group.width:
+                more = segments + weights[at]
+                cost = self._store.cost.plus(self._reserved).plus(_LISTING_COST_PER_SEGMENT.times(more))
+                if more > _MAX_SEGMENTS_AHEAD or not self._budget.allows(cost):
+                    break
+                ahead.append(group.submit(self._list_partition, keys[at]))
+                segments = more
+            segments -= weights[number] if ahead else 0
+            yield key, ahead.popleft() if ahead else None
+
+    def _list_partition(self, key: PartitionKey, *, again: bool = False) -> PartitionListing:
+        prelisted = None if again else self._listing.prelisted.get(key)
+        return list_partition(self._bucket, key, self._listing.claims, prelisted, self._threads)
+
+    def _ensure_sample(self, group: TaskGroup) -> None:
         """Check one segment if the sample selected none. Successive passes choose different partitions or segments."""
-        reports = self._checkpoint.reports
-        if self._checkpoint.percent >= 100 or self._admitted or any(report.looked_into for report in reports):
+        reports = self._reports
+        if self._checkpoint.percent >= 100 or self._admitted or any(item.looked_into for item in reports.values()):
             return
-        keys = sorted({_key_of(report) for report in reports if report.segments} & set(listing.partitions))
+        keys = sorted({key for key, report in reports.items() if report.segments} & set(self._listing.partitions))
         for number in range(len(keys)):
             turn, first = divmod(self._checkpoint.turn, len(keys))
-            self._verify_partition(listing, keys[(first + number) % len(keys)], pool, None, forced_turn=turn)
+            key = keys[(first + number) % len(keys)]
+            self._start_partition(group, _PartitionProgress(key), self._list_partition(key), forced_turn=turn)
+            self._record_all()
             if self._admitted:
                 return
 
-    def _set_cursor(
-        self, key: PartitionKey, offset: int, findings: Sequence[Finding] = (), looked_into: int = 0
-    ) -> None:
-        cursor = Cursor(
-            topic=key.topic,
-            topic_id=key.topic_id,
-            partition=key.partition,
-            offset=offset,
-            looked_into=looked_into,
-            findings=tuple(findings),
-        )
-        self._checkpoint = replace(self._checkpoint, cursor=cursor)
-
-    def _verify_partition(
+    def _start_partition(
         self,
-        listing: BucketListing,
-        key: PartitionKey,
-        pool: ThreadPoolExecutor,
-        cursor: Cursor | None,
+        group: TaskGroup,
+        progress: _PartitionProgress,
+        partition: PartitionListing,
         forced_turn: int | None = None,
     ) -> bool:
-        """Verify a partition; return False if the budget ran out. *forced_turn* selects one segment, not a sample."""
-        partition = list_partition(self._bucket, key, listing.claims)
+        """Queue a partition's steps. Return False if the budget ran out. *forced_turn* replaces the sample."""
+        key, listing, deep = progress.key, self._listing, self._checkpoint.deep
         check = check_partition(partition, self._local.committed.get(key))
         has_head = partition.head is not None or partition.head_problem is not None
         if listing.archive is not None and check.authoritative and not has_head:
@@ -169,103 +265,32 @@ class Verifier:
             self._missing_heads[key] = f"{key}: {head_key} is missing; a loss at either end of the log may go unnoticed"
         file = listing.files.get(key.topic_id)
         evidence = LossEvidence.of(partition.head, {} if file is None else file.config)
-        self._planned = self._store.cost
-        offset = cursor.offset if cursor else 0
-        findings = list(cursor.findings) if cursor else []
-        looked_into = cursor.looked_into if cursor else 0
-        todo = [item for item in check.authoritative if item.base >= offset]
+        todo = [item for item in check.authoritative if item.base >= progress.offset]
         self._total += len(todo)
-        self._set_cursor(key, offset, findings, looked_into)
         sample = self._sample(todo, forced_turn)
-        crc_expected = listing.archive is not None  # only tierd records checksums
         is_complete = True
-        for segment, result in self._check_segments(pool, todo, sample, evidence, crc_expected):
-            if result is None:
-                is_complete = False
+        for segment in todo:
+            if segment.name.segment_id not in sample:
+                self._queue(group, _SegmentStep(progress, segment, check_count(segment, evidence)))
+            elif is_complete := self._fits(cost := estimate_cost(segment, deep=deep)):
+                self._admitted, self._running = self._admitted + 1, self._running + 1
+                self._reserved = self._reserved.plus(cost)
+                result = group.submit(self._check_segment, segment, evidence)
+                self._queue(group, _SegmentStep(progress, segment, result, cost))
+            else:
                 break
-            findings += result
-            was_skipped = any(finding.reason.startswith(NOT_CHECKED) for finding in result)
-            looked_into += segment.name.segment_id in sample and not was_skipped
-            offset = segment.next_base
-            self._set_cursor(key, offset, findings, looked_into)
-            self._record_progress(key)
-        report = self._build_report(listing, key, check, findings, looked_into, None if is_complete else offset)
-        others = tuple(item for item in self._checkpoint.reports if _key_of(item) != key)
-        reports = (*others, report)
-        if forced_turn is not None:
-            reports = tuple(sorted(reports, key=_key_of))
-        self._checkpoint = replace(self._checkpoint, reports=reports)
+        self._queue(group, _ReportStep(progress, check, is_complete))
         return is_complete
 
-    def _build_report(
-        self,
-        listing: BucketListing,
-        key: PartitionKey,
-        check: PartitionCheck,
-        findings: Sequence[Finding],
-        looked_into: int,
-        below: int | None,
-    ) -> PartitionReport:
-        """Build the partition's report. A second listing confirms failures, because a writer may have been active."""
-        structure = check.findings
-        if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
-            recheck = check_partition(list_partition(self._bucket, key, listing.claims), self._local.committed.get(key))
-            structure = confirmed_findings(check, recheck)
-            remaining_ids = {item.name.segment_id for item in recheck.authoritative}
-            findings = [item for item in findings if item.segment_id in remaining_ids]
-            check = recheck
-        start = check.log_start or 0
-        checked = [segment for segment in check.authoritative if below is None or segment.next_base <= below]
-        checked_ranges = [(max(segment.base, start), segment.next_base) for segment in checked]
-        return PartitionReport(
-            topic=key.topic,
-            topic_id=key.topic_id,
-            partition=key.partition,
-            log_start=check.log_start,
-            copied_to=check.copied_to,
-            segments=len(check.authoritative),
-            looked_into=looked_into,
-            ranges=tuple(range_verdicts(checked_ranges, [*structure, *findings], check.gaps)),
+    def _check_segment(self, segment: SegmentToVerify, evidence: LossEvidence) -> list[Finding]:
+        return check_segment(
+            self._bucket,
+            segment,
+            deep=self._checkpoint.deep,
+            crc_expected=self._listing.archive is not None,  # only tierd records checksums
+            evidence=evidence,
+            max_ranges=self._threads,
         )
-
-    def _check_segments(
-        self,
-        pool: ThreadPoolExecutor,
-        todo: Sequence[SegmentToVerify],
-        sample: Set[Uuid],
-        evidence: LossEvidence,
-        crc_expected: bool,
-    ) -> Iterator[tuple[SegmentToVerify, list[Finding] | None]]:
-        """Yield results in order, checking a few segments ahead. The first segment over the budget yields None."""
-        deep = self._checkpoint.deep
-        ahead: deque[tuple[SegmentToVerify, Future[list[Finding]] | None]] = deque()
-
-        def take() -> tuple[SegmentToVerify, list[Finding]]:
-            segment, work = ahead.popleft()
-            return segment, check_count(segment, evidence) if work is None else work.result()
-
-        try:
-            for segment in todo:
-                if segment.name.segment_id not in sample:
-                    ahead.append((segment, None))
-                elif self._admit(estimate_cost(segment, deep=deep)):
-                    work = pool.submit(
-                        check_segment, self._bucket, segment, deep=deep, crc_expected=crc_expected, evidence=evidence
-                    )
-                    ahead.append((segment, work))
-                else:
-                    while ahead:
-                        yield take()
-                    yield segment, None
-                    return
-                if len(ahead) > 2 * self._threads:
-                    yield take()
-            while ahead:
-                yield take()
-        finally:
-            for _, future in ahead:
-                if future is not None:
-                    future.cancel()
 
     def _sample(self, segments: Sequence[SegmentToVerify], forced_turn: int | None) -> Set[Uuid]:
         """The ids of the segments whose objects are to be checked."""
@@ -276,26 +301,95 @@ class Verifier:
         percent, turn = self._checkpoint.percent, self._checkpoint.turn
         return {segment_id for segment_id in ids if is_in_sample(segment_id, percent, turn)}
 
-    def _admit(self, cost: Cost) -> bool:
-        """Reserve *cost* if the budget allows. The first segment is always admitted, so every run makes progress."""
-        planned = self._planned.plus(cost)
-        if self._admitted and not self._budget.allows(planned):
-            return False
-        self._planned = planned
-        self._admitted += 1
+    def _fits(self, cost: Cost) -> bool:
+        """Return whether the budget allows *cost*. The first segment always fits, so every run makes progress.
+
+        A running check counts twice, as spent and as reserved, so all steps are recorded before the answer is no.
+        """
+        while self._admitted and not self._budget.allows(self._store.cost.plus(self._reserved).plus(cost)):
+            if not self._steps:
+                return False
+            self._record_next()
         return True
 
-    def _record_progress(self, key: PartitionKey) -> None:
+    def _queue(self, group: TaskGroup, step: _SegmentStep | _ReportStep) -> None:
+        """Add *step*, record the steps that are ready, and wait if too many are not."""
+        self._steps.append(step)
+        while self._steps and (
+            _is_ready(self._steps[0]) or self._running > 2 * group.width or len(self._steps) > _MAX_SEGMENTS_AHEAD
+        ):
+            self._record_next()
+
+    def _record_all(self) -> None:
+        while self._steps:
+            self._record_next()
+
+    def _record_next(self) -> None:
+        step = self._steps.popleft()
+        progress = self._position = step.partition
+        if isinstance(step, _ReportStep):
+            self._reports[progress.key] = self._build_report(step)
+            return
+        if isinstance(step.result, Future):
+            findings = step.result.result()
+            self._running, self._reserved = self._running - 1, self._reserved.plus(step.cost.times(-1))
+            progress.looked_into += not any(finding.reason.startswith(NOT_CHECKED) for finding in findings)
+        else:
+            findings = step.result
+        progress.findings += findings
+        progress.offset = step.segment.next_base
         self._done += 1
-        self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, str(key)))
+        self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, str(progress.key)))
         if self._clock.monotonic_ms() - self._saved_ms >= _SAVE_INTERVAL_MS:
             self._save_checkpoint()
 
-    def _save_checkpoint(self) -> None:
-        cost = self._spent.plus(self._store.cost)
-        self._checkpoint = replace(self._checkpoint, requests=cost.requests, bytes=cost.bytes)
-        self._save(self._checkpoint)
+    def _build_report(self, step: _ReportStep) -> PartitionReport:
+        """Build the partition's report. A second listing confirms failures, because a writer may have been active."""
+        progress, check = step.partition, step.check
+        key, structure, findings = progress.key, check.findings, progress.findings
+        if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
+            recheck = check_partition(self._list_partition(key, again=True), self._local.committed.get(key))
+            structure = confirmed_findings(check, recheck)
+            remaining_ids = {item.name.segment_id for item in recheck.authoritative}
+            findings = [item for item in findings if item.segment_id in remaining_ids]
+            check = recheck
+        start = check.log_start or 0
+        checked = [item for item in check.authoritative if step.is_complete or item.next_base <= progress.offset]
+        checked_ranges = [(max(segment.base, start), segment.next_base) for segment in checked]
+        return PartitionReport(
+            topic=key.topic,
+            topic_id=key.topic_id,
+            partition=key.partition,
+            log_start=check.log_start,
+            copied_to=check.copied_to,
+            segments=len(check.authoritative),
+            looked_into=progress.looked_into,
+            ranges=tuple(range_verdicts(checked_ranges, [*structure, *findings], check.gaps)),
+        )
+
+    def _save_checkpoint(self) -> VerifyCheckpoint:
+        cost = Cost(self._checkpoint.requests, self._checkpoint.bytes).plus(self._store.cost)
+        checkpoint = replace(
+            self._checkpoint,
+            requests=cost.requests,
+            bytes=cost.bytes,
+            reports=tuple(self._reports[key] for key in sorted(self._reports)),
+            cursor=None if self._position is None else self._position.cursor(),
+        )
+        self._save(checkpoint)
         self._saved_ms = self._clock.monotonic_ms()
+        return checkpoint
+
+
+def _is_ready(step: _SegmentStep | _ReportStep) -> bool:
+    return isinstance(step, _ReportStep) or not isinstance(step.result, Future) or step.result.done()
+
+
+def _resumed_partition(cursor: Cursor | None) -> _PartitionProgress | None:
+    if cursor is None:
+        return None
+    key = PartitionKey(cursor.topic, cursor.topic_id, cursor.partition)
+    return _PartitionProgress(key, cursor.offset, cursor.looked_into, list(cursor.findings))
 
 
 def _key_of(report: PartitionReport) -> PartitionKey:

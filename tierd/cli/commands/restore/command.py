@@ -31,10 +31,13 @@ from tierd.cli.common.output import print_json, progress_bar, size
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY, RESTORE
+from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.segment_cache import SegmentCache
 from tierd.tiering.restore import journal
 from tierd.tiering.restore.glacier_thaw import TIERS
 from tierd.tiering.restore.group_offsets import RestoredOffsets, clamp_offsets, find_offsets_backup
@@ -44,8 +47,9 @@ from tierd.tiering.restore.plan import PartitionPlan, RestorePlan, make_plan
 from tierd.tiering.restore.point_in_time import CutPointFinder
 from tierd.tiering.restore.restorer import RestoreProgress, Restorer
 from tierd.tiering.verify.missing_offsets import COMPACTED
+from tierd.tiering.verify.stoppable_group import stoppable_group
 
-_THREADS = 4
+_SEGMENT_CACHE_BYTES = 16 * 1024 * 1024
 _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
 
 
@@ -104,7 +108,10 @@ def restore(
     request = parse_request(url, topics, until, offsets, keep_ids=keep_ids, kafka=kafka)
     job = _open_journal(settings, settings.data_dirs[0], request)
     with scan_bucket(settings, url) as inventory:
-        plan = _apply_bounds(make_plan(inventory, topics), inventory.bucket, job)
+        inventory.segment_cache = SegmentCache(_SEGMENT_CACHE_BYTES)
+        with stoppable_group(inventory.bucket) as (bucket, group):
+            offsets_backup = group.submit(find_offsets_backup, bucket, job.asked.until_ms)
+            plan = _apply_bounds(make_plan(inventory, topics), inventory.bucket, job)
         check_ids(plan, job)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
@@ -112,11 +119,11 @@ def restore(
             effect = "its settings and its partitions without archived records are not restored"
             click.echo(f"topic {name}: WARNING: the bucket has no topic file; {effect}", err=True)
         job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
-        groups = _group_offsets(inventory.bucket, plan, job)
+        groups = _group_offsets(offsets_backup.result(), plan, job)
         if dry_run:
             _print_plan(plan, groups, as_json=as_json)
             return Exit.DONE
-        restored = _restore(settings, inventory.bucket, plan, groups, job)
+        restored = _restore(settings, inventory, plan, groups, job)
     if as_json:
         print_json(_document(plan, groups, [_restored_row(partition) for partition in restored], dry_run=False))
     else:
@@ -133,13 +140,12 @@ def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> Res
         return plan
     bounds = requested_bounds(plan, job)
     with progress_bar("restore") as update_progress:
-        finder = CutPointFinder(bucket, _THREADS, _progress_callback(update_progress))
+        finder = CutPointFinder(bucket, None, _progress_callback(update_progress))
         return plan.with_partitions(finder.run(plan.partitions, bounds, settled=bool(job.ends)))
 
 
-def _group_offsets(bucket: Bucket, plan: RestorePlan, job: RestoreJournal) -> RestoredOffsets | None:
+def _group_offsets(file: GroupFile | None, plan: RestorePlan, job: RestoreJournal) -> RestoredOffsets | None:
     """Return the consumer group offsets to restore, or None if the bucket has none for the planned topics."""
-    file = find_offsets_backup(bucket, job.asked.until_ms)
     if file is None:
         return None
     clamped = clamp_offsets(file, plan, job.ids, SystemClock().now_ms())
@@ -171,7 +177,11 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
 
 
 def _restore(
-    settings: Settings, bucket: Bucket, plan: RestorePlan, groups: RestoredOffsets | None, job: RestoreJournal
+    settings: Settings,
+    inventory: BucketInventory,
+    plan: RestorePlan,
+    groups: RestoredOffsets | None,
+    job: RestoreJournal,
 ) -> list[RestoredPartition]:
     disk, to, file = PosixDisk(), settings.data_dirs[0], settings.state_dir / RESTORE
     make_directory(disk, to)
@@ -184,8 +194,9 @@ def _restore(
         offsets = None if groups is None else offsets_topic(settings, job)
         group_log_ends = {} if groups is None or offsets is None else write_groups(disk, to, offsets, groups)
         with progress_bar("restore") as update_progress:
+            report = _progress_callback(update_progress)
             restored = Restorer(
-                bucket, disk, to, plan, job, _THREADS, _progress_callback(update_progress), group_log_ends
+                inventory.bucket, disk, to, plan, job, None, report, group_log_ends, inventory.segment_cache
             ).run()
         if job.asked.kafka:
             write_bootstrap(disk, to, plan, job, offsets)

@@ -97,6 +97,8 @@ class LogStartCheckpoint:
         self._durable: dict[TopicPartition, int] = {}
         self._moving: dict[TopicPartition, int] = {}
         """Offsets that are being written. A concurrent checkpoint must not contain lower ones."""
+        self._writing: dict[TopicPartition, int] = {}
+        """All rows of the update in progress, which are durable once it succeeds."""
         self.kept: Mapping[TopicPartition, int] = {}
         """The entries of partitions that are not loaded, which are preserved."""
 
@@ -112,6 +114,7 @@ class LogStartCheckpoint:
     def know(self, rows: Mapping[TopicPartition, int]) -> None:
         """Record that the file durably contains *rows*."""
         self._durable = dict(rows)
+        self._writing = {}  # *rows* are newer
 
     def lists(self, tp: TopicPartition, start: int) -> bool:
         """Return whether the checkpoint on disk is known to have exactly *start* for *tp*."""
@@ -121,6 +124,7 @@ class LogStartCheckpoint:
         """Forget a partition that was deleted or moved."""
         self._durable.pop(tp, None)
         self._moving.pop(tp, None)
+        self._writing.pop(tp, None)
 
     def persist(self, tp: TopicPartition, start: int) -> None:
         """Synchronously checkpoint *start* unless it is already durable. Raises DiskFull, OSError."""
@@ -134,13 +138,17 @@ class LogStartCheckpoint:
         """Start checkpointing *targets*, which must not be below the current offsets. One update at a time."""
         assert not self._moving
         self._moving = dict(targets)
-        return LogStartUpdate(self, dict(targets), self._prepare(self.rows()))
+        self._writing = self.rows()
+        return LogStartUpdate(self, dict(targets), self._prepare(self._writing))
 
     def _prepare(self, rows: Mapping[TopicPartition, int]) -> PreparedCheckpoint:
         return self._files.prepare(LOG_START_CHECKPOINT, {**self.kept, **rows})
 
     def moved(self, targets: Mapping[TopicPartition, int], *, durable: bool) -> None:
         """Finish an update of log start offsets. *durable* is whether the checkpoint write succeeded."""
+        written, self._writing = self._writing, {}
+        if durable:
+            self._durable.update(written)
         for tp, start in targets.items():
             if self._moving.pop(tp, None) is not None:  # otherwise the partition was deleted or moved meanwhile
                 self._durable.pop(tp, None)

@@ -1,11 +1,13 @@
 """Advances log start offsets: writes the checkpoint in a thread, then deletes the segments below them.
 
-Each data directory runs one update at a time. The partitions of an update share its fsyncs.
+Each data directory runs one update at a time. The moves that arrive meanwhile form the next update, and share its
+checkpoint write and its fsyncs.
 """
 
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 
 from tierd.base.errors import DiskFull
 from tierd.broker.common.tasks import BackgroundTasks
@@ -17,12 +19,22 @@ Targets = Mapping[Partition, int]
 Failed = dict[Partition, DiskFull | OSError]
 
 
+@dataclass(slots=True)
+class _Update:
+    """The moves that one checkpoint write covers, and their failures once it has run."""
+
+    targets: dict[Partition, int] = field(default_factory=dict)
+    failed: Failed = field(default_factory=dict)
+
+
 class LogStartUpdater:
     """Runs log start updates, which continue even if their caller is cancelled. Event loop thread only."""
 
     def __init__(self, data_dirs: DataDirs) -> None:
         self._data_dirs = data_dirs
         self._locks: dict[LogDirectory, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._next: dict[LogDirectory, _Update] = {}
+        """The update that waits for each directory's lock."""
         self._tasks = BackgroundTasks()
 
     async def move(self, targets: Targets) -> Failed:
@@ -30,7 +42,10 @@ class LogStartUpdater:
 
         Partitions that are deleted or go offline meanwhile are skipped, so the caller must check for that.
         """
-        return await self._tasks.run_shielded(self._move({p: min(to, p.log.log_end) for p, to in targets.items()}))
+        targets = {partition: min(to, partition.log.log_end) for partition, to in targets.items()}
+        if not any(self._needs_update(partition, to) for partition, to in targets.items()):
+            return {}
+        return await self._tasks.run_shielded(self._move(targets))
 
     async def drain(self) -> None:
         """Wait for the updates in progress."""
@@ -67,32 +82,42 @@ class LogStartUpdater:
         return directory is not None and (to > start or not directory.starts.lists(partition.name, start))
 
     async def _move_in(self, directory: LogDirectory, targets: Targets, failed: Failed) -> None:
+        """Add *targets* to the directory's next update and wait for it. The first caller to get the lock runs it."""
+        update = self._next.setdefault(directory, _Update())
+        for partition, to in targets.items():
+            update.targets[partition] = max(to, update.targets.get(partition, to))
         async with self._locks[directory]:
-            updates = {
-                partition: max(to, partition.log.log_start)
-                for partition, to in targets.items()
-                if self._directory(partition) is directory and self._needs_update(partition, to)
-            }
-            if not updates:
-                return
-            snapshot_jobs = [
-                job for partition, to in updates.items() if (job := partition.log.memory_below(to)) is not None
-            ]
-            move = directory.starts.move({partition.name: to for partition, to in updates.items()})
-            durable = False
-            try:
-                for job in (*snapshot_jobs, move.run):
-                    await asyncio.to_thread(job)
-                durable = True
-            except (DiskFull, OSError) as error:
-                failed |= dict.fromkeys(updates, error)
-                return
-            finally:
-                move.ended(durable=durable)
-            jobs = await self._drop(directory, updates, failed)
-            for partition, job_error in zip(jobs, await _run_concurrently(jobs.values()), strict=True):
-                if job_error is not None and not partition.deleted:
-                    failed[partition] = job_error
+            if self._next.get(directory) is update:
+                del self._next[directory]
+                await self._apply(directory, update.targets, update.failed)
+        failed |= {partition: update.failed[partition] for partition in targets if partition in update.failed}
+
+    async def _apply(self, directory: LogDirectory, targets: Targets, failed: Failed) -> None:
+        updates = {
+            partition: max(to, partition.log.log_start)
+            for partition, to in targets.items()
+            if self._directory(partition) is directory and self._needs_update(partition, to)
+        }
+        if not updates:
+            return
+        snapshot_jobs = [
+            job for partition, to in updates.items() if (job := partition.log.memory_below(to)) is not None
+        ]
+        move = directory.starts.move({partition.name: to for partition, to in updates.items()})
+        durable = False
+        try:
+            for job in (*snapshot_jobs, move.run):
+                await asyncio.to_thread(job)
+            durable = True
+        except (DiskFull, OSError) as error:
+            failed |= dict.fromkeys(updates, error)
+            return
+        finally:
+            move.ended(durable=durable)
+        jobs = await self._drop(directory, updates, failed)
+        for partition, job_error in zip(jobs, await _run_concurrently(jobs.values()), strict=True):
+            if job_error is not None and not partition.deleted:
+                failed[partition] = job_error
 
     async def _drop(
         self, directory: LogDirectory, updates: Targets, failed: Failed

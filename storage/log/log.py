@@ -517,12 +517,21 @@ class Log:
             return False
         return self.roll()
 
+    @property
+    def active_first_append_ms(self) -> int | None:
+        """The wall clock time of the first append to the active segment; None while it is empty."""
+        return self._segments.active.first_append_ms
+
+    def active_view(self) -> SegmentView | None:
+        """Return a view of the active segment, or None while it is empty. Raises OSError."""
+        active = self._segments.active
+        return _segment_view(active, self.log_end) if active.size_bytes else None
+
     def roll_if_expired(self, now_ms: int, copied_to: int | None, *, tiered: bool) -> bool:
         """Roll if time retention has expired the active segment. Raises DiskFull, OSError."""
-        active = self._segments.active
-        if not active.size_bytes or self.read_only is not None or not self._begun:
+        segment = None if self.read_only is not None or not self._begun else self.active_view()
+        if segment is None:
             return False
-        segment = _segment_view(active, self.log_end)
         return active_has_expired(self.view(), segment, copied_to, tiered=tiered, now_ms=now_ms) and self.roll()
 
     def expire_producers(self, now_ms: int, after_ms: int) -> int:

@@ -1,5 +1,6 @@
 """Flushes, rolls, checkpoints and retention; calls to and from the tierer; status."""
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +16,9 @@ from tierd.broker.maintenance import housekeeping
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import RemotePartition
+from tierd.storage.format.checkpoint_files import read_checkpoint
+from tierd.storage.format.file_names import LOG_START_CHECKPOINT
+from tierd.storage.logdir.offset_checkpoints import LogStartUpdate
 from tierd.storage.view import PartitionView, SegmentView
 
 SMALL = {"internal_segment_bytes": "1000", "index_interval_bytes": "100"}
@@ -385,3 +389,44 @@ def test_status_without_a_bucket(plain: RunningBroker) -> None:
     (row,) = document["partitions"]  # type: ignore[misc]
     assert document["claim"] is None
     assert (row["remote_bytes"], row["copied_to"], row["waiting"]["reason"]) == (0, None, "untiered")
+
+
+def test_idle_partitions_are_not_visited_until_their_deadline(
+    plain: RunningBroker, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(plain, retention_ms=str(HOUR_MS // 2), segment_ms=str(HOUR_MS // 2))
+    for _ in range(2):
+        clock.advance(60_000)
+        step(plain)
+    log = plain.log("t")
+    with monkeypatch.context() as patch:
+        for method in ("view", "active_view", "maybe_roll", "flush_due"):
+            patch.setattr(type(log), method, None)
+        clock.advance(60_000)
+        step(plain)
+    clock.advance(HOUR_MS // 2)
+    step(plain)
+    assert log.log_start == log.log_end
+
+
+def test_concurrent_log_start_moves_share_checkpoint_writes(
+    tiered: RunningBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topics = [f"t{number}" for number in range(6)]
+    for topic in topics:
+        fill(tiered, topic, batches=1)
+    parts = [PartitionId(tiered.log(topic).topic_id, 0) for topic in topics]
+    updates: list[LogStartUpdate] = []
+    run = LogStartUpdate.run
+    monkeypatch.setattr(LogStartUpdate, "run", lambda update: updates.append(update) or run(update))
+
+    async def move_all() -> list[int]:
+        return await asyncio.gather(*(tiered.local.move_log_start(part, 1) for part in parts))
+
+    for part in parts:
+        tiered.run(tiered.local.evict(part, 0))
+    assert len(updates) == 1  # the first write covers all partitions
+    assert tiered.run(move_all()) == [1] * len(parts)
+    assert len(updates) <= 3
+    checkpoint = read_checkpoint(tiered.log("t0").directory.parent / LOG_START_CHECKPOINT)
+    assert checkpoint == {TopicPartition(topic, 0): 1 for topic in topics}

@@ -7,12 +7,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.maintenance.due_partitions import DuePartitions, retention_deadline_ms, roll_deadline_ms
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -60,6 +62,8 @@ class Housekeeping:
         self._stale_checkpoints: set[tuple[str, ...]] = set()
         """Groups of checkpoint files that may have to be written."""
         self._due: dict[str, int] = {}
+        self._rolls = DuePartitions(partitions, clock, partial(roll_deadline_ms, has_tier=tier is not None))
+        self._expiries = DuePartitions(partitions, clock, partial(retention_deadline_ms, has_tier=tier is not None))
         self._fatal: BaseException | None = None
 
     def appended(self, partition: Partition) -> None:
@@ -101,17 +105,21 @@ class Housekeeping:
 
     async def step(self) -> None:
         """Do all work that is due."""
+        self._rolls.mark(self._dirty)
         if self._is_due("rolls", ROLL_CHECK_MS):
-            await self._roll_old()
+            await self._roll_old(await self._rolls.due())
         if self._is_due("producers", min(EXPIRY_CHECK_MS, self._producer_expiry_ms)):
             await self._expire_producers()
         dirty, self._dirty = self._dirty, {}
         if dirty:
             self._mark_checkpoints_stale()
+            self._rolls.mark(dirty)
+            self._expiries.mark(dirty)
         await self.flush(dirty)
         if self._is_due("retention", self._retention_check_ms):
-            await self._roll_expired()
-            await self._apply_retention()
+            expiring = await self._expiries.due()
+            await self._roll_expired(expiring)
+            await self._apply_retention(expiring)
         await self._checkpoint()
         for directory in self._partitions.directories:
             await self._in_thread(directory.purge)
@@ -170,9 +178,9 @@ class Housekeeping:
             if local_log.settings.flush_ms is not None and local_log.recovery_point < local_log.log_end:
                 self._dirty[partition] = None  # flush.ms can expire without another append.
 
-    async def _roll_old(self) -> None:
+    async def _roll_old(self, partitions: Iterable[Partition]) -> None:
         now_ms = self._clock.now_ms()
-        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
             try:
                 rolled = partition.log.maybe_roll(now_ms) or (
                     self._exceeds_archive_age(partition, now_ms) and partition.log.roll()
@@ -183,11 +191,11 @@ class Housekeeping:
             if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # The flush settings may have changed.
                 self._dirty[partition] = None
 
-    async def _roll_expired(self) -> None:
+    async def _roll_expired(self, partitions: Iterable[Partition]) -> None:
         """Roll the active segments that retention is due to delete, because retention removes only closed segments."""
         now_ms = self._clock.now_ms()
         rolled = []
-        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
             tiered = self._tier is not None and partition.tiered
             if partition.deleted or partition.offline or (partition.remote is not None and not tiered):
                 continue
@@ -216,11 +224,11 @@ class Housekeeping:
             return False
         return view.active_append_ms is not None and now_ms - view.active_append_ms > limit_ms
 
-    async def _apply_retention(self) -> None:
+    async def _apply_retention(self, partitions: Iterable[Partition]) -> None:
         """Apply retention to partitions that have no remote storage."""
         now_ms = self._clock.now_ms()
         moving: dict[Partition, int] = {}
-        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
             if partition.deleted or partition.offline or partition.remote is not None:
                 continue
             if self._tier is not None and partition.tiered:

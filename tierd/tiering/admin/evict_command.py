@@ -1,22 +1,35 @@
 """Runs `tierd evict` and its dry run in the tierer. Event loop thread only."""
 
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
 from tierd.remote.status.failures import BUCKET_ERRORS, printable
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.admin.backlog_reports import BacklogReports, final_outcome, planned_row
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.fan_out import FanOut
+from tierd.tiering.integrity.listings import Listing, ListingPass
 from tierd.tiering.model.command_results import (
     CommandProgress,
     CommandResult,
     Outcome,
+    PlannedRow,
     ProgressCallback,
+    UnfinishedPartition,
     outcome_of,
     result_if_unclaimed,
 )
 from tierd.tiering.retention.manager import RetentionManager
 from tierd.tiering.upload.scheduler import UploadScheduler
 
+_PROGRESS_INTERVAL_MS = 100
+
 
 class EvictCommand:
+    """Evicts all tiered partitions in parallel. If some fail, the others are still evicted."""
+
     def __init__(self, context: TiererContext, scheduler: UploadScheduler, retention: RetentionManager) -> None:
         self._context = context
         self._retention = retention
@@ -26,34 +39,63 @@ class EvictCommand:
         """Return what `evict` would delete now."""
         if (refused := await self._check_evict_preconditions()) is not None:
             return refused
-        rows, damaged = [], []
-        try:
-            for view in list(self._context.views.values()):
-                segments, fault = await self._retention.evictable(view.id)
-                if fault is not None:
-                    damaged.append(self._reports.unfinished_row(view, Waiting(WaitReason.LOST, fault)))
-                if segments:
-                    rows.append(planned_row(view, segments))
-        except BUCKET_ERRORS as error:
-            return CommandResult(outcome=outcome_of(error), detail=printable(str(error)))
-        return await self._reports.dry_run_result(rows, damaged)
+        views = dict(self._context.views)
+        rows: dict[PartitionId, PlannedRow] = {}
+        damaged: dict[PartitionId, UnfinishedPartition] = {}
+
+        async def plan(part: PartitionId, listing: Listing) -> None:
+            view = self._context.views.get(part, views[part])
+            segments, fault = self._retention.evictor.plan(view, listing)
+            if fault is not None:
+                damaged[part] = self._reports.unfinished_row(view, Waiting(WaitReason.LOST, fault))
+            if segments:
+                rows[part] = planned_row(view, segments)
+
+        if (error := await self._visit_tiered(plan)) is not None:
+            return self._failure(error)
+        return await self._reports.dry_run_result(
+            [rows[part] for part in views if part in rows], [damaged[part] for part in views if part in damaged]
+        )
 
     async def evict(self, report: ProgressCallback) -> CommandResult:
         """Delete every local segment whose remote copy is committed and verified, regardless of local retention."""
         refused = await self._check_evict_preconditions()
         if refused is not None:
             return refused
+        clock = self._context.clock
         segments = size = 0
-        try:
-            for part in list(self._context.views):
-                evicted = await self._retention.evict_now(part)
-                segments, size = segments + evicted.segments, size + evicted.bytes
+        reported_ms = clock.monotonic_ms() - _PROGRESS_INTERVAL_MS
+
+        async def evict(part: PartitionId, listing: Listing) -> None:
+            nonlocal segments, size, reported_ms
+            evicted = await self._retention.evict_now(part, listing)
+            segments, size = segments + len(evicted), size + sum(segment.size_bytes for segment in evicted)
+            if clock.monotonic_ms() >= reported_ms + _PROGRESS_INTERVAL_MS:
+                reported_ms = clock.monotonic_ms()
                 report(CommandProgress(segments, segments, size, size))
-        except BUCKET_ERRORS as error:
-            return CommandResult(outcome=outcome_of(error), detail=printable(str(error)), segments=segments, bytes=size)
+
+        error = await self._visit_tiered(evict)
+        report(CommandProgress(segments, segments, size, size))
+        if error is not None:
+            return replace(self._failure(error), segments=segments, bytes=size)
         left = tuple(self._reports.unfinished())
         outcome, detail = final_outcome(left)
         return CommandResult(outcome=outcome, detail=detail, segments=segments, bytes=size, left=left)
+
+    async def _visit_tiered(self, visit: Callable[[PartitionId, Listing], Awaitable[None]]) -> TierdError | None:
+        """Pass a listing of each tiered partition to *visit*. Return an error unless all visits succeeded."""
+        fan_out = FanOut(self._context)
+        errors: list[TierdError] = []
+        tiered = [part for part, view in self._context.views.items() if view.settings.remote_storage_enable]
+        await ListingPass(self._context, fan_out, visit, lambda _, error: errors.append(error)).run(tiered)
+        return fan_out.aborted or next(iter(errors), None)
+
+    def _failure(self, error: TierdError) -> CommandResult:
+        """Return the result of a command that *error* left incomplete. Raises it if it is not the bucket's."""
+        if not isinstance(error, BUCKET_ERRORS):
+            raise error
+        failed = CommandResult(outcome=outcome_of(error), detail=printable(str(error)))
+        return result_if_unclaimed(self._context.claim) or failed
 
     async def _check_evict_preconditions(self) -> CommandResult | None:
         refused = result_if_unclaimed(self._context.claim)

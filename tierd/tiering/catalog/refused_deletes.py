@@ -2,7 +2,7 @@
 
 import json
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -62,20 +62,23 @@ class RefusedDeletes:
         """For each partition: `why`, `until_ms`, and in `due` the retry times that identify its refused segments."""
         self._sweep: RefusedDelete | None = RefusedDelete(**stored["sweep"]) if stored.get("sweep") else None
 
-    def record_batch(self, part: PartitionId, refusal: BatchRefusal | None, due_ms: int) -> None:
-        """Record the result of one batch of deletes. *refusal* is None if all succeeded."""
+    def record_batch(self, refusals: Mapping[PartitionId, BatchRefusal | None], due_ms: int) -> None:
+        """Record the result of one batch of deletes for each of its partitions. None means that all succeeded."""
         with self._lock:
-            known = self._parts.get(str(part))
-            if refusal is None and known is None:
-                return
-            if refusal is not None:
-                due = [] if known is None else known["due"]
-                self._parts[str(part)] = {"due": [*due, due_ms], "why": refusal.why, "until_ms": refusal.until_ms}
-                pending = {row.due_ms for row in self._refused_rows(part)}
-                self._parts[str(part)]["due"] = sorted(pending | {due_ms})
-            elif not self._refused_rows(part):
-                del self._parts[str(part)]
-            self._save()
+            changed = {part: refusal for part, refusal in refusals.items() if refusal or str(part) in self._parts}
+            for part, refusal in changed.items():
+                self._record(part, refusal, due_ms)
+            if changed:
+                self._save()
+
+    def _record(self, part: PartitionId, refusal: BatchRefusal | None, due_ms: int) -> None:
+        if refusal is not None:
+            due = self._parts.get(str(part), {}).get("due", [])
+            self._parts[str(part)] = {"due": [*due, due_ms], "why": refusal.why, "until_ms": refusal.until_ms}
+            pending = {row.due_ms for row in self._refused_rows(part)}
+            self._parts[str(part)]["due"] = sorted(pending | {due_ms})
+        elif not self._refused_rows(part):
+            del self._parts[str(part)]
 
     def record_sweep(self, swept: RefusedDelete | None) -> None:
         with self._lock:

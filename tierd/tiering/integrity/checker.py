@@ -1,11 +1,11 @@
 """Checks that committed segments are still intact in the bucket, and starts their repair if they are not.
 
-A check costs one LIST request. A missing manifest is rewritten from the catalog where possible. Any other fault is
-recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
+A check is based on a listing (see `listings.py`). A missing manifest is rewritten from the catalog where possible. Any
+other fault is recorded as a loss, which blocks eviction and makes the scheduler upload the local segment again.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 
 from tierd.base.errors import TierdError
@@ -16,11 +16,12 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.segment.chunk_index import plain_chunks
 from tierd.remote.segment.manifest import encode_manifest
 from tierd.storage.view import PartitionView
-from tierd.tiering.catalog.lost_segments import fetch_faults, find_faults, list_objects, means_missing
+from tierd.tiering.catalog.lost_segments import find_faults, means_missing
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.integrity.content_check import ContentChecker
+from tierd.tiering.integrity.listings import Listing
 from tierd.tiering.upload.segment_uploader import WriterIdentity, build_manifest, build_object_metadata
 
 log = logging.getLogger(__name__)
@@ -39,58 +40,72 @@ class IntegrityChecker:
         self._reported_keys: set[str] = set()
         self._checked_ms: dict[PartitionId, int] = {}
         """Monotonic time of the last check of all segments of each partition."""
+        self.on_attention: Callable[[PartitionId], None] = lambda part: None
+        """Receives each partition that has a new suspect, or in which a check has found or cleared a loss."""
 
     def suspect_object(self, part: PartitionId, key: str) -> bool:
         """Record that a read found *key* missing or corrupt. Return True for the first report of this key.
 
-        The next `check_if_due` lists all objects of the partition and reads the whole segment.
+        A full check is then due, which lists all objects of the partition and reads the whole segment.
         """
         self._suspects.add(part, key)
-        self._checked_ms.pop(part, None)
+        self._make_due(part)
         is_new = key not in self._reported_keys
         self._reported_keys.add(key)
         return is_new
 
     def suspect_range(self, part: PartitionId, start: int, stop: int) -> int:
         """Like `suspect_object`, for every segment that overlaps [start, stop). Return their number."""
-        self._checked_ms.pop(part, None)
+        self._make_due(part)
         return self._suspects.add_range(part, start, stop)
 
-    async def check_if_due(self, view: PartitionView) -> None:
-        """Check the whole partition after startup and then daily. Evictions never check remote-only segments."""
-        now_ms = self._context.clock.monotonic_ms()
-        checked_ms = self._checked_ms.get(view.id)
-        if checked_ms is None or now_ms - checked_ms >= DAY_MS:
-            await self.check_partition(view)
-            await self._suspects.check_suspects(view.id)
-            self._checked_ms[view.id] = now_ms
+    def _make_due(self, part: PartitionId) -> None:
+        self._checked_ms.pop(part, None)
+        self.on_attention(part)
 
-    async def check_partition(self, view: PartitionView) -> None:
-        rows = self._context.catalog.segments(view.id, CopyState.COPY_FINISHED)
-        await self.check_segments(view, [row for row in rows if row.released_ms is None])
+    def next_check_ms(self, part: PartitionId) -> int | None:
+        """Return the monotonic time of the partition's next full check, or None if it is due.
 
-    async def check_segments(self, view: PartitionView, rows: Sequence[CatalogSegment]) -> None:
-        """Check *rows*, which are in offset order. Rewrite missing manifests and record the other faults."""
+        It is due after startup and then daily, because evictions never check remote-only segments.
+        """
+        checked_ms = self._checked_ms.get(part)
+        is_due = checked_ms is None or self._context.clock.monotonic_ms() - checked_ms >= DAY_MS
+        return None if checked_ms is None or is_due else checked_ms + DAY_MS
+
+    async def check_fully(self, view: PartitionView, listing: Listing) -> None:
+        """Check a *listing* of all the partition's live segments, and read the suspected ones."""
+        await self.check(view, listing)
+        await self._suspects.check_suspects(view.id)
+        if not self._suspects.has_suspects(view.id):  # otherwise one was reported meanwhile
+            self._checked_ms[view.id] = listing.started_ms
+
+    async def check(self, view: PartitionView, listing: Listing) -> None:
+        """Check the segments of *listing*. Rewrite missing manifests and record the other faults."""
+        context, rows = self._context, listing.rows
         if not rows:
             return
-        context, stop = self._context, max(row.remote.next_base for row in rows)
-        listed = await context.blocking(lambda: list_objects(context.bucket.store, context.bucket.keys, rows))
-        found = find_faults(rows, listed)
+        found = find_faults(rows, listing.objects)
         local = [row for row in rows if row.remote.next_base > view.local_start and row.remote.segment_id not in found]
-        await self._suspects.check_new_etags(local, listed)
-        current_ids = context.catalog.ids_in(view.id, rows[0].remote.base, stop)
+        await self._suspects.check_new_etags(local, listing.objects)
+        current_ids = context.catalog.ids_in(view.id, rows[0].remote.base, max(row.remote.next_base for row in rows))
         checked = [row for row in rows if row.remote.segment_id in current_ids]  # the others were replaced meanwhile
-        for row in checked:
-            if (fault := found.get(row.remote.segment_id)) and await self.repair_manifest(view, row, fault):
-                del found[row.remote.segment_id]
-        if context.losses.record_listing(view.id, str(view.name), checked, found):
-            context.notify_broker(view.id)
 
-    async def find_faults(self, part: PartitionId, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:
+        async def repair(row: CatalogSegment) -> None:
+            if await self.repair_manifest(view, row, found[row.remote.segment_id]):
+                del found[row.remote.segment_id]
+
+        await context.bucket.transfers.for_each([row for row in checked if row.remote.segment_id in found], repair)
+        is_changed = context.losses.record_listing(view.id, str(view.name), checked, found)
+        if is_changed:
+            context.notify_broker(view.id)
+        if is_changed or context.losses.ids(view.id):
+            self.on_attention(view.id)
+
+    def find_faults(self, part: PartitionId, listing: Listing) -> dict[Uuid, str]:
         """Return the fault of each missing or corrupt segment. For dry runs: nothing is recorded or repaired."""
-        losses, bucket = self._context.losses, self._context.bucket
+        losses = self._context.losses
         corrupt = {loss.segment_id: loss.why for loss in losses.of(part) if losses.is_corrupt(loss.segment_id)}
-        return corrupt | await self._context.blocking(lambda: fetch_faults(bucket.store, bucket.keys, rows))
+        return corrupt | find_faults(listing.rows, listing.objects)
 
     async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: str) -> bool:
         """Rewrite the segment's manifest if nothing else is wrong with it. Return whether it is intact now."""

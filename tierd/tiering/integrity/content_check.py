@@ -11,6 +11,7 @@ from tierd.remote.errors import NotFound, ObjectArchived
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
 from tierd.tiering.catalog.etag_check import DATA_KINDS, RecordedObject, find_difference, record_etag
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment
@@ -28,7 +29,7 @@ _RECHECK_MS = 3_600_000
 class ContentChecker:
     """Downloads and verifies remote segments that are suspected to be corrupt.
 
-    Runs on the event loop; the reads run in a thread.
+    Runs on the event loop; the reads run in parallel on the transfer scheduler.
     """
 
     def __init__(self, context: TiererContext) -> None:
@@ -48,27 +49,39 @@ class ContentChecker:
         """Queue the segment to which the object *key* belongs for a full check."""
         self._stems.setdefault(part, set()).add(key.rpartition(".")[0])
 
+    def has_suspects(self, part: PartitionId) -> bool:
+        return part in self._stems
+
     async def check_suspects(self, part: PartitionId) -> None:
         """Read the partition's suspected segments, and its known corrupt ones again. Raises RemoteUnavailable."""
         context, now_ms = self._context, self._context.clock.monotonic_ms()
-        stems = self._stems.get(part, set())
+        stems = set(self._stems.get(part, ()))
         missing = context.losses.ids(part)
         if not stems and not missing:
             return
-        for row in context.catalog.segments(part, CopyState.COPY_FINISHED):
+
+        def needs_reading(row: CatalogSegment) -> bool:
             segment_id = row.remote.segment_id
             if row.released_ms is not None or not row.remote.size_bytes:
-                continue
-            if not context.losses.is_corrupt(segment_id) and (
-                segment_id in missing or row.remote.stem not in stems or self._is_recently_verified(segment_id, now_ms)
-            ):
-                continue
-            why = await context.blocking(partial(find_corruption, context.bucket, row))
+                return False
+            is_suspect = row.remote.stem in stems and not self._is_recently_verified(segment_id, now_ms)
+            return context.losses.is_corrupt(segment_id) or (is_suspect and segment_id not in missing)
+
+        async def read(row: CatalogSegment) -> None:
+            why = await context.blocking(partial(find_corruption, context.bucket, row), Priority.BACKGROUND)
             if why is None:
-                self._verified_ms[segment_id] = now_ms
-            if context.losses.record_content_check(part, context.views.name_of(part), row, why):
-                context.notify_broker(part)
-        self._stems.pop(part, None)
+                self._verified_ms[row.remote.segment_id] = now_ms
+            self._record(row, why)
+
+        rows = context.catalog.segments(part, CopyState.COPY_FINISHED)
+        await context.bucket.transfers.for_each(filter(needs_reading, rows), read)
+        if reported_meanwhile := self._stems.pop(part, stems) - stems:
+            self._stems[part] = reported_meanwhile
+
+    def _record(self, row: CatalogSegment, why: str | None) -> None:
+        context, part = self._context, row.remote.part
+        if context.losses.record_content_check(part, context.views.name_of(part), row, why):
+            context.notify_broker(part)
 
     async def check_new_etags(self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> None:
         """Check the content of those *rows* whose *listed* ETag is empty or not the recorded one.
@@ -78,15 +91,20 @@ class ContentChecker:
         """
         context = self._context
         etags = {info.key: info.etag for info in listed}
-        for row in rows:
-            for kind in DATA_KINDS if row.remote.size_bytes else ():
-                recorded = RecordedObject.of(row.remote, kind)
-                if etags.get(recorded.key) == recorded.etag or context.losses.is_corrupt(row.remote.segment_id):
-                    continue
-                why = await context.blocking(partial(self._compare, row.remote, kind))
-                part = row.remote.part
-                if why is not None and context.losses.record_content_check(part, context.views.name_of(part), row, why):
-                    context.notify_broker(part)
+
+        def changed_kinds(row: CatalogSegment) -> list[ObjectKind]:
+            recorded = {kind: RecordedObject.of(row.remote, kind) for kind in DATA_KINDS if row.remote.size_bytes}
+            return [kind for kind, known in recorded.items() if etags.get(known.key) != known.etag]
+
+        async def compare(row: CatalogSegment) -> None:
+            for kind in changed_kinds(row):
+                if context.losses.is_corrupt(row.remote.segment_id):
+                    return
+                why = await context.blocking(partial(self._compare, row.remote, kind), Priority.BACKGROUND)
+                if why is not None:
+                    self._record(row, why)
+
+        await context.bucket.transfers.for_each(filter(changed_kinds, rows), compare)
 
     def _compare(self, segment: RemoteSegment, kind: ObjectKind) -> str | None:
         """Describe how the object differs from what was uploaded; record its ETag if it does not. Blocking."""

@@ -60,34 +60,50 @@ class EmergencyDropper:
         self._disk = disk
         self.limit_bytes = context.options.disk_drop_bytes
         self.pending_deletes = PendingFileDeletes(context.clock)
+        self._directories: dict[Path, dict[PartitionId, PartitionView]] = {}
+        """The tiered partitions that have closed segments, by data directory."""
+        self._with_gaps: set[PartitionId] = set()
+        """The partitions that may still have files in a recorded gap."""
+        context.views.subscribe(self._view_changed)
+
+    def _view_changed(self, before: PartitionView | None, after: PartitionView | None) -> None:
+        if before is not None:
+            self._directories.get(before.directory.parent, {}).pop(before.id, None)
+        if after is not None and after.closed:
+            if after.settings.remote_storage_enable:
+                self._directories.setdefault(after.directory.parent, {})[after.id] = after
+            if self._context.catalog.dropped and self._context.catalog.dropped.of(after.id):
+                self._with_gaps.add(after.id)
 
     async def tick(self) -> None:
         """Finish interrupted drops, then check the free space of each data directory."""
         context = self._context
         if context.stopping or not context.held or context.options.watch is not None:  # watch mode drops pins instead
             return
-        for view in list(context.views.values()):
-            await self._finish_drop(view)
+        await context.bucket.transfers.for_each(list(self._with_gaps), self._finish_drop)
         if not self.limit_bytes or self._retention.blocking_reason() is not None:
             return
-        for directory in {view.directory.parent for view in context.views.values()}:
+        for directory in list(self._directories):
             await self._free_space(directory)
 
-    async def _finish_drop(self, view: PartitionView) -> None:
+    async def _finish_drop(self, part: PartitionId) -> None:
         """Delete the files that a crash or a broker error left behind after their gap was recorded."""
-        gaps = self._context.catalog.dropped.of(view.id)
-        gap_end = max((gap.stop for gap in gaps if gap.start <= view.local_start < gap.stop), default=0)
-        if gap_end and view.closed and view.closed[0].next_base <= gap_end:
-            await self._evict(view, gap_end)
+        if (view := self._context.views.get(part)) is not None:
+            gaps = self._context.catalog.dropped.of(part)
+            gap_end = max((gap.stop for gap in gaps if gap.start <= view.local_start < gap.stop), default=0)
+            if gap_end and view.closed and view.closed[0].next_base <= gap_end:
+                await self._evict(view, gap_end)
+                return
+        self._with_gaps.discard(part)
 
     async def _free_space(self, directory: Path) -> None:
         """Evict uploaded segments, trusting their last check because the bucket may be down. Then drop others."""
         need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
-        copied = {view.id: self._retention.evictable_unchecked(view) for view in self._tiered(directory)}
-        for part, target in select_oldest(copied, need_bytes).items():
-            await self._evict(self._context.views[part], target)
+        copied = {view.id: self._retention.evictor.evictable_unchecked(view) for view in self._tiered(directory)}
+        targets = [(self._context.views[part], target) for part, target in select_oldest(copied, need_bytes).items()]
+        await self._context.bucket.transfers.for_each(targets, lambda target: self._evict(*target))
         need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
@@ -107,8 +123,7 @@ class EmergencyDropper:
         return target_bytes - free_bytes if free_bytes < self.limit_bytes else 0
 
     def _tiered(self, directory: Path) -> list[PartitionView]:
-        views = self._context.views.values()
-        return [view for view in views if view.directory.parent == directory and view.settings.remote_storage_enable]
+        return list(self._directories[directory].values())
 
     def _droppable(self, view: PartitionView) -> Sequence[SegmentView]:
         """Return the segments that are ready for upload, unless an upload is running or an older segment must stay."""
@@ -126,6 +141,7 @@ class EmergencyDropper:
         reason += "" if error is None else f"; the upload had failed: {error}"
         gap = Gap(start=start, stop=stop, reason=reason, who=DROP_SETTING, accepted_ms=context.clock.now_ms())
         context.catalog.drop_uncopied(part, view.name.topic, gap)
+        self._with_gaps.add(part)
         fields = {"partition": str(view.name), "start": start, "stop": stop, "directory": str(view.directory.parent)}
         log.error("RECORDS ARE LOST because tierd.disk.drop.bytes is set: %s", reason, extra=fields)
         context.notify_broker(part)
@@ -141,6 +157,8 @@ class EmergencyDropper:
 
 
 def describe_all_dropped(context: TiererContext) -> list[str]:
+    if not context.catalog.dropped:
+        return []
     found = ((view.name, describe_dropped(context, part)) for part, view in context.views.items())
     return [f"{name}: {text}" for name, text in found if text is not None]
 

@@ -11,16 +11,19 @@ Until the head is written again, readers of the bucket alone see the deleted off
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 
-from tierd.base.errors import TierdError
+from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import BucketFull, ClaimLost
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import read_head
-from tierd.remote.status.failures import Operation
+from tierd.remote.status.failures import Operation, is_permanent
 from tierd.remote.status.views import ClaimState
+from tierd.remote.transfer.priority import Priority
+from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
@@ -44,15 +47,33 @@ class SpaceReclaimer:
         context, epoch = self._context, self._owner_epoch()
         if epoch is None or context.clock_guard.blocking_reason(context.bucket.store.now_ms()) is not None:
             return
-        for part in list(context.views):
+        if not context.held:  # regular retention is suspended
+            await self._for_each(list(context.views), partial(self._retention.move_log_start, verify=False))
+        now_ms = context.now_ms()
+        interrupted = (row.remote.part for row in remote_deleter.due_deletes(context.catalog, now_ms))
+        parts = dict.fromkeys([*interrupted, *self._retention.deleter.due_partitions(now_ms)])
+        await self._for_each(parts, partial(self._reclaim, epoch=epoch))
+
+    async def _for_each(self, parts: Iterable[PartitionId], work: Callable[[PartitionView], Awaitable[None]]) -> None:
+        """Run *work* for the tiered *parts* in parallel, until the bucket is unreachable or has another owner."""
+        context = self._context
+
+        async def run(part: PartitionId) -> None:
+            view = context.views.get(part)
+            if view is None or not view.settings.remote_storage_enable or context.stopping:
+                return
             try:
-                await self._reclaim(part, epoch)
+                await work(view)
             except ClaimLost:
-                return  # the regular ownership check, or the pending claim, finds the other owner as well
+                raise  # the regular ownership check, or the pending claim, finds the other owner as well
             except TierdError as error:
-                name = context.views.name_of(part)
-                log.warning("cannot free space in the bucket: %s", error, extra={"partition": name})
+                log.warning("cannot free space in the bucket: %s", error, extra={"partition": str(view.name)})
                 context.partition_failed(Operation.DELETE, error, part)
+                if not is_permanent(error):
+                    raise
+
+        with suppress(ClaimLost, RemoteUnavailable):
+            await context.bucket.transfers.for_each(parts, run)
 
     def _owner_epoch(self) -> int | None:
         """The epoch that must still be the bucket's newest. None unless the bucket is known to be full."""
@@ -63,12 +84,8 @@ class SpaceReclaimer:
             return context.claim_status.full_bucket_epoch
         return context.claim.epoch if context.held and isinstance(self._publisher.last_error, BucketFull) else None
 
-    async def _reclaim(self, part: PartitionId, epoch: int) -> None:
-        context, view = self._context, self._context.views.get(part)
-        if view is None or not view.settings.remote_storage_enable or context.stopping:
-            return
-        if not context.held:  # regular retention is suspended
-            await self._retention.move_log_start(view)
+    async def _reclaim(self, view: PartitionView, epoch: int) -> None:
+        context, part = self._context, view.id
         now_ms = context.now_ms()
         expired = [row for row in self._retention.deleter.deletable(part, now_ms) if row.remote.size_bytes]
         interrupted = [
@@ -80,7 +97,7 @@ class SpaceReclaimer:
             return
         for row in expired:
             context.drop_cached(row.remote.segment_id)
-        deleted = await context.blocking(partial(self._delete, part, epoch, expired, interrupted))
+        deleted = await context.blocking(partial(self._delete, part, epoch, expired, interrupted), Priority.BACKGROUND)
         context.failures.succeeded(Operation.DELETE, part)
         if deleted:
             fields = {"partition": str(view.name), "segments": deleted}

@@ -1,44 +1,36 @@
 """Applies retention: evicts local segments that are safely uploaded, and advances the log start offset.
 
-`retention_policy` makes the decisions. New offsets are persisted before any data is removed, and the remote objects are
-listed before every eviction. Everything is suspended while the claim is not held or the clock is untrusted.
+`retention_policy` makes the decisions, `schedule.py` knows which partitions are due, and `evictor.py` deletes local
+segments. New offsets are persisted before any data is removed. Everything is suspended while the claim is not held or
+the clock is untrusted.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import covers
 from tierd.remote.status.failures import Operation
+from tierd.remote.transfer.priority import Priority
 from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.bucket_probe import require_ranged_reads
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.fan_out import FanOut, require_ownership
 from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
-from tierd.tiering.core.retention_policy import local_start_target, log_start_target, truncated_segments_end
+from tierd.tiering.core.retention_policy import log_start_target
 from tierd.tiering.integrity.checker import IntegrityChecker
+from tierd.tiering.integrity.listings import Listing, ListingPass, list_segments, live_segments
 from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.retention.preview import (
-    MAX_TOTAL_ROWS,
-    RetentionPreview,
-    intact_copies,
-    preview_partition,
-    preview_released,
-)
+from tierd.tiering.retention.evictor import Evictor
+from tierd.tiering.retention.preview import MAX_TOTAL_ROWS, RetentionPreview, preview_partition, preview_released
 from tierd.tiering.retention.remote_deleter import RemoteDeleter
+from tierd.tiering.retention.schedule import RetentionSchedule, local_deadline_ms, total_deadline_ms
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Evicted:
-    segments: int = 0
-    bytes: int = 0
 
 
 class RetentionManager:
@@ -57,10 +49,20 @@ class RetentionManager:
         self._context = context
         self._is_low_on_space = is_low_on_space
         self._integrity = integrity
-        self._publisher = publisher
+        self._schedule = RetentionSchedule(context.clock)
+        self.evictor = Evictor(context, publisher, integrity)
         self.deleter = RemoteDeleter(context, publisher, self._may_delete)
         self._compared: set[PartitionId] = set()
         """The partitions whose local segment sizes have been compared with their remote copies in this run."""
+        self._uploaded_again: dict[PartitionId, bool] = {}
+        """For each partition that `after_upload` is evicting, whether another upload has finished meanwhile."""
+        context.views.subscribe(self._view_changed)
+        integrity.on_attention = self._schedule.mark
+
+    def _view_changed(self, before: PartitionView | None, after: PartitionView | None) -> None:
+        self._schedule.view_changed(before, after)
+        if before is not None and after is None:
+            self._context.failures.succeeded(Operation.RETENTION, before.id)
 
     def blocking_reason(self) -> str | None:
         """Return why evictions and deletes are suspended, or None."""
@@ -70,14 +72,23 @@ class RetentionManager:
         return self._context.clock_guard.blocking_reason(self._context.bucket.store.now_ms())
 
     async def tick(self) -> None:
-        self._context.failures.retain(Operation.RETENTION, self._context.views)
-        if not await self._may_delete():
+        """Apply retention to the partitions that are due. Without any, no request is sent."""
+        await self._apply_all([*self._schedule.due(), *self._schedule.with_closed_segments(self._is_low_on_space)])
+
+    async def tick_if_low_on_space(self) -> None:
+        """Apply retention to the partitions that could free space in a data directory that is low on it."""
+        await self._apply_all(self._schedule.with_closed_segments(self._is_low_on_space))
+
+    async def _apply_all(self, parts: Sequence[PartitionId]) -> None:
+        if not parts or not await self._may_delete():
             return
-        for part in list(self._context.views):
-            if self._context.stopping or not self._context.held:
-                return
-            await self.apply(part)
-            await asyncio.sleep(0)  # most partitions never await, and there may be thousands
+        fan_out = FanOut(self._context)
+        is_checked = {part: self._integrity.next_check_ms(part) is not None for part in parts}
+        full_checks = ListingPass(self._context, fan_out, self._apply, self._record_failure, Priority.BACKGROUND)
+        await fan_out.for_each((part for part in is_checked if is_checked[part]), self._apply, self._record_failure)
+        await full_checks.run(part for part in is_checked if not is_checked[part])
+        if fan_out.aborted is not None and not self._context.stopping:
+            log.warning("retention was interrupted and will be retried: %s", fan_out.aborted)
 
     async def _may_delete(self) -> bool:
         if (reason := self.blocking_reason()) is not None:
@@ -86,49 +97,92 @@ class RetentionManager:
         return await self._context.ownership.verify()
 
     async def apply(self, part: PartitionId) -> None:
-        """Apply retention to one partition. The caller must have just verified ownership."""
-        view = self._context.views.get(part)
-        if view is None or not view.settings.remote_storage_enable:
-            return
+        """Apply retention to one partition, and record a failure. The caller must have just verified ownership."""
         try:
-            await self._integrity.check_if_due(view)
-            await self.move_log_start(view)
-            view = self._context.views.get(part, view)
-            await self._evict(view, everything=self._is_disk_low(view))
-            self._integrity.schedule_repairs(part)
-        except TierdError as error:  # the bucket is unreachable, or the broker could not persist an offset
-            log.warning("retention of %s failed and will be retried: %s", view.name, error)
+            await self._apply(part)
+        except TierdError as error:
+            self._record_failure(part, error)
+
+    def _record_failure(self, part: PartitionId, error: TierdError) -> None:
+        """Record that the bucket is unreachable, or that the broker could not persist an offset."""
+        if part in self._context.views:
+            log.warning("retention of %s failed and will be retried: %s", self._context.views.name_of(part), error)
             self._context.partition_failed(Operation.RETENTION, error, part)
+            self._schedule.mark(part)
+
+    async def _apply(self, part: PartitionId, listing: Listing | None = None) -> None:
+        """Apply retention to one partition. A *listing* must cover all its live segments, and saves another one."""
+        context, view = self._context, self._context.views.get(part)
+        if view is None or not view.settings.remote_storage_enable or self.blocking_reason() is not None:
+            return
+        if listing is None and self._integrity.next_check_ms(part) is None:
+            listing = await list_segments(context, live_segments(context, part))
+        if listing is not None:
+            await self._integrity.check_fully(view, listing)
+        await self.move_log_start(context.views.get(part, view), verify=True)
+        view = context.views.get(part, view)
+        await self.evictor.evict(view, everything=self._is_disk_low(view), checked=listing)
+        self._integrity.schedule_repairs(part)
+        context.failures.succeeded(Operation.RETENTION, part)
+        self._schedule_next_visit(part)
+
+    def _schedule_next_visit(self, part: PartitionId) -> None:
+        """Set the deadlines of a visited partition. It stays due if it has work left."""
+        context, view, now_ms = self._context, self._context.views.get(part), self._context.clock.now_ms()
+        check_ms = self._integrity.next_check_ms(part)
+        if view is None:
+            return
+        total_ms = total_deadline_ms(view, self._remote_segments(view, now_ms), now_ms=now_ms)
+        deadlines_ms = [at_ms for at_ms in (local_deadline_ms(view, now_ms=now_ms), total_ms) if at_ms is not None]
+        is_overdue = check_ms is None or any(at_ms <= now_ms for at_ms in deadlines_ms)
+        if is_overdue or context.losses.ids(part) or self.evictor.has_truncated_segments(view):
+            self._schedule.mark(part)
         else:
-            self._context.failures.succeeded(Operation.RETENTION, part)
+            self._schedule.defer(part, retention_ms=min(deadlines_ms, default=None), check_ms=check_ms)
 
     async def after_upload(self, part: PartitionId) -> None:
-        """Evict a segment that only waited for its upload, or release one that expired during the upload."""
+        """Evict a segment that only waited for its upload, or release one that expired during the upload.
+
+        No request is sent unless a segment is due. Uploads that finish during an eviction share the next one.
+        """
         row = self._context.catalog.partition(part)
         if row is not None and row.log_start:
             self.record_log_start(part, row.log_start)
+        is_running, self._uploaded_again[part] = part in self._uploaded_again, True
+        if is_running:
+            return
+        try:
+            while self._uploaded_again[part] and self._is_eviction_due(part):
+                self._uploaded_again[part] = False
+                if await self._context.ownership.verify(COMMIT_WITHIN_MS):  # reuses the upload's check
+                    await self.apply(part)
+        finally:
+            del self._uploaded_again[part]
+
+    def _is_eviction_due(self, part: PartitionId) -> bool:
         view = self._context.views.get(part)
-        if view is None or self.blocking_reason() is not None:
-            return
-        if self._local_target(view, everything=self._is_disk_low(view)) <= view.local_start:
-            return
-        if await self._context.ownership.verify(COMMIT_WITHIN_MS):  # reuses the upload's check
-            await self.apply(part)
+        if view is None or self._context.stopping or self.blocking_reason() is not None:
+            return False
+        is_low, now_ms = self._is_disk_low(view), self._context.clock.now_ms()
+        deadline_ms = now_ms if is_low else local_deadline_ms(view, now_ms=now_ms)
+        if deadline_ms is None or deadline_ms > now_ms:
+            return False  # the common case, which needs no catalog rows
+        return self.evictor.target(view, everything=is_low) > view.local_start
 
     def _is_disk_low(self, view: PartitionView) -> bool:
         return self._is_low_on_space(view.directory.parent)
 
-    async def tick_if_low_on_space(self) -> None:
-        if any(map(self._is_low_on_space, {view.directory.parent for view in self._context.views.values()})):
-            await self.tick()
+    async def evict_now(self, part: PartitionId, listing: Listing | None = None) -> Sequence[SegmentView]:
+        """Evict and return every segment with an intact remote copy, for `tierd evict`. Raises RemoteUnavailable.
 
-    async def evict_now(self, part: PartitionId) -> Evicted:
-        """Evict every segment with an intact remote copy, for `tierd evict`. Raises RemoteUnavailable."""
-        view = self._context.views.get(part)
+        A *listing* must cover all the partition's live segments, and saves another one.
+        """
+        context, view = self._context, self._context.views.get(part)
         if view is None or not view.settings.remote_storage_enable:
-            return Evicted()
-        await self._integrity.check_partition(view)
-        evicted = await self._evict(view, everything=True)
+            return ()
+        listing = listing or await list_segments(context, live_segments(context, part))
+        await self._integrity.check(view, listing)
+        evicted = await self.evictor.evict(view, everything=True, checked=listing)
         self._integrity.schedule_repairs(part)
         return evicted
 
@@ -140,44 +194,34 @@ class RetentionManager:
             raise RemoteUnavailable(f"{self._context.views.name_of(part)}: {reason}")
         await require_ranged_reads(self._context)
         rows = self._context.catalog.committed(part, start, stop)
-        await self._integrity.check_segments(view, rows)
+        await self._integrity.check(view, await list_segments(self._context, rows))
         lost = self._context.losses.ids(part)
         ranges = [(row.remote.base, row.remote.next_base) for row in rows if row.remote.segment_id not in lost]
         return covers(ranges, start, stop)
 
-    async def evictable(self, part: PartitionId) -> tuple[list[SegmentView], str | None]:
-        """The segments that `evict_now` would drop, and the first fault in the partition's remote segments.
-
-        Changes nothing in the bucket or the catalog. Raises RemoteUnavailable.
-        """
-        context, view = self._context, self._context.views.get(part)
-        if view is None or not view.settings.remote_storage_enable:
-            return [], None
-        rows = context.catalog.segments(part, CopyState.COPY_FINISHED)
-        found = await self._integrity.find_faults(part, rows)
-        target = self._local_target(view, everything=True, lost=found.keys())
-        evictable = [segment for segment in view.closed if segment.next_base <= target]
-        broken = next((row.remote for row in rows if row.remote.segment_id in found and row.released_ms is None), None)
-        if broken is None:
-            return evictable, None
-        return evictable, f"offsets {broken.base} to {broken.next_base - 1}: {found[broken.segment_id]}"
-
-    async def move_log_start(self, view: PartitionView) -> None:
-        """Advance the log start past the segments that total retention releases."""
-        settings, catalog, now_ms = view.settings, self._context.catalog, self._context.clock.now_ms()
-        if settings.retention_ms is None and settings.retention_bytes is None:
+    async def move_log_start(self, view: PartitionView, *, verify: bool) -> None:
+        """Advance the log start past the segments that total retention releases. With *verify*, only as the owner."""
+        now_ms = self._context.clock.now_ms()
+        target = log_start_target(view, self._remote_segments(view, now_ms), now_ms=now_ms)
+        if target <= view.log_start:
             return
-        remote_bytes = 0 if settings.retention_bytes is None else catalog.bytes_above(view.id, view.log_start)
-        oldest = catalog.oldest_above(view.id, view.log_start)
-        if not may_have_expired_segments(view, oldest, remote_bytes, now_ms=now_ms):
-            return  # the common case, which avoids reading all rows
-        target = log_start_target(view, catalog.views(view.id), now_ms=now_ms)
-        if target > view.log_start:
-            log_start = await self._context.local.move_log_start(view.id, target)
-            if log_start == view.log_start:
-                return
+        if verify:
+            await require_ownership(self._context)
+        log_start = await self._context.local.move_log_start(view.id, target)
+        if log_start != view.log_start:
             log.info("log start moved by retention", extra={"partition": str(view.name), "log_start": log_start})
             self.record_log_start(view.id, log_start)
+
+    def _remote_segments(self, view: PartitionView, now_ms: int) -> list[SegmentView]:
+        """Return the remote segments that total retention depends on: only the oldest, unless it may have expired."""
+        settings, catalog = view.settings, self._context.catalog
+        if settings.retention_ms is None and settings.retention_bytes is None:
+            return []
+        remote_bytes = 0 if settings.retention_bytes is None else catalog.bytes_above(view.id, view.log_start)
+        oldest = catalog.oldest_above(view.id, view.log_start)
+        if may_have_expired_segments(view, oldest, remote_bytes, now_ms=now_ms):
+            return catalog.views(view.id)
+        return [] if oldest is None else [oldest]
 
     def record_log_start(self, part: PartitionId, log_start: int) -> None:
         """Record an offset that the broker has persisted, and release the segments below it for deletion."""
@@ -186,37 +230,13 @@ class RetentionManager:
         if moved or released:
             self._context.notify_broker(part)
 
-    def _local_target(self, view: PartitionView, *, everything: bool, lost: Collection[Uuid] | None = None) -> int:
-        """Return the offset below which local segments may be evicted. *lost* overrides the recorded losses."""
-        copies = self._intact_copies(view) if lost is None else intact_copies(self._context.catalog, view, lost)
-        ranges = [(copy.base, copy.next_base) for copy in copies]
-        now_ms = self._context.clock.now_ms()
-        truncated_end = self._truncated_end(view, copies)
-        return local_start_target(view, ranges, now_ms=now_ms, everything=everything, truncated_end=truncated_end)
-
-    def evictable_unchecked(self, view: PartitionView) -> list[SegmentView]:
-        """Return the segments that have an intact remote copy according to the catalog, without asking the bucket."""
-        target = self._local_target(view, everything=True)
-        return [segment for segment in view.closed if segment.next_base <= target]
-
-    def _intact_copies(self, view: PartitionView) -> list[SegmentView]:
-        return intact_copies(self._context.catalog, view, self._context.losses.ids(view.id))
-
-    def _truncated_end(self, view: PartitionView, copies: Sequence[SegmentView]) -> int:
-        """Return the end of the local segments that lost records after upload. They are evicted regardless of age.
-
-        Sizes are compared only once the log is reconciled, because a diverged log must be quarantined instead.
-        """
-        is_reconciled = self._context.ownership.is_log_reconciled(view)
-        return truncated_segments_end(view, copies) if is_reconciled else view.local_start
-
     def detect_local_truncation(self, view: PartitionView) -> bool:
         """Return True, at most once per run, if local segments have lost records. The caller then calls `apply_now`."""
         is_reconciled = self._context.ownership.is_log_reconciled(view)
         if not is_reconciled or view.id in self._compared or not view.settings.remote_storage_enable:
             return False
         self._compared.add(view.id)
-        if self._truncated_end(view, self._intact_copies(view)) <= view.local_start:
+        if not self.evictor.has_truncated_segments(view):
             return False
         log.warning("local segments are smaller than their remote copies", extra={"partition": str(view.name)})
         return True
@@ -245,30 +265,6 @@ class RetentionManager:
         return tuple(found)
 
     def _preview_partition(self, view: PartitionView, within_ms: int) -> RetentionPreview:
-        catalog, copies, now_ms = self._context.catalog, self._intact_copies(view), self._context.clock.now_ms()
-        truncated_end = self._truncated_end(view, copies)
+        catalog, copies, now_ms = self._context.catalog, self.evictor.intact_copies(view), self._context.clock.now_ms()
+        truncated_end = self.evictor.truncated_end(view, copies)
         return preview_partition(catalog, view, copies, now_ms=now_ms, within_ms=within_ms, truncated_end=truncated_end)
-
-    async def _verified_evictable(self, view: PartitionView, *, everything: bool) -> list[SegmentView]:
-        """Return the segments that the policy evicts and whose remote copies a new listing shows to be intact."""
-        target = self._local_target(view, everything=everything)
-        if target <= view.local_start:
-            return []
-        await require_ranged_reads(self._context)
-        rows = self._context.catalog.committed(view.id, view.closed[0].base, target)
-        if any(row.lacks_records for row in rows) and not await self._publisher.ensure_head_current(view.id):
-            return []  # the head must first record empty segments, and any loss that the local indexes prove
-        await self._integrity.check_segments(view, rows)
-        target = min(target, self._local_target(view, everything=everything))
-        return [segment for segment in view.closed if segment.next_base <= target]
-
-    async def _evict(self, view: PartitionView, *, everything: bool) -> Evicted:
-        confirmed = await self._verified_evictable(view, everything=everything)
-        if not confirmed:
-            return Evicted()
-        local_start = await self._context.local.evict(view.id, confirmed[-1].next_base)
-        evicted = [segment for segment in confirmed if segment.next_base <= local_start]
-        size = sum(segment.size_bytes for segment in evicted)
-        fields = {"partition": str(view.name), "local_start": local_start, "segments": len(evicted), "bytes": size}
-        log.info("local segments evicted", extra=fields)
-        return Evicted(len(evicted), size)

@@ -2,32 +2,45 @@
 
 A segment is released when the log start offset passes it or its topic is deleted. The steps survive a crash at any
 point: record DELETE_STARTED, delete the manifest in a separate request, delete the other objects, remove the row.
+A batch may span partitions, and batches run in parallel.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import groupby
+from typing import TypeVar
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.failures import Operation, is_permanent
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.refused_deletes import REFUSED_RETRY_MS, BatchRefusal, RefusedDeletes
 from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.fan_out import FanOut, require_ownership
+from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.retention import preview
 
 log = logging.getLogger(__name__)
 
-_MAX_OFFSET = 2**62
-BATCH = 300
-"""Segments per batch. With three objects each, a request stays below the S3 limit of 1,000 keys."""
+Row = TypeVar("Row")
+Errors = dict[PartitionId, TierdError | None]
+"""The partitions that a tick has worked on, each with its error or None."""
+
+_MAX_KEYS = 1_000
+"""The S3 limit for one DeleteObjects request."""
+BATCH = _MAX_KEYS // 2
+"""Segments per batch. The second request of a batch deletes two objects of each."""
+_ROUND_SEGMENTS = 20_000
+"""Released segments are read from the catalog in rounds of about this many, which take about 25 MB."""
 
 
 class RemoteDeleter:
@@ -46,85 +59,123 @@ class RemoteDeleter:
     async def tick(self) -> None:
         """Delete the released segments that are due, resume interrupted deletes, and remove emptied deleted topics."""
         context = self._context
-        self._release_deleted_topics()
+        context.catalog.release_deleted_topics()
         now_ms = context.now_ms()
-        parts = {part: self.deletable(part, now_ms) for part in context.catalog.released_partitions()}
-        started = due_deletes(context.catalog, now_ms)
-        pending = {part for part, rows in parts.items() if rows}
-        pending |= {row.remote.part for row in started} | {row.part for row in self._emptied_partitions()}
+        released, started = self.due_partitions(now_ms), due_deletes(context.catalog, now_ms)
+        pending = {*released, *(row.remote.part for row in started), *(row.part for row in self._emptied_partitions())}
         context.failures.retain(Operation.DELETE, pending)
         if not pending or not await self._may_delete():
             return
-        steps = [(part, partial(self._delete_released, part, rows, now_ms)) for part, rows in parts.items() if rows]
-        for part, group in groupby(started, key=lambda row: row.remote.part):  # in the order of partitions
-            steps.append((part, partial(self._delete, part, list(group), now_ms)))
-        if await self._run(steps):
-            emptied = self._emptied_partitions()
-            await self._run([(row.part, partial(self._publisher.delete_partition, row)) for row in emptied])
+        fan_out = FanOut(context)
+        errors: Errors = {}
+        try:
+            await self._delete_all(fan_out, started, now_ms, errors)
+            for rows in self._rounds(released, now_ms):
+                if fan_out.aborted is not None or not await context.ownership.verify(COMMIT_WITHIN_MS):
+                    return
+                # The head must record the new log start offset first.
+                current = await self._publisher.write_each(list(dict.fromkeys(row.remote.part for row in rows)))
+                await self._delete_all(fan_out, [row for row in rows if row.remote.part in current], now_ms, errors)
+            await self._delete_heads(fan_out, errors)
+        finally:
+            self._record_results(errors)
 
-    async def _run(self, steps: Sequence[tuple[PartitionId, Callable[[], Awaitable[None]]]]) -> bool:
-        """Run each partition's step and record the result. Returns False early if the bucket is unreachable."""
-        failed: set[PartitionId] = set()
-        for part, step in steps:
-            if part in failed:
-                continue
-            try:
-                await step()
-            except TierdError as error:
-                name = self._context.views.name_of(part)
-                log.warning("remote delete failed and will be retried: %s", error, extra={"partition": name})
-                self._context.partition_failed(Operation.DELETE, error, part)
-                failed.add(part)
-                if not is_permanent(error):
-                    return False
-            else:
-                self._context.failures.succeeded(Operation.DELETE, part)
-        return True
-
-    async def _delete_released(self, part: PartitionId, rows: Sequence[CatalogSegment], now_ms: int) -> None:
-        if await self._publisher.write_heads([part]):  # the head must record the new log start offset first
-            await self._delete(part, rows, now_ms)
+    def due_partitions(self, now_ms: int) -> list[PartitionId]:
+        """Return the partitions that have `deletable` segments."""
+        return self._context.catalog.partitions_due_for_deletion(now_ms, DAY_MS)
 
     def deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
         """Return the segments that are released for deletion and whose delete delay has elapsed, ascending."""
         delay_ms = preview.delete_delay_ms(self._context.catalog.partition(part))
         return self._context.catalog.released_before(part, now_ms - delay_ms)
 
-    async def _delete(self, part: PartitionId, rows: Sequence[CatalogSegment], now_ms: int) -> None:
-        context = self._context
-        if context.stopping or not context.held:
-            return
-        for row in rows:
-            context.drop_cached(row.remote.segment_id)
-        deleted = await context.blocking(
-            lambda: delete_segments(context.bucket, context.catalog, context.refusals, rows, now_ms=now_ms)
-        )
-        log.info("remote segments deleted", extra={"partition": context.views.name_of(part), "segments": deleted})
-        context.notify_broker(part)
+    def _rounds(self, parts: Iterable[PartitionId], now_ms: int) -> Iterator[list[CatalogSegment]]:
+        rows: list[CatalogSegment] = []
+        for part in parts:
+            rows += self.deletable(part, now_ms)
+            if len(rows) >= _ROUND_SEGMENTS:
+                yield rows
+                rows = []
+        if rows:
+            yield rows
 
-    def _release_deleted_topics(self) -> None:
-        """Release all segments of each deleted topic whose tombstone has been written to the bucket."""
-        catalog = self._context.catalog
-        deleted = {known.topic_id: known for known in catalog.topics() if known.deleted_ms is not None}
-        if not deleted:
-            return
-        for row in catalog.partitions():
-            topic = deleted.get(row.part.topic_id)
-            if topic is not None and topic.deleted_ms is not None and not catalog.is_topic_dirty(topic.topic_id):
-                catalog.release(row.part, _MAX_OFFSET, topic.deleted_ms)
+    async def _delete_all(self, fan_out: FanOut, rows: Sequence[CatalogSegment], now_ms: int, errors: Errors) -> None:
+        await _run_batches(
+            fan_out, _chunks(rows, BATCH), lambda row: row.remote.part, partial(self._delete, now_ms=now_ms), errors
+        )
+
+    async def _delete(self, batch: Sequence[CatalogSegment], *, now_ms: int) -> None:
+        context = self._context
+        await require_ownership(context)
+        for row in batch:
+            context.drop_cached(row.remote.segment_id)
+        delete = partial(_delete_batch, context.bucket, context.catalog, context.refusals, batch, now_ms=now_ms)
+        deleted = Counter(row.remote.part for row in await context.blocking(delete, Priority.BACKGROUND))
+        for part in dict.fromkeys(row.remote.part for row in batch):
+            fields = {"partition": context.views.name_of(part), "segments": deleted[part]}
+            log.info("remote segments deleted", extra=fields)
+            context.notify_broker(part)
+
+    async def _delete_heads(self, fan_out: FanOut, errors: Errors) -> None:
+        async def delete(batch: Sequence[CatalogPartition]) -> None:
+            await require_ownership(self._context)
+            await self._publisher.delete_partitions(batch)
+
+        await _run_batches(
+            fan_out, _chunks(self._emptied_partitions(), _MAX_KEYS), lambda row: row.part, delete, errors
+        )
 
     def _emptied_partitions(self) -> list[CatalogPartition]:
         """Return the partitions of deleted topics that have no segments left and whose tombstone has been written."""
-        context, catalog = self._context, self._context.catalog
-        deleted_ids = {topic.topic_id for topic in catalog.topics() if topic.deleted_ms is not None}
-        return [
-            row
-            for row in (catalog.partitions() if deleted_ids else ())
-            if row.part.topic_id in deleted_ids
-            and row.part not in context.views
-            and not catalog.is_topic_dirty(row.part.topic_id)
-            and not catalog.segments(row.part)
-        ]
+        return [row for row in self._context.catalog.emptied_partitions() if row.part not in self._context.views]
+
+    def _record_results(self, errors: Errors) -> None:
+        context = self._context
+        for part, error in () if context.stopping else errors.items():
+            if error is None:
+                context.failures.succeeded(Operation.DELETE, part)
+            else:
+                fields = {"partition": context.views.name_of(part)}
+                log.warning("remote delete failed and will be retried: %s", error, extra=fields)
+                context.partition_failed(Operation.DELETE, error, part)
+
+
+async def _run_batches(
+    fan_out: FanOut,
+    batches: Iterable[Sequence[Row]],
+    part_of: Callable[[Row], PartitionId],
+    delete: Callable[[Sequence[Row]], Awaitable[None]],
+    errors: Errors,
+) -> None:
+    """Run *delete* for all *batches*, and add the result for each of their partitions to *errors*.
+
+    A batch that is rejected permanently is repeated for each partition alone, so that one cannot block the others.
+    """
+    alone: dict[PartitionId, list[Row]] = {}
+    rejections: dict[PartitionId, TierdError] = {}
+
+    async def run(batch: Sequence[Row]) -> None:
+        await delete(batch)
+        for row in batch:
+            errors.setdefault(part_of(row), None)
+
+    def on_error(batch: Sequence[Row], error: TierdError) -> None:
+        parts = dict.fromkeys(map(part_of, batch), error)
+        if len(parts) == 1 or not is_permanent(error):
+            errors.update(parts)
+            return
+        rejections.update(parts)
+        for row in batch:
+            alone.setdefault(part_of(row), []).append(row)
+
+    await fan_out.for_each(batches, run, on_error)
+    await fan_out.for_each(alone.values(), run, on_error)
+    if fan_out.aborted is not None:
+        errors.update(rejections)
+
+
+def _chunks(rows: Sequence[Row], size: int) -> Iterator[Sequence[Row]]:
+    return (rows[start : start + size] for start in range(0, len(rows), size))
 
 
 def delete_segments(
@@ -135,12 +186,9 @@ def delete_segments(
     A refused delete stays DELETE_STARTED and is due again in a day. After RemoteUnavailable, `due_deletes` returns the
     unfinished ones.
     """
-    deleted = 0
-    for start in range(0, len(segments), BATCH):
-        batch = segments[start : start + BATCH]
-        catalog.mark_delete_started(*[row for row in batch if row.state is not CopyState.DELETE_STARTED])
-        deleted += _delete_batch(bucket, catalog, refusals, batch, now_ms)
-    return deleted
+    with bucket.transfers.group(Priority.BACKGROUND) as group:
+        delete = partial(_delete_batch, bucket, catalog, refusals, now_ms=now_ms)
+        return sum(map(len, group.imap_unordered(delete, _chunks(segments, BATCH))))
 
 
 def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
@@ -149,38 +197,36 @@ def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
 
 
 def _delete_batch(
-    bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, batch: Sequence[CatalogSegment], now_ms: int
-) -> int:
+    bucket: Bucket, catalog: Catalog, refusals: RefusedDeletes, batch: Sequence[CatalogSegment], *, now_ms: int
+) -> list[CatalogSegment]:
+    """Delete the segments of one batch, and return those that were not refused. Blocking."""
+    catalog.mark_delete_started(*[row for row in batch if row.state is not CopyState.DELETE_STARTED])
     with_objects = [row for row in batch if row.remote.size_bytes]
-    for row in with_objects:
-        if row.remote.log_etag is None and row.records is None:
-            _abort_uploads(bucket, row)
-    outcomes = bucket.store.delete([row.remote.manifest_key for row in with_objects])
-    refused = _refused(outcomes)
-    ready = [row for row in with_objects if row.remote.manifest_key not in refused]
-    outcomes += bucket.store.delete([key for row in ready for key in (row.remote.log_key, row.remote.indexes_key)])
-    refused = _refused(outcomes)
-    refused_rows = [row for row in with_objects if refused & _keys(row)]
-    if refused_rows:
-        catalog.mark_delete_started(*refused_rows, due_ms=now_ms + REFUSED_RETRY_MS)
-    done = [row for row in batch if row not in refused_rows]
+    unfinished = [row for row in with_objects if row.remote.log_etag is None and row.records is None]
+    with bucket.transfers.group() as group:
+        list(group.imap_unordered(partial(_abort_uploads, bucket), unfinished))
+    refused = _refused(bucket.store.delete([row.remote.manifest_key for row in with_objects]))
+    ready = [row.remote for row in with_objects if row.remote.manifest_key not in refused]
+    refused |= _refused(bucket.store.delete([key for remote in ready for key in (remote.log_key, remote.indexes_key)]))
+    outcomes: dict[PartitionId, list[DeleteOutcome]] = {}
+    done: list[CatalogSegment] = []
+    kept: list[CatalogSegment] = []
+    for row in batch:
+        own = [refused[key] for kind in reversed(ObjectKind) if (key := row.remote.stem + kind) in refused]
+        outcomes.setdefault(row.remote.part, []).extend(own)
+        (kept if own else done).append(row)
+    if kept:
+        catalog.mark_delete_started(*kept, due_ms=now_ms + REFUSED_RETRY_MS)
     catalog.mark_delete_finished(*done)
-    refusal = BatchRefusal.of(outcomes)
-    if refusal is not None:  # log once per batch
+    if (refusal := BatchRefusal.of(refused.values())) is not None:  # log once per batch
         fields = {"key": refusal.key, "reason": refusal.why, "locked_until_ms": refusal.until_ms}
-        log.error("the bucket refused a delete; retrying in one day", extra={"segments": len(refused_rows), **fields})
-    is_refused = refusal is not None and any(refusal.key in _keys(row) for row in batch)
-    for part in {row.remote.part for row in batch}:
-        refusals.record_batch(part, refusal if is_refused else None, now_ms + REFUSED_RETRY_MS)
-    return len(done)
+        log.error("the bucket refused a delete; retrying in one day", extra={"segments": len(kept), **fields})
+    refusals.record_batch({part: BatchRefusal.of(own) for part, own in outcomes.items()}, now_ms + REFUSED_RETRY_MS)
+    return done
 
 
-def _keys(row: CatalogSegment) -> set[str]:
-    return {row.remote.stem + kind for kind in ObjectKind}
-
-
-def _refused(outcomes: Sequence[DeleteOutcome]) -> set[str]:
-    return {outcome.key for outcome in outcomes if outcome.refused is not None}
+def _refused(outcomes: Sequence[DeleteOutcome]) -> dict[str, DeleteOutcome]:
+    return {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
 
 
 def _abort_uploads(bucket: Bucket, row: CatalogSegment) -> None:

@@ -1,0 +1,64 @@
+"""Plans the LIST requests that cover the folders of many partitions. Performs no I/O.
+
+A partition's folder is named by its number, so the key prefix `<topic folder>12` covers partitions 12, 120 to 129,
+1200 to 1299 and so on. Small partitions share one request in this way. Unlike a key range, a prefix does not depend on
+the order in which the server lists folders.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from tierd.base.ids import PartitionId, Uuid
+
+PAGE_SEGMENTS = 333
+"""With three objects each, this many segments and one more key fit into a response of 1,000 keys."""
+_ROUND_SEGMENTS = 20_000
+"""The catalog rows and listed objects of this many segments take about 50 MB."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListingGroup:
+    """The partitions of one topic that one listing covers."""
+
+    parts: tuple[PartitionId, ...]
+    segments: int
+    digits: str | None = None
+    """The start of their numbers. None for a single partition, whose own folder is listed."""
+
+
+def plan_listings(segments: Mapping[PartitionId, int], others: Iterable[PartitionId]) -> list[ListingGroup]:
+    """Group the partitions, given their numbers of *segments*. No listing covers any of the *others*."""
+    topics: dict[Uuid, list[PartitionId]] = defaultdict(list)
+    for part in (*segments, *others):
+        topics[part.topic_id].append(part)
+    return [group for parts in topics.values() for group in _split(parts, "", segments)]
+
+
+def _split(parts: Sequence[PartitionId], digits: str, segments: Mapping[PartitionId, int]) -> Iterator[ListingGroup]:
+    counts = [segments[part] for part in parts if part in segments]
+    if len(counts) == len(parts) and sum(counts) <= PAGE_SEGMENTS and sum(map(bool, counts)) > 1:
+        yield ListingGroup(tuple(parts), sum(counts), digits)
+        return
+    longer: dict[str, list[PartitionId]] = defaultdict(list)
+    for part in parts if counts else ():
+        if (number := str(part.partition)) != digits:
+            longer[number[: len(digits) + 1]].append(part)
+        elif part in segments:
+            yield ListingGroup((part,), segments[part])
+    for prefix, members in longer.items():
+        yield from _split(members, prefix, segments)
+
+
+def split_into_rounds(groups: Iterable[ListingGroup]) -> Iterator[list[ListingGroup]]:
+    """Yield runs of *groups* that are small enough to be in memory together."""
+    current: list[ListingGroup] = []
+    segments = 0
+    for group in groups:
+        if current and segments + group.segments > _ROUND_SEGMENTS:
+            yield current
+            current, segments = [], 0
+        current.append(group)
+        segments += group.segments
+    if current:
+        yield current

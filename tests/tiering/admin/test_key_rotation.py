@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from kit.checkers import aiven_decoder
 from kit.fakes.clock import FakeClock
 from kit.fakes.local_tier import view_of
+from kit.harnesses.many_partitions import require_overlap
 from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, no_report, run_identity
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.remote.crc import crc32c
@@ -20,6 +21,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.status.views import Claim, ClaimState
+from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.view import PartitionView
 from tierd.tiering.admin.key_rotation import KeyRotation
 from tierd.tiering.catalog.lost_segments import fetch_faults
@@ -307,3 +309,15 @@ def test_different_key_under_an_id_in_use_is_refused(installation: Installation)
     with pytest.raises(StartRefused, match="'old' does not decrypt"):
         installation.run(KeyRing({"old": key("new")}, "old"), nothing)
     assert installation.objects("") == before
+
+
+def test_slow_manifest_does_not_hold_up_the_others(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work(harness: TiererHarness, view: PartitionView) -> None:
+        first, *_, last = sorted(installation.objects(".rsm-manifest"))
+        monkeypatch.setattr(TransferScheduler, "width", 2)
+        installation.store.before = require_overlap(
+            2, lambda operation, key: operation == "put" and key in (first, last)
+        )
+        assert (await harness.tierer.rotation.rotate(lambda _: None)).segments == len(view.closed) > 2
+
+    installation.run(ring(*BOTH, active="new"), work)

@@ -8,6 +8,7 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from kit.harnesses.bucket import BucketFixture, in_folder, in_s3
+from kit.harnesses.many_partitions import require_overlap, upload_partitions
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
 from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.clock import SystemClock
@@ -19,8 +20,9 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import DeleteOutcome, ObjectStore
 from tierd.storage.view import PartitionView
+from tierd.tiering.gc import sweeper
 from tierd.tiering.gc.orphans import LeftoverKind
-from tierd.tiering.gc.sweeper import SweepResult
+from tierd.tiering.gc.sweep_result import SweepResult
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.model.options import TopicState
 
@@ -279,5 +281,38 @@ def test_page_is_deleted_once_its_head_omits_it(tmp_path: Path, monkeypatch: pyt
         _advance_a_day(harness)
         assert (await _sweep(harness)).gone == 1
         assert list(harness.store.list(KEYS.pages_folder(*where))) == named
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_heads_are_read_and_batches_deleted_in_parallel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work(harness: TiererHarness) -> None:
+        views = await upload_partitions(harness, 3)
+        before = harness.objects()
+        for view in views:
+            _put(harness.store, _stem(view, view.closed[1].base) + LOG)
+        _advance_a_day(harness)
+        monkeypatch.setattr(sweeper, "_BATCH", 1)
+        reads = require_overlap(3, lambda operation, key: operation != "list" and KEYS.partitions_folder in key)
+        deletes = require_overlap(3, lambda operation, _: operation == "delete")
+        harness.store.before = lambda operation, key: reads(operation, key) or deletes(operation, key)
+        assert (await _sweep(harness)).gone == 3
+        assert harness.objects() == before
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_rounds_never_split_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the data of an unknown segment would be seen without its manifest, and deleted as an orphan."""
+
+    async def work(harness: TiererHarness) -> None:
+        for view in await upload_partitions(harness, 2):
+            _put(harness.store, _stem(view, view.closed[1].base) + LOG)
+            for suffix in (LOG, INDEXES, MANIFEST):
+                _put(harness.store, _stem(view, view.closed[2].base) + suffix)
+        _advance_a_day(harness)
+        monkeypatch.setattr(sweeper, "_ROUND_KEYS", 1)
+        result = await _sweep(harness)
+        assert (result.found, result.gone, result.unexplained) == (4, 2, 2)
 
     run_with_tierer(tmp_path, work)

@@ -18,9 +18,7 @@ def test_manifest_deleted_or_corrupted_during_the_export_is_reported(tmp_path: P
         gone, cut, *_ = sorted(bucket.glob("plain-*/0/*.rsm-manifest"))
         gone.unlink()
         cut.write_bytes(cut.read_bytes()[:40])
-        exported = encode_values(
-            found.bucket, export, partitions=1, node_id=0, now_ms=1, threads=2, progress=progress.append
-        )
+        exported = encode_values(found.bucket, export, partitions=1, node_id=0, now_ms=1, progress=progress.append)
     assert [item.key for item in exported.unreadable] == [item.relative_to(bucket).as_posix() for item in (gone, cut)]
     assert (export.segments, len(exported.values[0]), progress) == (4, 4, [1, 2, 3, 4])
 

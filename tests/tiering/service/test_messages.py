@@ -41,7 +41,7 @@ from tierd.tiering.admin.why import Explanation
 from tierd.tiering.catalog.refused_deletes import RefusedDelete
 from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
-from tierd.tiering.gc.sweeper import SweepResult, SweptRow
+from tierd.tiering.gc.sweep_result import SweepResult, SweptRow
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState

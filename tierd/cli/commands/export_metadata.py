@@ -43,8 +43,6 @@ from tierd.tiering.handover.remote_log_metadata import PARTITIONS, TOPIC, metada
 from tierd.tiering.restore.generated_partition import make_partition
 from tierd.tiering.restore.partition_directory import staging_path
 
-_THREADS = 8
-
 
 def _parse_topic_id(_context: click.Context, _option: click.Parameter, text: str | None) -> Uuid | None:
     try:
@@ -127,7 +125,6 @@ def _write_partitions(
                 partitions=partitions,
                 node_id=node_id,
                 now_ms=now_ms,
-                threads=_THREADS,
                 progress=lambda done: update_progress(_progress(export, done)),
             )
         for number in range(partitions):

@@ -7,19 +7,22 @@ later. An interrupted rotation resumes with the segments that remain.
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
-from itertools import groupby
+from itertools import chain, takewhile
 
-from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId
 from tierd.base.text import counted
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.segment.manifest import parse_manifest, replace_data_key
-from tierd.tiering.catalog.lost_segments import list_objects
+from tierd.remote.transfer.priority import Priority
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
+from tierd.tiering.core.fan_out import FanOut, require_ownership
+from tierd.tiering.integrity.listings import list_pages
 from tierd.tiering.model.command_results import (
     CommandProgress,
     CommandResult,
@@ -32,7 +35,7 @@ from tierd.tiering.model.command_results import (
 
 log = logging.getLogger(__name__)
 
-_BATCH_SIZE = 16
+_PROGRESS_INTERVAL_MS = 100
 _MAX_ATTEMPTS = 3
 
 
@@ -67,23 +70,29 @@ class KeyRotation:
         active, refusal = self._check_preconditions()
         if refusal is not None:
             return refusal
-        rows = self._context.catalog.segments_with_other_keys(active)
-        planned, missing = [], []
-        for part, group in groupby(rows, lambda row: row.remote.part):
-            segments = list(group)
-            first, last = segments[0].remote, segments[-1].remote
-            size_bytes = sum(row.remote.log_bytes for row in segments)
-            planned.append(PlannedRow(part, first.topic, first.base, last.next_base, len(segments), size_bytes))
-            try:
-                missing += await self._context.blocking(partial(self._find_missing_manifests, segments))
-            except RemoteUnavailable as error:
-                return CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        planned: list[PlannedRow] = []
+        missing: dict[PartitionId, tuple[int, CorruptFile]] = {}
+        errors: list[TierdError] = []
+
+        async def find_missing(rows: Sequence[CatalogSegment]) -> None:
+            planned.append(row := _planned_row(rows))
+            if found := await self._context.blocking(partial(self._find_missing_manifests, rows), Priority.BACKGROUND):
+                missing[row.part] = len(found), found[0]
+
+        fan_out = FanOut(self._context)
+        await fan_out.for_each(self._pending(active), find_missing, lambda _, error: errors.append(error))
+        if (failure := self._failure(fan_out, errors)) is not None:
+            return failure
+        detail = ""
+        if missing:
+            segments = counted(sum(number for number, _ in missing.values()), "segment")
+            detail = f"the old key would remain on {segments}: {missing[min(missing)][1]}"
         return CommandResult(
             outcome=Outcome.FAILED if missing else Outcome.DONE,
-            detail=f"the old key would remain on {counted(len(missing), 'segment')}: {missing[0]}" if missing else "",
-            segments=len(rows),
+            detail=detail,
+            segments=sum(row.segments for row in planned),
             bytes=sum(row.bytes for row in planned),
-            planned=tuple(planned),
+            planned=tuple(sorted(planned, key=lambda row: row.part)),
         )
 
     async def rotate(self, report: ProgressCallback) -> CommandResult:
@@ -93,38 +102,54 @@ class KeyRotation:
             return await self._rotate(active, report) if refused is None else refused
 
     async def _rotate(self, active: str, report: ProgressCallback) -> CommandResult:
-        rows = self._context.catalog.segments_with_other_keys(active)
-        done: list[CatalogSegment] = []
-        failed: list[CorruptFile | KeyMissing] = []
-        total = sum(row.remote.log_bytes for row in rows)
-        outcome, detail = Outcome.DONE, ""
-        for batch in _batches(rows):
-            if not await self._context.ownership.verify(COMMIT_WITHIN_MS):
-                lost = result_if_unclaimed(self._context.claim)
-                outcome, detail = Outcome.UNAVAILABLE, "the bucket is not responding"
-                if lost is not None:
-                    outcome, detail = lost.outcome, lost.detail
-                break
-            work = [self._context.blocking(partial(self._rewrap, row, active)) for row in batch]
-            results = await asyncio.gather(*work, return_exceptions=True)
-            for row, result in zip(batch, results, strict=True):
-                if isinstance(result, CorruptFile | KeyMissing):
-                    failed.append(result)
-                elif isinstance(result, RemoteUnavailable):
-                    outcome, detail = Outcome.UNAVAILABLE, str(result)
-                elif isinstance(result, BaseException):
-                    raise result
-                else:
-                    done.append(row)
-            size = sum(row.remote.log_bytes for row in done)
-            report(CommandProgress(len(done), len(rows), size, total))
-            if outcome is not Outcome.DONE:
-                break
-        if failed and outcome is Outcome.DONE:
-            outcome, detail = Outcome.FAILED, f"the old key remains on {counted(len(failed), 'segment')}: {failed[0]}"
-        size = sum(row.remote.log_bytes for row in done)
-        log.info("rewrapped data keys", extra={"key": active, "segments": len(done), "of": len(rows)})
-        return CommandResult(outcome=outcome, detail=detail, segments=len(done), bytes=size)
+        context = self._context
+        total = await asyncio.to_thread(lambda: [_planned_row(rows) for rows in self._pending(active)])
+        total_segments, total_bytes = sum(row.segments for row in total), sum(row.bytes for row in total)
+        segments = size = 0
+        reported_ms = context.clock.monotonic_ms() - _PROGRESS_INTERVAL_MS
+        unusable: list[TierdError] = []
+        errors: list[TierdError] = []
+
+        async def rewrap(row: CatalogSegment) -> None:
+            nonlocal segments, size, reported_ms
+            await require_ownership(context)
+            try:
+                await context.blocking(partial(self._rewrap, row, active), Priority.BACKGROUND)
+            except (CorruptFile, KeyMissing) as error:
+                unusable.append(error.with_traceback(None))
+                return
+            segments, size = segments + 1, size + row.remote.log_bytes
+            if context.clock.monotonic_ms() >= reported_ms + _PROGRESS_INTERVAL_MS:
+                reported_ms = context.clock.monotonic_ms()
+                report(CommandProgress(segments, max(segments, total_segments), size, max(size, total_bytes)))
+
+        fan_out = FanOut(context)
+        rows = takewhile(lambda _: not errors, chain.from_iterable(self._pending(active)))
+        await fan_out.for_each(rows, rewrap, lambda _, error: errors.append(error))
+        report(CommandProgress(segments, max(segments, total_segments), size, max(size, total_bytes)))
+        result = self._failure(fan_out, errors) or CommandResult(outcome=Outcome.DONE)
+        if unusable and result.outcome is Outcome.DONE:
+            detail = f"the old key remains on {counted(len(unusable), 'segment')}: {unusable[0]}"
+            result = CommandResult(outcome=Outcome.FAILED, detail=detail)
+        log.info("rewrapped data keys", extra={"key": active, "segments": segments, "of": total_segments})
+        return replace(result, segments=segments, bytes=size)
+
+    def _pending(self, active: str) -> Iterator[list[CatalogSegment]]:
+        """Yield the segments whose data key is wrapped with another key than *active*, one partition at a time."""
+        catalog = self._context.catalog
+        for part in catalog.partitions_with_other_keys(active):
+            rows = catalog.segments(part, CopyState.COPY_FINISHED)
+            if rows := [row for row in rows if row.remote.key_id not in (None, active)]:
+                yield rows
+
+    def _failure(self, fan_out: FanOut, errors: Sequence[TierdError]) -> CommandResult | None:
+        """Return the result of a pass that did not complete. Raises its error unless the bucket was unavailable."""
+        error = next(iter(errors), fan_out.aborted)
+        if error is None:
+            return None
+        if not isinstance(error, RemoteUnavailable):
+            raise error
+        return result_if_unclaimed(self._context.claim) or CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
 
     def _check_preconditions(self) -> tuple[str, CommandResult | None]:
         """Return the id of the active key, and the command's result if rotation is not possible now."""
@@ -163,7 +188,7 @@ class KeyRotation:
 
     def _find_missing_manifests(self, rows: Sequence[CatalogSegment]) -> list[CorruptFile]:
         """Return an error for each of *rows* (one partition, in offset order) whose manifest is not in the bucket."""
-        listed = {info.key for info in list_objects(self._context.bucket.store, self._context.bucket.keys, rows)}
+        listed = {info.key for info in list_pages(self._context.bucket, rows)}
         absent = [row for row in rows if row.remote.manifest_key not in listed]
         return [_missing_manifest(row) for row in absent if not self._is_deleted(row)]
 
@@ -181,6 +206,7 @@ def _missing_manifest(row: CatalogSegment) -> CorruptFile:
     return CorruptFile(row.remote.manifest_key, 0, reason)
 
 
-def _batches(rows: Sequence[CatalogSegment]) -> Iterator[Sequence[CatalogSegment]]:
-    for start in range(0, len(rows), _BATCH_SIZE):
-        yield rows[start : start + _BATCH_SIZE]
+def _planned_row(rows: Sequence[CatalogSegment]) -> PlannedRow:
+    first, last = rows[0].remote, rows[-1].remote
+    size_bytes = sum(row.remote.log_bytes for row in rows)
+    return PlannedRow(first.part, first.topic, first.base, last.next_base, len(rows), size_bytes)

@@ -4,7 +4,6 @@ Objects are compared by key and size. ETags and modification times may differ.
 """
 
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -17,12 +16,12 @@ from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.object_keys import SegmentName
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import HELD_EPOCH, Catalog
-from tierd.tiering.catalog.lost_segments import LostSegments, fetch_faults
+from tierd.tiering.catalog.lost_segments import LostSegments, find_faults
 from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.catalog.segment_memory import reserve_for_segments
+from tierd.tiering.integrity.listings import list_pages
 from tierd.tiering.model.options import TopicState
-
-_THREADS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,15 +41,17 @@ def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *,
     """
     check_archive(read_archive(bucket.store, bucket.keys), archive_id, bucket.url)
     problems = list(_claim_problems(bucket, catalogs[0])) if is_owner else []
-    with ThreadPoolExecutor(_THREADS, "relocate") as pool:
+    with bucket.transfers.group() as group:
         for catalog in catalogs:
-            check = partial(_partition_problems, bucket, catalog, LostSegments(catalog), is_owner=is_owner)
-            problems += [problem for batch in pool.map(check, catalog.partitions()) for problem in batch]
+            check = partial(_check_partition, bucket, catalog, LostSegments(catalog), is_owner=is_owner)
+            problems += [problem for batch in group.imap(check, catalog.partitions()) for problem in batch]
             topics = [topic for topic in catalog.topics() if not catalog.is_topic_dirty(topic.topic_id)]
-            problems += filter(None, pool.map(partial(_topic_problem, bucket, is_owner=is_owner), topics))
-    live = [row for row in catalogs[0].in_state(CopyState.COPY_FINISHED) if row.released_ms is None]
-    size_bytes = sum(row.remote.size_bytes for row in live)
-    return CopyReport(len(catalogs[0].partitions()), len(live), size_bytes, tuple(dict.fromkeys(problems)))
+            problems += filter(None, group.imap(partial(_topic_problem, bucket, is_owner=is_owner), topics))
+    partitions, segments, size_bytes = catalogs[0].partitions(), 0, 0
+    for partition in partitions:
+        live = [row for row in catalogs[0].segments(partition.part, CopyState.COPY_FINISHED) if row.released_ms is None]
+        segments, size_bytes = segments + len(live), size_bytes + sum(row.remote.size_bytes for row in live)
+    return CopyReport(len(partitions), segments, size_bytes, tuple(dict.fromkeys(problems)))
 
 
 def _claim_problems(bucket: Bucket, catalog: Catalog) -> Iterator[str]:
@@ -63,6 +64,13 @@ def _claim_problems(bucket: Bucket, catalog: Catalog) -> Iterator[str]:
         yield f"{bucket.keys.owner(int(epoch))} is missing: the copy is older than the last start of this tierd"
     elif newest is not None and claims.is_foreign(newest, ours.holder):
         yield f"another tierd has claimed the copy: {newest.describe()}"
+
+
+def _check_partition(
+    bucket: Bucket, catalog: Catalog, losses: LostSegments, partition: CatalogPartition, *, is_owner: bool
+) -> list[str]:
+    with reserve_for_segments(bucket, catalog, partition.part):
+        return _partition_problems(bucket, catalog, losses, partition, is_owner=is_owner)
 
 
 def _partition_problems(
@@ -86,7 +94,7 @@ def _partition_problems(
     ]
     if not is_owner and head is None and rows:
         problems.append(f"{name}: the partition head is missing")
-    faults = fetch_faults(bucket.store, bucket.keys, rows)
+    faults = find_faults(rows, list_pages(bucket, rows))
     for remote in (row.remote for row in rows if row.remote.segment_id in faults):
         problems.append(f"{name}: offsets {remote.base} to {remote.next_base - 1}: {faults[remote.segment_id]}")
     return problems

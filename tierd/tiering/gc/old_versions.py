@@ -19,7 +19,7 @@ from tierd.tiering.gc.orphans import AgeGuard, Inventories, inventory_of, is_pro
 log = logging.getLogger(__name__)
 
 _BATCH_VERSIONS = 5_000
-"""The approximate number of versions per batch. A bucket may have far more versions than objects."""
+"""The approximate number of versions that are classified together. A bucket may have far more versions than objects."""
 _BATCH_KEYS = 1_000
 
 
@@ -119,19 +119,18 @@ def versioned_store(bucket: Bucket) -> VersionedStore | None:
         return None
 
 
-def iter_version_batches(
+def iter_old_versions(
     store: VersionedStore,
     bucket: Bucket,
     load_inventories: Callable[[Iterable[str]], Inventories],
     guard: AgeGuard,
     is_owned: Callable[[str], bool] = lambda key: True,
-) -> Iterator[list[OldVersions]]:
+) -> Iterator[OldVersions]:
     """Yield the noncurrent versions of the keys for which *is_owned* is true. Stop if the listing is denied."""
     try:
         for group in _groups(listed for listed in store.list_versions(bucket.keys.prefix) if is_owned(listed[0].key)):
             inventories = load_inventories(versions[0].key for versions in group)
-            if found := classify_versions(bucket.keys, group, inventories, guard):
-                yield found
+            yield from classify_versions(bucket.keys, group, inventories, guard)
     except (AccessRefused, RequestRefused) as error:
         if isinstance(error, AccessRefused) and not error.denied:
             raise

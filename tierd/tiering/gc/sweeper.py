@@ -3,26 +3,26 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
+from typing import TypeVar
 
-from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.text import counted
 from tierd.remote.errors import ClaimLost
 from tierd.remote.features.versioning import VersionedStore
 from tierd.remote.metadata.heads import read_head
 from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName, SegmentObject
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
 from tierd.remote.status.views import ClaimState
-from tierd.remote.store import DeleteOutcome
-from tierd.remote.wrappers.rate_limits import RequestPriority, request_priority
+from tierd.remote.store import DeleteOutcome, ObjectInfo
+from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import PartitionView
-from tierd.tiering.catalog.refused_deletes import REFUSED_RETRY_MS, RefusedDelete
 from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.catalog.segment_memory import reserve_for_segments
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.gc.old_versions import OldVersions, iter_version_batches, purge_versions, versioned_store
+from tierd.tiering.gc.old_versions import OldVersions, iter_old_versions, purge_versions, versioned_store
 from tierd.tiering.gc.orphans import (
     DELETABLE,
     AgeGuard,
@@ -33,55 +33,27 @@ from tierd.tiering.gc.orphans import (
     find_abandoned_uploads,
     find_leftovers,
 )
-from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.gc.sweep_result import SweepResult, SweepTally, SweptRow
+from tierd.tiering.model.command_results import Outcome, outcome_of
 
 log = logging.getLogger(__name__)
 
+Item = TypeVar("Item")
+Views = Mapping[PartitionId, PartitionView]
+
 _SWEPT_MS = "swept_ms"
 
-_BATCH = 300
-"""Leftovers per batch. With up to three keys each, a request stays below the S3 limit of 1,000 keys."""
-MAX_ROWS = 1000
-"""Limits the rows in a result. The totals include all leftovers."""
-
-
-@dataclass(frozen=True, slots=True)
-class SweptRow:
-    """An unused object, segment or multipart upload that a sweep found, and whether it was deleted."""
-
-    kind: str
-    keys: tuple[str, ...]
-    bytes: int
-    why: str
-    gone: bool
-    refused: str | None = None
-    """Why the bucket refused to delete it."""
-    until_ms: int | None = None
-    """The end of the object lock, if the server reported it."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SweepResult:
-    outcome: Outcome
-    detail: str = ""
-    rows: tuple[SweptRow, ...] = ()
-    found: int = 0
-    """The number of leftovers of all kinds."""
-    gone: int = 0
-    """The number deleted, or deletable in a dry run. `bytes` is their size."""
-    bytes: int = 0
-    unexplained: int = 0
-    versions: int | None = None
-    """The number of noncurrent versions and delete markers. None if versioning is disabled or unknown."""
-    version_bytes: int = 0
-    refused: tuple[RefusedDelete, ...] = ()
-    """All refused deletes, including those of retention."""
+_BATCH = 500
+"""Leftovers per batch. With up to two keys besides the manifest, a request stays within the S3 limit of 1,000 keys."""
+_BATCH_VERSIONS = 1_000
+_ROUND_KEYS = 20_000
+"""The bucket is classified and cleaned up in rounds of about this many objects or versions, which bounds memory."""
 
 
 class Sweeper:
     """Deletes orphaned objects and abandoned multipart uploads from the bucket.
 
-    Runs on the event loop; requests run in threads.
+    Runs on the event loop. The bucket is listed once, page by page; heads are read and batches deleted in parallel.
     """
 
     def __init__(self, context: TiererContext, blocking_reason: Callable[[], str | None]) -> None:
@@ -102,65 +74,80 @@ class Sweeper:
     async def run(self, *, dry: bool, purge: bool = False, retry: bool = False) -> SweepResult:
         """Sweep now. *purge* also deletes noncurrent versions, and *retry* makes refused deletes due at once."""
         if not await self._context.ownership.verify():
-            return self._not_owned(_result(()))
+            return self._not_owned(SweepTally().result())
         if (reason := self._blocking_reason()) is not None:
             return SweepResult(outcome=Outcome.FAILED, detail=reason)
         async with self._lock:
             if retry and not dry:
-                await self._context.blocking(self._context.refusals.retry)
+                await asyncio.to_thread(self._context.refusals.retry)
             return await self._run(dry=dry, purge=purge)
 
     async def _run(self, *, dry: bool, purge: bool) -> SweepResult:
-        context, views = self._context, dict(self._context.views)
-        rows: list[SweptRow] = []
+        context, views, tally = self._context, dict(self._context.views), SweepTally()
         try:
-            found = await context.blocking(lambda: self._find_leftovers(views))
-            for start in range(0, len(found), _BATCH):
-                batch = found[start : start + _BATCH]
-                if dry:
-                    rows += [_swept_row(leftover, None) for leftover in batch]
-                elif await context.ownership.verify():
-                    rows += await context.blocking(partial(self._delete, batch))
-                else:
-                    raise ClaimLost(context.claim.detail)
-            versions, version_bytes = await self._sweep_versions(views, rows, dry=dry, purge=purge)
+            await self._sweep_leftovers(views, tally, dry=dry)
+            versions, version_bytes = await self._sweep_versions(views, tally, dry=dry, purge=purge)
         except ClaimLost:
-            return self._not_owned(_result(rows))
+            return self._not_owned(tally.result())
         except BUCKET_ERRORS as error:
             if not dry:
                 context.failures.failed(Operation.SWEEP, error)
-            outcome = Outcome.UNAVAILABLE if isinstance(error, RemoteUnavailable) else Outcome.FAILED
-            return replace(_result(rows), outcome=outcome, detail=printable(str(error)))
-        result = replace(_result(rows), versions=versions, version_bytes=version_bytes)
+            return replace(tally.result(), outcome=outcome_of(error), detail=printable(str(error)))
+        result = replace(tally.result(), versions=versions, version_bytes=version_bytes)
         if not dry:
-            self._record_sweep(result, rows)
+            self._record_sweep(result, tally)
         return replace(result, refused=tuple(context.refusals.current()))
 
+    async def _sweep_leftovers(self, views: Views, tally: SweepTally, *, dry: bool) -> None:
+        rounds = self._iter_leftovers(views)
+        while (found := await self._in_background(partial(next, rounds, None))) is not None:
+            deletable = [] if dry else [leftover for leftover in found if leftover.kind in DELETABLE]
+            tally.add(_swept_row(leftover, None) for leftover in found if dry or leftover.kind not in DELETABLE)
+            batches = (deletable[start : start + _BATCH] for start in range(0, len(deletable), _BATCH))
+            await self._delete_batches(batches, self._delete, tally)
+
     async def _sweep_versions(
-        self, views: Mapping[PartitionId, PartitionView], rows: list[SweptRow], *, dry: bool, purge: bool
+        self, views: Views, tally: SweepTally, *, dry: bool, purge: bool
     ) -> tuple[int | None, int]:
-        """Return the number and size of noncurrent versions. With *purge*, delete them and add to *rows*."""
+        """Return the number and size of noncurrent versions. With *purge*, delete them and add them to *tally*."""
         context = self._context
-        store = await context.blocking(lambda: versioned_store(context.bucket))
+        store = await self._in_background(lambda: versioned_store(context.bucket))
         if store is None:
             return None, 0
         versions = size_bytes = 0
         load_inventories = partial(self._inventories, views=views, read_heads=False)
-        batches = iter_version_batches(store, context.bucket, load_inventories, self._guard(), self._is_ours)
-        while (batch := await context.blocking(partial(self._next_batch, batches))) is not None:
-            versions += sum(len(entry.versions) + len(entry.markers) for entry in batch)
-            size_bytes += sum(entry.bytes for entry in batch)
-            if not purge:
-                continue
-            if not dry and not await context.ownership.verify():
-                raise ClaimLost(context.claim.detail)
-            rows += await context.blocking(partial(self._purge, store, batch, dry=dry))
+        listed = iter_old_versions(store, context.bucket, load_inventories, self._guard(), self._is_ours)
+        rounds = _chunks(listed, _count_versions, _ROUND_KEYS)
+        while (found := await self._in_background(partial(next, rounds, None))) is not None:
+            versions += sum(map(_count_versions, found))
+            size_bytes += sum(old.bytes for old in found)
+            if purge:
+                tally.add(_purged_row(old, None) for old in found if dry or not old.deletable)
+                deletable = [] if dry else [old for old in found if old.deletable]
+                batches = _chunks(deletable, _count_versions, _BATCH_VERSIONS)
+                await self._delete_batches(batches, partial(_purge, store), tally)
         return versions, size_bytes
 
-    def _record_sweep(self, result: SweepResult, rows: Sequence[SweptRow]) -> None:
+    async def _delete_batches(
+        self, batches: Iterable[list[Item]], delete: Callable[[list[Item]], list[SweptRow]], tally: SweepTally
+    ) -> None:
+        """Run *delete* for all *batches* in parallel, each after an ownership check. Raises ClaimLost if that fails."""
+        context = self._context
+
+        async def run(batch: list[Item]) -> None:
+            if not await context.ownership.verify():
+                raise ClaimLost(context.claim.detail)
+            tally.add(await self._in_background(partial(delete, batch)))
+
+        await context.bucket.transfers.for_each(batches, run)
+
+    async def _in_background(self, work: Callable[[], Item]) -> Item:
+        return await self._context.blocking(work, Priority.BACKGROUND)
+
+    def _record_sweep(self, result: SweepResult, tally: SweepTally) -> None:
         context = self._context
         context.failures.succeeded(Operation.SWEEP)
-        context.refusals.record_sweep(_summarize_refusals(rows, context.now_ms()))
+        context.refusals.record_sweep(tally.refused_deletes(context.now_ms()))
         context.catalog.put(_SWEPT_MS, str(context.now_ms()))
         if result.gone or result.unexplained:
             fields = {"deleted": result.gone, "bytes": result.bytes, "unexplained": result.unexplained}
@@ -171,17 +158,23 @@ class Sweeper:
         return replace(result, outcome=outcome, detail=self._context.claim_status.why_not_owned)
 
     # --- in a thread -------------------------------------------------------------------------------------------------
-    @request_priority(RequestPriority.LATER)
-    def _find_leftovers(self, views: Mapping[PartitionId, PartitionView]) -> list[Leftover]:
-        keys, store = self._context.bucket.keys, self._context.bucket.store
-        found: list[Leftover] = []
-        for _, folder in groupby(store.list(keys.prefix), lambda info: info.key.rpartition("/")[0]):
-            listed = [info for info in folder if self._is_ours(info.key)]
-            inventories = self._inventories((info.key for info in listed), views)
-            found += find_leftovers(keys, listed, inventories, self._guard())
-        uploads = [upload for upload in store.list_uploads(keys.prefix) if self._is_ours(upload.key)]
-        known = self._inventories((upload.key for upload in uploads), views)
-        return found + find_abandoned_uploads(keys, uploads, known, self._guard())
+    def _iter_leftovers(self, views: Views) -> Iterator[list[Leftover]]:
+        """Yield the leftovers of each round, and finally the abandoned uploads. A round consists of whole folders."""
+        bucket = self._context.bucket
+        uploads = [upload for upload in bucket.store.list_uploads(bucket.keys.prefix) if self._is_ours(upload.key)]
+        known = self._inventories((upload.key for upload in uploads), views, read_heads=False)
+        abandoned = find_abandoned_uploads(bucket.keys, uploads, known, self._guard())
+        by_folder = groupby(bucket.store.list(bucket.keys.prefix), lambda info: info.key.rpartition("/")[0])
+        folders = ([info for info in folder if self._is_ours(info.key)] for _, folder in by_folder)
+        for listed in _chunks(folders, len, _ROUND_KEYS):
+            with bucket.transfers.group() as group:
+                found = list(chain.from_iterable(group.imap(partial(self._classify, views=views), listed)))
+            yield found
+        yield abandoned
+
+    def _classify(self, folder: Sequence[ObjectInfo], views: Views) -> list[Leftover]:
+        inventories = self._inventories((info.key for info in folder), views)
+        return find_leftovers(self._context.bucket.keys, folder, inventories, self._guard())
 
     def _is_ours(self, key: str) -> bool:
         """Return False for the objects of partitions that another tierd owns."""
@@ -192,21 +185,10 @@ class Sweeper:
                 return self._context.ownership.owns(PartitionId(topic_id, partition))
         return True
 
-    @request_priority(RequestPriority.LATER)
-    def _next_batch(self, batches: Iterator[list[OldVersions]]) -> list[OldVersions] | None:
-        return next(batches, None)
-
-    @request_priority(RequestPriority.LATER)
-    def _purge(self, store: VersionedStore, batch: Sequence[OldVersions], *, dry: bool) -> list[SweptRow]:
-        refused = {} if dry else purge_versions(store, batch)
-        return [_purged_row(versions, refused.get(versions.key)) for versions in batch]
-
     def _guard(self) -> AgeGuard:
         return AgeGuard(self._context.now_ms(), self._context.options.age_guard_ms)
 
-    def _inventories(
-        self, listed: Iterable[str], views: Mapping[PartitionId, PartitionView], *, read_heads: bool = True
-    ) -> Inventories:
+    def _inventories(self, listed: Iterable[str], views: Views, *, read_heads: bool = True) -> Inventories:
         """Describe the partitions of the *listed* keys. With *read_heads*, read their heads where necessary.
 
         The catalog must be read after the listing: an upload creates its row before it sends any data.
@@ -230,6 +212,12 @@ class Sweeper:
         }
 
     def _inventory(
+        self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None
+    ) -> PartitionInventory:
+        with reserve_for_segments(self._context.bucket, self._context.catalog, part):
+            return self._load_inventory(part, topic, listed, view)
+
+    def _load_inventory(
         self, part: PartitionId, topic: str, listed: set[Uuid], view: PartitionView | None
     ) -> PartitionInventory:
         context = self._context
@@ -263,15 +251,13 @@ class Sweeper:
         head = stored.head
         return frozenset(entry.segment_id for entry in head.entries) | {page.page_id for page in head.pages}
 
-    @request_priority(RequestPriority.LATER)
     def _delete(self, batch: Sequence[Leftover]) -> list[SweptRow]:
         """Delete the manifests first, in a separate request, so that no reader finds a manifest without its data."""
         store = self._context.bucket.store
-        deletable = [leftover for leftover in batch if leftover.kind in DELETABLE]
-        for leftover in deletable:
-            if leftover.upload_id is not None:
-                store.abort_upload(leftover.keys[0], leftover.upload_id)
-        objects = [leftover for leftover in deletable if leftover.upload_id is None]
+        uploads = [(leftover.keys[0], leftover.upload_id) for leftover in batch if leftover.upload_id is not None]
+        with self._context.bucket.transfers.group() as group:
+            list(group.imap_unordered(lambda upload: store.abort_upload(*upload), uploads))
+        objects = [leftover for leftover in batch if leftover.upload_id is None]
         manifests = store.delete([leftover.keys[0] for leftover in objects if _is_manifest(leftover.keys[0])])
         refused = _refused(manifests)
         ready = [leftover for leftover in objects if leftover.keys[0] not in refused]
@@ -282,18 +268,27 @@ class Sweeper:
         ]
 
 
-def _summarize_refusals(rows: Sequence[SweptRow], now_ms: int) -> RefusedDelete | None:
-    refused = [row for row in rows if row.refused is not None]
-    if not refused:
-        return None
-    return RefusedDelete(
-        where="the sweep",
-        objects=f"{len(refused)} leftovers",
-        bytes=sum(row.bytes for row in refused),
-        why=refused[0].refused or "",
-        until_ms=max((row.until_ms for row in refused if row.until_ms is not None), default=None),
-        again_ms=now_ms + REFUSED_RETRY_MS,
-    )
+def _purge(store: VersionedStore, batch: Sequence[OldVersions]) -> list[SweptRow]:
+    refused = purge_versions(store, batch)
+    return [_purged_row(versions, refused.get(versions.key)) for versions in batch]
+
+
+def _count_versions(old: OldVersions) -> int:
+    return len(old.versions) + len(old.markers)
+
+
+def _chunks(items: Iterable[Item], size_of: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
+    """Yield runs of *items* whose sizes add up to at most *limit*. A larger item is yielded alone."""
+    chunk: list[Item] = []
+    total = 0
+    for item in items:
+        if chunk and total + size_of(item) > limit:
+            yield chunk
+            chunk, total = [], 0
+        chunk.append(item)
+        total += size_of(item)
+    if chunk:
+        yield chunk
 
 
 def _is_manifest(key: str) -> bool:
@@ -318,19 +313,3 @@ def _purged_row(versions: OldVersions, refused: DeleteOutcome | None) -> SweptRo
 
 def _with_refusal(row: SweptRow, refused: DeleteOutcome | None) -> SweptRow:
     return row if refused is None else replace(row, gone=False, refused=refused.refused, until_ms=refused.until_ms)
-
-
-def _result(rows: Sequence[SweptRow]) -> SweepResult:
-    """Summarize *rows* as the result of a sweep. Unexplained objects are listed first, then refused deletes."""
-    gone = [row for row in rows if row.gone]
-    refused = [row for row in rows if row.refused is not None]
-    ordered = sorted(rows, key=lambda row: (row.kind != LeftoverKind.UNEXPLAINED, row.refused is None))
-    return SweepResult(
-        outcome=Outcome.FAILED if refused else Outcome.DONE,
-        detail=f"the bucket refused {counted(len(refused), 'delete')}: {refused[0].refused}" if refused else "",
-        rows=tuple(ordered[:MAX_ROWS]),
-        found=len(rows),
-        gone=len(gone),
-        bytes=sum(row.bytes for row in gone),
-        unexplained=sum(row.kind == LeftoverKind.UNEXPLAINED for row in rows),
-    )

@@ -2,8 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
@@ -154,7 +154,6 @@ def encode_values(
     partitions: int,
     node_id: int,
     now_ms: int,
-    threads: int,
     progress: Callable[[int], None],
 ) -> ExportedValues:
     """Read every manifest and encode the records. Raises RemoteUnavailable. *node_id* is recorded as the broker that
@@ -162,11 +161,12 @@ def encode_values(
     values: dict[int, list[bytes]] = defaultdict(list)
     unreadable: list[SkippedSegment] = []
     done = 0
-    with ThreadPoolExecutor(threads, "manifests") as pool:
+    with bucket.transfers.group() as group:
+        segments = (segment for partition in export.partitions for segment in partition.segments)
+        manifests = group.imap(partial(_read, bucket), segments)
         for partition in export.partitions:
             out = values[metadata_partition(partition.part, partitions)]
-            manifests = pool.map(lambda row: _read(bucket, row), partition.segments)
-            for segment, manifest in zip(partition.segments, manifests, strict=True):
+            for segment, manifest in zip(partition.segments, manifests, strict=False):
                 if isinstance(manifest, SkippedSegment):
                     unreadable.append(manifest)
                 else:

@@ -14,7 +14,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.rpc import Reply
 from tierd.ipc.rpc import Request as TiererRequest
 from tierd.tiering.core.upload_pause import Pause
-from tierd.tiering.gc.sweeper import SweptRow
+from tierd.tiering.gc.sweep_result import SweptRow
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.service import messages as m

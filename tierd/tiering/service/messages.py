@@ -16,7 +16,7 @@ from tierd.tiering.admin.why import Explanation
 from tierd.tiering.catalog.refused_deletes import RefusedDelete
 from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
-from tierd.tiering.gc.sweeper import SweepResult
+from tierd.tiering.gc.sweep_result import SweepResult
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions, TopicState

@@ -42,6 +42,7 @@ chaos: $(DEV)
 	$(RUN) -m pytest -q -m chaos --timeout 0 -n $(WORKERS) --dist worksteal
 
 bench: $(DEV)
+	$(RUN) -m bench.archive
 	$(RUN) -m bench
 	$(RUN) -m bench.catalog_scale
 	$(RUN) -m bench.watch_mode

@@ -1,4 +1,7 @@
-"""Benchmarks that compare tierd with minimal baseline servers and with Kafka. See `python -m bench --help`."""
+"""Benchmarks that compare tierd with minimal baselines and with Kafka.
+
+See `python -m bench --help` for the local log, and `python -m bench.archive --help` for the bucket.
+"""
 
 import sys
 from pathlib import Path

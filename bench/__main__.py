@@ -1,15 +1,17 @@
 """`python -m bench [ROW...]`: measures tierd, the baselines and Kafka in one interleaved run."""
 
 import shutil
+import sys
 import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import click
 
-from bench import compaction, connections, produce_fetch, remote_storage, report, servers, startup
-from bench.measure import MIB, BackgroundLoad
+from bench import compaction, connections, produce_fetch, report, servers, startup
+from bench.measure import MIB, BackgroundLoad, describe_machine
 from bench.produce_fetch import RunOptions, ThroughputResult
 from bench.servers import Server
 
@@ -30,9 +32,6 @@ STANDALONE: dict[str, StandaloneBenchmark] = {
     "start": startup.many_segments,
     "compaction-100": lambda run: compaction.compaction(run, 100),
     "compaction-1k": lambda run: compaction.compaction(run, 1024),
-    "upload": remote_storage.upload,
-    "cold": remote_storage.cold_sequential,
-    "first": remote_storage.cold_first_record,
     "crowd-produce": lambda run: connections.measure_connections(run, "produce"),
     "crowd-fetch": lambda run: connections.measure_connections(run, "fetch"),
     "crowd-produce-tls": lambda run: connections.measure_connections(run, "produce", tls=True),
@@ -63,33 +62,59 @@ def main(
     json_file: Path | None,
     place: Path | None,
 ) -> None:
-    """Run the given benchmarks, or all of them. Progress goes to stderr and the tables to stdout."""
+    """Run the given benchmarks, or all of them. Progress goes to stderr, and each row's table to stdout when it ends.
+
+    Exits with 1 if a row failed. The other rows still run.
+    """
     selected = [name for name in NAMES if name in names or not names]
-    background = BackgroundLoad()
+    background, machine = BackgroundLoad(), f"{describe_machine()}; {rounds} rounds of {mib} MiB."
+    click.echo(machine)
+    results = _ResultLog(machine, json_file)
     folder = Path(tempfile.mkdtemp(prefix="tierd-bench-", dir=place))
     run = RunOptions(folder, mib * MIB, rounds, lambda text: click.echo(text, err=True), kafka, cold, segments)
     try:
-        measured: list[report.Result] = [*_run_local(selected, run)]
+        if local := [name for name in selected if name in LOCAL]:
+            with results.catch_failure("the local servers"), _start_local_servers(run) as targets:
+                for name in local:
+                    with results.catch_failure(name):
+                        results.add(LOCAL[name](targets, run))
         for name in selected:
             if name in STANDALONE:
-                result = STANDALONE[name](run)
-                measured += result if isinstance(result, Sequence) else [result]
+                with results.catch_failure(name):
+                    results.add(STANDALONE[name](run))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    machine = (
-        f"{servers.machine()}. {rounds} rounds of {mib} MiB; other processes used {background.percent():.0f} % of the "
-        "CPU."
-    )
-    click.echo(f"{machine}\n\n{report.markdown(measured)}")
-    if json_file is not None:
-        json_file.write_text(report.as_json(measured, machine) + "\n")
+    click.echo(f"\nOther processes used {background.percent():.0f}% of the CPU.")
+    sys.exit(results.failed)
 
 
-def _run_local(selected: Sequence[str], run: RunOptions) -> list[ThroughputResult]:
-    """Run the selected local benchmarks, which share one tierd without a bucket and one Kafka."""
-    selected = [name for name in selected if name in LOCAL]
-    if not selected:
-        return []
+class _ResultLog:
+    """Prints and saves each result as soon as it exists, so that a later failure does not lose it."""
+
+    def __init__(self, machine: str, json_file: Path | None) -> None:
+        self.failed = False
+        self._machine, self._json_file = machine, json_file
+        self._results: list[report.Result] = []
+
+    def add(self, result: report.Result | Sequence[report.Result]) -> None:
+        added = result if isinstance(result, Sequence) else [result]
+        self._results += added
+        click.echo(f"\n{report.markdown(added)}")
+        if self._json_file is not None:
+            self._json_file.write_text(report.as_json(self._results, self._machine) + "\n")
+
+    @contextmanager
+    def catch_failure(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception:  # noqa: BLE001 - the other rows still run
+            click.echo(f"{name} failed:\n{traceback.format_exc()}", err=True)
+            self.failed = True
+
+
+@contextmanager
+def _start_local_servers(run: RunOptions) -> Iterator[list[Server]]:
+    """Run the tierd without a bucket and the Kafka that the local benchmarks share."""
     with ExitStack() as stack:
         targets = [stack.enter_context(servers.tierd(run.directory / "local"))]
         kafka = stack.enter_context(servers.kafka(run.directory / "kafka")) if run.with_kafka else None
@@ -99,7 +124,7 @@ def _run_local(selected: Sequence[str], run: RunOptions) -> list[ThroughputResul
             targets.append(kafka)
         elif run.with_kafka:
             run.report("skipping Kafka: Java 17 or Maven is missing")
-        return [LOCAL[name](targets, run) for name in selected]
+        yield targets
 
 
 if __name__ == "__main__":

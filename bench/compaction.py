@@ -42,7 +42,7 @@ def compaction(run: RunOptions, record_bytes: int) -> ThroughputResult:
     directory.mkdir()
     with ExitStack() as stack:
         sets = (f"segment.bytes={SEGMENT_BYTES}", "log.cleaner.backoff.ms=100")
-        targets = [stack.enter_context(servers.tierd(directory / "tierd", None, *sets))]
+        targets = [stack.enter_context(servers.tierd(directory / "tierd", *sets))]
         if run.with_kafka:
             kafka = stack.enter_context(servers.kafka(directory / "kafka", _KAFKA_SETTINGS))
             targets += [] if kafka is None else [kafka]

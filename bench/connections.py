@@ -68,7 +68,7 @@ def measure_connections(run: RunOptions, kind: str, *, tls: bool = False) -> lis
     with ExitStack() as stack:
         targets = [stack.enter_context(baseline_server(directory / "bare", secure))]
         targets.append(
-            stack.enter_context(servers.tierd(directory / "tierd", None, *(secure.tierd_settings if secure else ())))
+            stack.enter_context(servers.tierd(directory / "tierd", *(secure.tierd_settings if secure else ())))
         )
         kafka_settings = secure.kafka_overrides if secure else {}
         kafka = stack.enter_context(servers.kafka(directory / "kafka", kafka_settings)) if run.with_kafka else None

@@ -1,10 +1,13 @@
 """Measurement helpers: wall time, CPU time and private memory per process, and the median and range of several runs."""
 
 import os
+import platform
 import statistics
+import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
 MIB = 1 << 20
@@ -54,12 +57,11 @@ def private_mib(pid: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One run: bytes transferred, wall time, CPU time per process, and requests to the bucket."""
+    """One run: bytes transferred, wall time, and CPU time per process."""
 
     moved_bytes: int
     wall_s: float
     cpu_s: Mapping[str, float]
-    requests: int | None = None
 
     @property
     def mb_per_s(self) -> float:
@@ -70,18 +72,14 @@ class Sample:
         return sum(self.cpu_s.values()) / (self.moved_bytes / GIB)
 
 
-def timed(work: Callable[[], int], pids: Mapping[str, int], requests: Callable[[], int] | None = None) -> Sample:
-    """Run *work*, which returns the bytes that it transferred, and measure the CPU time of each process in *pids*.
-
-    *requests* returns the number of requests that the bucket has served so far.
-    """
-    requests_before = requests() if requests is not None else 0
+def timed(work: Callable[[], int], pids: Mapping[str, int]) -> Sample:
+    """Run *work*, which returns the bytes that it transferred, and measure the CPU time of each process in *pids*."""
     before = {name: cpu_seconds(pid) for name, pid in pids.items()}
     start = time.perf_counter()
     moved = work()
     wall_s = time.perf_counter() - start
     cpu_s = {name: cpu_seconds(pid) - before[name] for name, pid in pids.items()}
-    return Sample(moved, wall_s, cpu_s, requests() - requests_before if requests is not None else None)
+    return Sample(moved, wall_s, cpu_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +95,11 @@ class Spread:
 def spread(values: Iterable[float]) -> Spread:
     ordered = sorted(values)
     return Spread(ordered[0], statistics.median(ordered), ordered[-1])
+
+
+def percentile(values: Sequence[float], share: float) -> float:
+    ordered = sorted(values)
+    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
 def interleaved(
@@ -119,3 +122,14 @@ def interleaved(
             if number:
                 samples[name].append(sample)
     return samples
+
+
+def describe_machine() -> str:
+    """Describe the date, hardware and versions, for the line above each table."""
+    lines = Path("/proc/cpuinfo").read_text().splitlines()
+    model = next((line.split(":")[1].strip() for line in lines if "model name" in line), "?")
+    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / GIB
+    return (
+        f"{datetime.now(UTC):%Y-%m-%d}, {len(os.sched_getaffinity(0))} cores of {model}, {memory:.0f} GiB, "
+        f"Linux {platform.release().split('-')[0]}, Python {sys.version.split()[0]}"
+    )

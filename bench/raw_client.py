@@ -15,7 +15,7 @@ from tierd.storage.format.batch_header import HEADER_BYTES, LENGTH_END
 
 PRODUCE, FETCH = 0, 1
 _BATCH = struct.Struct(">qi11xi")  # base offset, length, last offset delta
-_OFFSET = struct.Struct(">q")
+_POSITION = struct.Struct(">iiq")  # partition, leader epoch, offset
 _IN_FLIGHT = 5
 _MAX_EMPTY_RESPONSES = 60
 """More consecutive empty responses (500 ms each) than a slow bucket would explain."""
@@ -124,19 +124,19 @@ def next_offset(buffer: memoryview, at: int, stop: int, offset: int) -> int:
 
 
 class Fetcher:
-    """Reads a partition sequentially, one fetch at a time, into one buffer."""
+    """Sends one fetch at a time, for one partition, and receives the responses into one buffer."""
 
     def __init__(self, address: str, topic: str, max_bytes: int, wait_ms: int = 500) -> None:
         mark = 0x7E7E7E7E7E7E7E7E
         self._frame = bytearray(fetch_frame(topic, mark, max_bytes, wait_ms))
-        self._offset_at = self._frame.index(_OFFSET.pack(mark))
+        self._position_at = self._frame.index(_POSITION.pack(0, -1, mark))
         self._sock = connect(address)
         self._buffer = memoryview(bytearray(max_bytes + (4 << 20)))
         self._records_at = 4 + 1 + 4 + 2 + 4 + 1 + len(compact(topic)) + 1
 
-    def fetch(self, offset: int) -> tuple[int, int]:
+    def fetch(self, offset: int, partition: int = 0) -> tuple[int, int]:
         """Send one Fetch and return (record bytes, next offset), or (0, offset) for an empty response."""
-        _OFFSET.pack_into(self._frame, self._offset_at, offset)
+        _POSITION.pack_into(self._frame, self._position_at, partition, -1, offset)
         self._sock.sendall(self._frame)
         _receive(self._sock, self._buffer[:4])
         size = int.from_bytes(self._buffer[:4], "big")

@@ -1,4 +1,4 @@
-"""Formats benchmark results as Markdown tables and as JSON: medians, ranges, ratios, CPU time, requests and memory."""
+"""Formats benchmark results as Markdown tables and as JSON: medians, ranges, ratios, CPU time and memory."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -9,7 +9,6 @@ from bench.connections import ConnectionsResult
 from bench.connections_load import PERCENTILES
 from bench.measure import GIB, MIB, Sample, spread
 from bench.produce_fetch import ThroughputResult
-from bench.remote_storage import LatencyResult
 from bench.servers import KAFKA
 from bench.startup import StartupResult
 
@@ -29,7 +28,6 @@ def summarize_throughput(row: ThroughputResult) -> list[dict[str, Any]]:
                 "of_kafka": _ratio(medians, name, KAFKA),
                 "cpu_s_per_gib": [cpu.low, cpu.median, cpu.high],
                 "cpu_by_process": _by_process(samples),
-                "requests_per_gib": _requests(samples),
                 "private_mib": dict(row.private_mib.get(name, {})),
             }
         )
@@ -42,27 +40,6 @@ def _ratio(medians: Mapping[str, float], name: str, base: str | None) -> float |
 
 def _by_process(samples: Sequence[Sample]) -> dict[str, float]:
     return {p: spread(s.cpu_s[p] / (s.moved_bytes / GIB) for s in samples).median for p in samples[0].cpu_s}
-
-
-def _requests(samples: Sequence[Sample]) -> float | None:
-    counted = [s.requests / (s.moved_bytes / GIB) for s in samples if s.requests is not None]
-    return spread(counted).median if counted else None
-
-
-def summarize_latency(row: LatencyResult) -> list[dict[str, Any]]:
-    """Return one dict per server, with p50 and p99 in ms and the ratio of its p50 to the baseline's."""
-    medians = {name: percentile(times, 0.5) for name, times in row.ms.items()}
-    return [
-        {
-            "row": row.name,
-            "server": name,
-            "count": len(times),
-            "p50_ms": medians[name],
-            "p99_ms": percentile(times, 0.99),
-            "of_bare": _ratio(medians, name, row.baseline),
-        }
-        for name, times in row.ms.items()
-    ]
 
 
 def summarize_startup(row: StartupResult) -> list[dict[str, Any]]:
@@ -83,24 +60,16 @@ def summarize_startup(row: StartupResult) -> list[dict[str, Any]]:
     return out
 
 
-def percentile(times: Sequence[float], share: float) -> float:
-    ordered = sorted(times)
-    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
-
-
-Result = ThroughputResult | LatencyResult | StartupResult | ConnectionsResult
+Result = ThroughputResult | StartupResult | ConnectionsResult
 
 
 def markdown(rows: Sequence[Result]) -> str:
-    """Return one table for each type of result: throughput, latency, startup and many connections."""
+    """Return one table for each type of result: throughput, startup and many connections."""
     throughputs = [
         _throughput_cells(line)
         for row in rows
         if isinstance(row, ThroughputResult)
         for line in summarize_throughput(row)
-    ]
-    latencies = [
-        _latency_cells(line) for row in rows if isinstance(row, LatencyResult) for line in summarize_latency(row)
     ]
     startups = [
         _startup_cells(line) for row in rows if isinstance(row, StartupResult) for line in summarize_startup(row)
@@ -113,7 +82,6 @@ def markdown(rows: Sequence[Result]) -> str:
     ]
     tables = (
         (_THROUGHPUT_HEADER, throughputs),
-        (_LATENCY_HEADER, latencies),
         (_STARTUP_HEADER, startups),
         (_CONNECTIONS_HEADER, loads),
     )
@@ -121,19 +89,8 @@ def markdown(rows: Sequence[Result]) -> str:
 
 
 _STARTUP_HEADER = ("work", "server", "s until ready", "MiB read", "CPU s", "private MiB")
-_THROUGHPUT_HEADER = (
-    "work",
-    "server",
-    "MB/s",
-    "x bare",
-    "x Kafka",
-    "CPU s/GiB",
-    "by process",
-    "requests/GiB",
-    "private MiB",
-)
+_THROUGHPUT_HEADER = ("work", "server", "MB/s", "x bare", "x Kafka", "CPU s/GiB", "by process", "private MiB")
 _CONNECTIONS_HEADER = ("work", "connections", "server", "answers/s", "p50 ms", "p99 ms", "p99.9 ms", "CPU us/answer")
-_LATENCY_HEADER = ("work", "server", "reads", "p50 ms", "p99 ms", "x bare")
 
 
 def _throughput_cells(line: Mapping[str, Any]) -> list[str]:
@@ -145,14 +102,8 @@ def _throughput_cells(line: Mapping[str, Any]) -> list[str]:
         _number(line["of_kafka"], 2),
         _spread(line["cpu_s_per_gib"], 2),
         _processes(line["cpu_by_process"], 2),
-        _number(line["requests_per_gib"], 0),
         _processes(line["private_mib"], 0),
     ]
-
-
-def _latency_cells(line: Mapping[str, Any]) -> list[str]:
-    middle, p99 = _number(line["p50_ms"], 1), _number(line["p99_ms"], 1)
-    return [line["row"], line["server"], str(line["count"]), middle, p99, _number(line["of_bare"], 2)]
 
 
 def _connections_cells(line: Mapping[str, Any]) -> list[str]:
@@ -199,8 +150,6 @@ def _lines(row: Result) -> list[dict[str, Any]]:
     match row:
         case ThroughputResult():
             return summarize_throughput(row)
-        case LatencyResult():
-            return summarize_latency(row)
         case StartupResult():
             return summarize_startup(row)
         case ConnectionsResult():

@@ -1,22 +1,18 @@
-"""Starts the servers under test: tierd, with or without a bucket, and Kafka."""
+"""Starts the servers under test: tierd without a bucket, and Kafka."""
 
 import os
-import platform
 import shutil
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
-from bench.measure import GIB, private_mib
+from bench.measure import private_mib
 from bench.raw_client import wait_served
 from kit.servers import kafka as kafka_kit
-from kit.servers import seaweedfs
 from kit.servers.daemon import Daemon
 
 KAFKA = "Kafka 4.3.1"
@@ -53,20 +49,14 @@ class Server:
 
 
 @contextmanager
-def tierd(
-    place: Path, remote: str | None = None, *sets: str, server: seaweedfs.SeaweedServer | None = None
-) -> Iterator[Server]:
-    """Run tierd with its data under *place*, and shut it down cleanly. *sets* are `--set` arguments."""
+def tierd(place: Path, *sets: str) -> Iterator[Server]:
+    """Run tierd without a bucket under *place*, and shut it down cleanly. *sets* are `--set` arguments."""
     words = ["segment.bytes=64MiB", "log.level=warning", *sets]
-    if server is not None:
-        words += [f"remote.s3.endpoint={server.endpoint}", "remote.s3.region=us-east-1"]
-    env = server.env if server is not None else {}
     place.mkdir(exist_ok=True)
-    daemon = Daemon(place / "data", remote, None, [part for word in words for part in ("--set", word)], env)
+    daemon = Daemon(place / "data", extra=[part for word in words for part in ("--set", word)])
     try:
         daemon.start()
-        tierers = dict(zip(("tierer",), daemon.tierer_pids(), strict=False))
-        yield Server("tierd", daemon.address, {"broker": daemon.pid, **tierers}, daemon, daemon.data)
+        yield Server("tierd", daemon.address, {"broker": daemon.pid}, daemon, daemon.data)
         daemon.stop(timeout_s=60)
     finally:
         daemon.kill()
@@ -85,14 +75,3 @@ def kafka(place: Path, overrides: Mapping[str, str] | None = None) -> Iterator[S
 
 def has_kafka() -> bool:
     return bool(shutil.which("java") and (os.environ.get("TIERD_KAFKA_HOME") or shutil.which("mvn")))
-
-
-def machine() -> str:
-    """Describe the date, hardware and versions, for the line above each table."""
-    lines = Path("/proc/cpuinfo").read_text().splitlines()
-    model = next((line.split(":")[1].strip() for line in lines if "model name" in line), "?")
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / GIB
-    return (
-        f"{datetime.now(UTC):%Y-%m-%d}, {len(os.sched_getaffinity(0))} cores of {model}, {memory:.0f} GiB, "
-        f"Linux {platform.release().split('-')[0]}, Python {sys.version.split()[0]}"
-    )

@@ -19,7 +19,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench import raw_client, servers
-from bench.measure import MIB, BackgroundLoad, Sample, interleaved, private_mib, spread, timed
+from bench.measure import MIB, BackgroundLoad, Sample, describe_machine, interleaved, private_mib, spread, timed
 from bench.produce_fetch import batch_of
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka as kafka_kit
@@ -61,7 +61,7 @@ def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib:
                     )
         click.echo(
             "\n".join(
-                [f"{servers.machine()}; other processes used {background.percent():.0f} % of the CPU.", "", *lines, ""]
+                [f"{describe_machine()}; other processes used {background.percent():.0f} % of the CPU.", "", *lines, ""]
             )
         )
 

@@ -12,14 +12,13 @@ from pathlib import Path
 
 import click
 
-from bench import servers
 from bench.archive.plan import ROWS, Job, plan_jobs
 from bench.archive.proxy import CLOUD, Network
 from bench.archive.results import Result, TablePrinter
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.testbed import RunOptions, open_testbed
 from bench.archive.workload import Shape
-from bench.measure import BackgroundLoad
+from bench.measure import BackgroundLoad, describe_machine
 
 _DEFAULTS = RunOptions()
 
@@ -39,6 +38,7 @@ _DEFAULTS = RunOptions()
 @click.option("--rate", default=float(CLOUD.mb_per_s), help="MB/s per connection; 0: unlimited.")
 @click.option("--rounds", default=1, type=click.IntRange(1), help="Repeat each row and print its median round.")
 @click.option("--samples", default=_DEFAULTS.samples, type=click.IntRange(1), help="Fetches behind each percentile.")
+@click.option("--idle-seconds", default=float(_DEFAULTS.idle_s), help="Duration of the idle row.")
 @click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A tierd setting; may be repeated.")
 @click.option("--python", metavar="FILE", help="Measure the tierd that is installed for this interpreter.")
 @click.option(
@@ -57,6 +57,7 @@ def main(
     rate: float,
     rounds: int,
     samples: int,
+    idle_seconds: float,
     settings: tuple[str, ...],
     python: str | None,
     profile: str | None,
@@ -69,9 +70,11 @@ def main(
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     network = Network(latency_ms=latency_ms, mb_per_s=rate)
-    options = RunOptions(python=python or sys.executable, profiler=profile, place=place, samples=samples)
+    options = RunOptions(
+        python=python or sys.executable, profiler=profile, place=place, samples=samples, idle_s=idle_seconds
+    )
     jobs = plan_jobs(rows, shapes, variants, lambda shape: Scenario(shape=shape, network=network, settings=settings))
-    machine = f"{servers.machine()}; {latency_ms:g} ms per request, {rate:g} MB/s per connection."
+    machine = f"{describe_machine()}; {latency_ms:g} ms per request, {rate:g} MB/s per connection."
     click.echo(machine)
     background, printer, results, failed = BackgroundLoad(), TablePrinter(), [], False
     for job in jobs:

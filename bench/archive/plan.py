@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from bench.archive import transfer_rows
+from bench.archive import first_record_rows, scale_rows, transfer_rows
 from bench.archive.results import Result
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.testbed import Testbed
@@ -25,7 +25,14 @@ class Row:
 STANDALONE_TRANSFER_ROWS = {
     "import": Row(transfer_rows.measure_import),
 }
-FIGURE_ROWS: dict[str, Row] = {}
+FIGURE_ROWS = {
+    "stalls": Row(first_record_rows.measure_stalls, ("50x16MiB",)),
+    "busy": Row(first_record_rows.measure_busy, ("50x16MiB",)),
+    "lookup": Row(first_record_rows.measure_lookup, ("48x16MiB",)),
+    "scale-partitions": Row(scale_rows.measure_partition_scaling, ("500x128KiB",)),
+    "scale-bytes": Row(scale_rows.measure_byte_scaling, ("8x32MiB",)),
+    "idle": Row(scale_rows.measure_idle, ("10000x64KiB",)),
+}
 TRANSFER_ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS)
 ROWS = (*TRANSFER_ROWS, *FIGURE_ROWS)
 
@@ -46,7 +53,7 @@ def plan_jobs(
     if not (rows or shapes or variants):
         return [
             *plan_jobs(TRANSFER_ROWS, (), (), make_scenario),
-            *plan_jobs(tuple(FIGURE_ROWS) or ("import",), (), (), make_scenario),
+            *plan_jobs(tuple(FIGURE_ROWS), (), (), make_scenario),
             *plan_jobs(LIFECYCLE_ROWS, (), tuple(VARIANTS), make_scenario),
         ]
     rows = rows or TRANSFER_ROWS
@@ -67,5 +74,6 @@ def plan_jobs(
         jobs += [Job([name], scenario, row.measure) for name, row in STANDALONE_TRANSFER_ROWS.items() if name in rows]
     for name, row in FIGURE_ROWS.items():
         if name in rows:
-            jobs += [Job([name], scenario, row.measure) for scenario in list_scenarios(row.shapes)]
+            scenarios = [replace(scenario, with_baseline=False) for scenario in list_scenarios(row.shapes)]
+            jobs += [Job([name], scenario, row.measure) for scenario in scenarios]
     return jobs

@@ -49,9 +49,9 @@ class LatencyProxy:
         command = [str(_build()), "-upstream", upstream]
         if tls is not None:
             command += ["-certificate", str(tls.certificate), "-key", str(tls.key)]
-        # In its own session, Ctrl-C does not stop it before its clients. It exits when its stdin closes.
+        # In its own process group, Ctrl-C does not stop it before its clients. It exits when its stdin closes.
         self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0
         )
         self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{int(self._read_line())}"
 

@@ -73,7 +73,7 @@ class Figure:
     details: str = ""
 
     def format_cells(self) -> list[str]:
-        value = _mark_miss(f"{self.value:.2f}", self.value, self.target)
+        value = _mark_miss(f"{self.value:.{2 if self.value < 20 else 0}f}", self.value, self.target)
         return [self.row, self.case, self.measure, value, f"{self.target:g}" if self.target else "", self.details]
 
 

@@ -20,6 +20,7 @@ class Scenario:
     settings: tuple[str, ...] = ()
     """`--set` arguments for tierd."""
     variant: str | None = None
+    with_baseline: bool = True
 
     def __str__(self) -> str:
         return f"{self.shape}, {self.variant}" if self.variant else str(self.shape)

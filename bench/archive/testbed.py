@@ -3,14 +3,15 @@
 import multiprocessing
 import os
 import resource
+import select
 import signal
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from multiprocessing.pool import Pool
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,7 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from bench.archive.proxy import LOOPBACK, Network
-from bench.archive.results import Comparison, Measurement
+from bench.archive.results import Comparison, Figure, Measurement
 from bench.archive.scenario import Scenario
 from bench.archive.stores import Store, open_store
 from bench.archive.usage import ProcessTreeMonitor, attach_profiler
@@ -45,6 +46,10 @@ class RunOptions:
     """Where temporary directories are created."""
     samples: int = 400
     """The number of fetches behind each percentile."""
+    idle_s: float = 60
+    """How long the idle daemon is observed."""
+    launch_s: dict[str, float] = field(default_factory=dict)
+    """The launch times that have been measured so far, by command."""
 
 
 @dataclass
@@ -55,6 +60,19 @@ class _SelectedDaemon(Daemon):
 
     def command(self) -> list[str]:
         return [self.python, *super().command()[1:]]
+
+    def kill(self) -> None:
+        """Kill the tierer too, and wait for it. Otherwise it would write to a directory that is being removed."""
+        pidfds = []
+        with suppress(OSError):  # the broker or the tierer has exited
+            if self._process is not None and self._process.poll() is None:
+                pidfds = [os.pidfd_open(pid) for pid in self.tierer_pids()]
+        super().kill()
+        for pidfd in pidfds:
+            with suppress(ProcessLookupError):
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            select.select([pidfd], [], [])
+            os.close(pidfd)
 
 
 class Testbed:
@@ -137,18 +155,20 @@ class Testbed:
 
     def measure_launch_s(self, command: str) -> float:
         """Return the time that tierd needs to load *command* and exit: the faster of two runs of its `--help`."""
-        launches = [Measurement(), Measurement()]
-        for launch in launches:
-            self.run_command(launch, command, "--help")
-        return min(launch.seconds for launch in launches)
+        if command not in self.options.launch_s:
+            launches = [Measurement(), Measurement()]
+            for launch in launches:
+                self.run_command(launch, command, "--help")
+            self.options.launch_s[command] = min(launch.seconds for launch in launches)
+        return self.options.launch_s[command]
 
     def run_client(self, function: Callable[..., _Result], *arguments: Any) -> _Result:
         """Call *function* in the client process."""
         return self._client.apply_async(function, arguments).get(STEP_TIMEOUT_S)
 
     def run_baseline(self, function: Callable[..., float], *arguments: Any, plus_s: float = 0) -> float | None:
-        """Return the seconds of a function of `baseline` plus *plus_s*, or None if the store has no baseline."""
-        if self.store.bucket is None:
+        """Return the seconds of a function of `baseline` plus *plus_s*, or None if the scenario has none."""
+        if self.store.bucket is None or not self.scenario.with_baseline:
             return None
         with self.measure("baseline", None):
             return self.run_client(function, self.store.bucket, *arguments) + plus_s
@@ -164,6 +184,9 @@ class Testbed:
             baseline_s=baseline_s,
             target=None if self.scenario.variant else target,
         )
+
+    def figure(self, row: str, measure: str, value: float, target: float | None, details: str = "") -> Figure:
+        return Figure(row=row, case=str(self.scenario), measure=measure, value=value, target=target, details=details)
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Setup steps and checks that several rows share. None of them is measured."""
+"""Steps and checks that several rows share."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,6 +10,7 @@ from bench.archive.testbed import STEP_TIMEOUT_S, Testbed
 from bench.archive.workload import TOPIC, Workload
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import Daemon
+from tierd.cli.common.control_client import send_request
 
 PREFIX = "data"
 """The name of the daemon's data directory, and its prefix in the bucket."""
@@ -34,6 +35,21 @@ def serve_evicted(testbed: Testbed) -> Iterator[Daemon]:
         daemon_ops.evict(daemon)
         check_offsets(daemon, testbed.workload, "local_start")
         yield daemon
+        stop_cleanly(daemon)
+
+
+def stop_cleanly(daemon: Daemon) -> None:
+    check_equal("exit code of the daemon", daemon.stop(timeout_s=STEP_TIMEOUT_S), 0)
+
+
+def pause_uploads(daemon: Daemon) -> None:
+    send_request(daemon.control, "pause", why="benchmark setup", since_ms=0)
+
+
+def resume_and_copy(daemon: Daemon) -> None:
+    """End a pause, and wait until all records are in the bucket."""
+    send_request(daemon.control, "resume")
+    daemon_ops.copy(daemon, roll=True)
 
 
 def list_segments(log_dir: Path) -> list[Path]:

@@ -5,13 +5,12 @@ from collections.abc import Collection, Iterator
 
 from bench.archive import baseline, consumer, topics
 from bench.archive.results import Comparison, Measurement
-from bench.archive.testbed import STEP_TIMEOUT_S, TARGET_RATIO, Testbed
+from bench.archive.testbed import TARGET_RATIO, Testbed
 from bench.archive.topics import PREFIX, check_equal
 from bench.archive.workload import TOPIC, Shape
 from bench.measure import MIB
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import Daemon
-from tierd.cli.common.control_client import send_request
 
 LIFECYCLE_ROWS = ("copy", "evict", "replay", "verify", "restore")
 
@@ -27,7 +26,7 @@ def measure_lifecycle(testbed: Testbed, rows: Collection[str]) -> Iterator[Compa
     with testbed.serve(PREFIX) as daemon:
         topics.create_topic(daemon, workload)
         if "copy" in rows and workload.shape.segments > 1:
-            send_request(daemon.control, "pause", why="benchmark setup", since_ms=0)
+            topics.pause_uploads(daemon)
         workload.produce(daemon.address)
         local_replay_s = _replay(testbed, daemon) if "replay" in rows else 0
         if "copy" in rows:
@@ -52,7 +51,7 @@ def measure_import(testbed: Testbed) -> Iterator[Comparison]:
     with testbed.serve("source", remote=False) as daemon:
         topics.create_topic(daemon, testbed.workload)
         testbed.workload.produce(daemon.address)
-        check_equal("exit code of the source broker", daemon.stop(timeout_s=STEP_TIMEOUT_S), 0)
+        topics.stop_cleanly(daemon)
     baseline_s = testbed.run_baseline(
         baseline.upload, topics.list_segments(daemon.data), plus_s=testbed.measure_launch_s("import")
     )
@@ -71,8 +70,7 @@ def _measure_copy(testbed: Testbed, daemon: Daemon) -> Comparison:
     baseline_s = testbed.run_baseline(baseline.upload, topics.list_segments(daemon.data), plus_s=launch_s)
     with testbed.measure("copy", daemon.pid) as measurement:
         if paused:
-            send_request(daemon.control, "resume")
-            daemon_ops.copy(daemon, roll=True)
+            topics.resume_and_copy(daemon)
         else:
             testbed.run_command(measurement, "copy", "--wait", "--roll", *daemon.location_args)
     topics.check_offsets(daemon, testbed.workload, "copied_to")

@@ -6,12 +6,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from bench import __main__ as bench_command
 from bench import connections
 from bench.measure import GIB, MIB, Sample, interleaved, timed
 from bench.produce_fetch import RunOptions, ThroughputResult, batch_of
-from bench.remote_storage import LatencyResult
-from bench.report import as_json, markdown, summarize_latency, summarize_startup, summarize_throughput
+from bench.report import as_json, markdown, summarize_startup, summarize_throughput
 from bench.servers import KAFKA
 from bench.startup import StartupResult
 from tierd.storage.format.batch import check_crc, parse_header
@@ -71,15 +72,31 @@ def test_startup_and_compaction_benchmarks_run(tmp_path: Path) -> None:
     assert many["read_mib"] - single["read_mib"] < 1
 
 
+def test_a_failed_row_keeps_the_other_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def measure(name: str) -> StartupResult:
+        if name == "start":
+            raise RuntimeError("the server did not start")
+        return StartupResult(name=name, samples={"tierd": [Sample(MIB, 1.0, {"broker": 1.0})]}, private_mib={})
+
+    names, figures = ["recovery", "start", "compaction-1k"], tmp_path / "figures.json"
+    for name in names:
+        monkeypatch.setitem(bench_command.STANDALONE, name, lambda run, name=name: measure(name))
+    done = CliRunner().invoke(bench_command.main, [*names, "--json", str(figures), "--place", str(tmp_path)])
+    assert done.exit_code == 1
+    assert "the server did not start" in done.output
+    assert "| compaction-1k | tierd |" in done.output
+    assert [line["row"] for line in json.loads(figures.read_text())["rows"]] == ["recovery", "compaction-1k"]
+
+
 def test_summaries_are_medians_and_ratios_of_medians() -> None:
     def sample(seconds: float, cpu_s: float) -> Sample:
-        return Sample(GIB, seconds, {"broker": cpu_s, "tierer": 2 * cpu_s}, requests=150)
+        return Sample(GIB, seconds, {"broker": cpu_s, "tierer": 2 * cpu_s})
 
     row = ThroughputResult(
-        name="upload",
-        baseline="bare PUT",
+        name="produce",
+        baseline="bare loop",
         samples={
-            "bare PUT": [Sample(GIB, 1.0, {"bare": 0.5})],
+            "bare loop": [Sample(GIB, 1.0, {"bare": 0.5})],
             "tierd": [sample(4.0, 0.1), sample(2.0, 0.2), sample(1.0, 0.3)],
             KAFKA: [Sample(GIB, 8.0, {"kafka": 4.0})],
         },
@@ -93,15 +110,8 @@ def test_summaries_are_medians_and_ratios_of_medians() -> None:
     assert tierd["mb_per_s"] == pytest.approx([GIB / 4e6, GIB / 2e6, GIB / 1e6])
     assert tierd["cpu_s_per_gib"] == pytest.approx([0.3, 0.6, 0.9])
     assert tierd["cpu_by_process"] == pytest.approx({"broker": 0.2, "tierer": 0.4})
-    assert tierd["requests_per_gib"] == pytest.approx(150)
     assert tierd["private_mib"] == {"broker": 60.0}
 
-    first = LatencyResult(
-        name="first", baseline="GET", ms={"GET": [float(n) for n in range(100)], "tierd": [99.0, 100.0, 101.0]}
-    )
-    get, ours = summarize_latency(first)
-    assert (get["p50_ms"], get["p99_ms"]) == (50, 99)
-    assert (ours["p50_ms"], ours["of_bare"]) == (100, 2)
     startup = StartupResult(
         name="start",
         samples={"tierd": [Sample(MIB * n, float(n), {"broker": 2.0 * n}) for n in (1, 2, 4)]},
@@ -110,7 +120,7 @@ def test_summaries_are_medians_and_ratios_of_medians() -> None:
     (line,) = summarize_startup(startup)
     assert (line["ready_s"], line["cpu_s"], line["read_mib"]) == ([1, 2, 4], [2, 4, 8], 2)
     assert "| start | tierd | 2.00 (1.00-4.00) | 2.0 | 4.00 (2.00-8.00) | broker 40 |" in markdown([startup])
-    assert len(json.loads(as_json([row, first, startup], "a machine"))["rows"]) == 6
+    assert len(json.loads(as_json([row, startup], "a machine"))["rows"]) == 4
 
 
 def test_rounds_are_interleaved_after_a_warm_up() -> None:
@@ -118,12 +128,11 @@ def test_rounds_are_interleaved_after_a_warm_up() -> None:
 
     def run(name: str) -> Sample:
         order.append(name)
-        return timed(lambda: MIB, {}, lambda: len(order))
+        return timed(lambda: MIB, {})
 
     taken = interleaved({"a": lambda: run("a"), "b": lambda: run("b")}, 2)
     assert order == ["a", "b"] * 3
     assert [len(samples) for samples in taken.values()] == [2, 2]
-    assert taken["a"][0].requests == 0
 
 
 @pytest.mark.parametrize("size", [64 * 1024, MIB])

@@ -1,0 +1,65 @@
+"""The rows that measure how cost grows with size: scale-partitions, scale-bytes and idle."""
+
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+
+from bench.archive import topics
+from bench.archive.results import MEMORY_TARGET_MIB, Figure, Measurement, format_requests
+from bench.archive.testbed import Testbed, open_testbed
+from bench.archive.transfer_rows import LIFECYCLE_ROWS, measure_lifecycle
+from bench.archive.workload import Shape
+from kit.harnesses import daemon_ops
+
+FACTOR = 10
+TARGET_GROWTH = 12
+
+
+def measure_partition_scaling(testbed: Testbed) -> Iterator[Figure]:
+    """Compare the scenario with one that has `FACTOR` times the partitions."""
+    shape = testbed.scenario.shape
+    return _measure_growth(testbed, "scale-partitions", replace(shape, partitions=shape.partitions * FACTOR))
+
+
+def measure_byte_scaling(testbed: Testbed) -> Iterator[Figure]:
+    """Compare the scenario with one whose segments are `FACTOR` times as large."""
+    shape = testbed.scenario.shape
+    return _measure_growth(testbed, "scale-bytes", replace(shape, segment_bytes=shape.segment_bytes * FACTOR))
+
+
+def measure_idle(testbed: Testbed) -> Iterator[Figure]:
+    """Measure a daemon without clients, whose partitions are all in the bucket."""
+    with testbed.serve(topics.PREFIX) as daemon:
+        topics.create_topic(daemon, testbed.workload)
+        testbed.workload.produce(daemon.address)
+        daemon_ops.copy(daemon, roll=True)
+        time.sleep(testbed.options.idle_s / 4)  # the checkpoints that follow the upload are not idle work
+        with testbed.measure("idle", daemon.pid) as measurement:
+            time.sleep(testbed.options.idle_s)
+        topics.check_offsets(daemon, testbed.workload, "copied_to")
+    details = f"{format_requests(measurement.traffic) or 'no requests'} in {measurement.seconds:.0f} s"
+    yield testbed.figure("idle", "% of a core", 100 * measurement.cpu_s / measurement.seconds, 2, details)
+    yield testbed.figure("idle", "peak MiB", measurement.peak_mib, MEMORY_TARGET_MIB)
+
+
+def _measure_growth(testbed: Testbed, row: str, large_shape: Shape) -> Iterator[Figure]:
+    small = dict(_measure_operations(testbed))
+    peaks_mib = {}
+    with open_testbed(replace(testbed.scenario, shape=large_shape), testbed.options) as large_testbed:
+        for operation, large in _measure_operations(large_testbed):
+            peaks_mib[operation] = large.peak_mib
+            for name, before_s, after_s in (
+                ("time", small[operation].seconds, large.seconds),
+                ("CPU", small[operation].cpu_s, large.cpu_s),
+            ):
+                details = f"{before_s:.2f} s to {after_s:.2f} s"
+                yield large_testbed.figure(
+                    row, f"{operation}, {name} growth", after_s / before_s, TARGET_GROWTH, details
+                )
+        details = ", ".join(f"{operation} {peak_mib:.0f}" for operation, peak_mib in peaks_mib.items())
+        yield large_testbed.figure(row, "peak MiB", max(peaks_mib.values()), MEMORY_TARGET_MIB, details)
+
+
+def _measure_operations(testbed: Testbed) -> Iterator[tuple[str, Measurement]]:
+    for result in measure_lifecycle(testbed, LIFECYCLE_ROWS):
+        yield result.row, result.measurement

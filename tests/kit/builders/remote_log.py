@@ -15,6 +15,7 @@ from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
 from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.format.batch import BatchHeader, encode_batch, iter_batches
 from tierd.storage.format.offset_index import IndexEntry, encode_index
 from tierd.storage.format.records import Record, iter_records
@@ -172,14 +173,14 @@ def recorded(directory: Path) -> RemoteLog:
     return log
 
 
-SMALL = ReaderOptions(
-    first_bytes=1024, stretch_bytes=2048, range_bytes=4096, read_ahead=3, cache_bytes=1 << 22, memory_bytes=1 << 16
-)
+SMALL = ReaderOptions(first_bytes=1024, stretch_bytes=2048, range_bytes=4096, read_ahead=3, cache_bytes=1 << 22)
 
 
 @asynccontextmanager
-async def reader_of(log: RemoteLog, directory: Path, options: ReaderOptions = SMALL) -> AsyncIterator[RemoteReader]:
-    reader = RemoteReader(log.store, log.rows, directory, FakeClock(), options)
+async def reader_of(
+    log: RemoteLog, directory: Path, options: ReaderOptions = SMALL, transfers: TransferScheduler | None = None
+) -> AsyncIterator[RemoteReader]:
+    reader = RemoteReader(log.store, log.rows, directory, FakeClock(), options, transfers=transfers)
     try:
         yield reader
     finally:

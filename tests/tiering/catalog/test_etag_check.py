@@ -50,7 +50,7 @@ async def archive_partition(harness):
 
 async def read_segment(harness, catalog, segment):
     """Read all of *segment* with a new reader and an empty cache."""
-    options = ReaderOptions(read_ahead=0)
+    options = ReaderOptions(first_bytes=1, read_ahead=0)  # a segment within the first range needs no index
     reader = RemoteReader(harness.store, catalog, harness.root / f"cache{next(VERSIONS)}", FakeClock(), options)
     try:
         assert await reader.by_time(segment.part, 0, start=segment.base, stop=segment.next_base) is not None

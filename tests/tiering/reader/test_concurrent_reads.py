@@ -12,9 +12,7 @@ from kit.builders.remote_log import FAR, PART, SMALL, RemoteLog, content, reader
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.tiering.reader.remote_reader import RemoteReader
 
-TIGHT = replace(
-    SMALL, cache_bytes=24_000, memory_bytes=20_000, threads=3, table_bytes=600, index_bytes=500, open_files=6
-)
+TIGHT = replace(SMALL, cache_bytes=24_000, threads=3, table_bytes=600, index_bytes=500, open_files=6)
 
 
 class Workload:
@@ -96,7 +94,11 @@ async def yield_to_others() -> None:
 async def _wait_until_idle(reader: RemoteReader) -> None:
     while True:
         landing = [slot.loading for slots in reader._pool._segments.values() for slot in slots.all() if slot.loading]
-        in_flight = [*landing, *reader._index_loads.values(), *reader._indexes._loading.values()]
+        in_flight = [
+            *landing,
+            *reader._index_loads.values(),
+            *(load.task for load in reader._indexes._loading.values()),
+        ]
         if not in_flight:
             return
         await asyncio.gather(*in_flight, return_exceptions=True)

@@ -14,7 +14,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.byte_range import ByteRange
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
-from tierd.tiering.reader.batch_table import BatchTable, BatchTableBuilder, build_batch_table
+from tierd.tiering.reader.batch_table import BatchTable, BatchTableBuilder
 from tierd.tiering.reader.extent_slots import ExtentName
 from tierd.tiering.reader.extents import BatchBoundaries, Extent, ExtentMap, next_extent
 from tierd.tiering.reader.read_ahead import (
@@ -26,6 +26,12 @@ from tierd.tiering.reader.read_ahead import (
     plan_read_ahead,
     window_bytes,
 )
+
+
+def build_batch_table(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:
+    builder = BatchTableBuilder(where, at, floor=floor, ceiling=ceiling)
+    builder.feed(data)
+    return builder.table()
 
 
 @dataclass(frozen=True)
@@ -230,7 +236,7 @@ def states(*sizes: int, known: bool = True) -> list[SegmentState]:
 
 def test_plan_fills_the_window_across_segments_without_repeats() -> None:
     chain = states(1000, 1000, 1000)
-    steps = plan_read_ahead(chain, 500, 900, 200)
+    steps = plan_read_ahead(chain, 500, 900, 200).steps
     assert all(isinstance(step, FetchExtent) for step in steps)
     for step in steps:
         assert isinstance(step, FetchExtent)
@@ -239,24 +245,30 @@ def test_plan_fills_the_window_across_segments_without_repeats() -> None:
     assert chain[0].extents.containing(500) == 500
     assert chain[1].extents.containing(399) is not None
     assert chain[1].extents.containing(700) is None
-    assert plan_read_ahead(chain, 500, 900, 200) == []
-    assert plan_read_ahead(chain, 700, 900, 200)
+    assert plan_read_ahead(chain, 500, 900, 200).steps == []
+    assert plan_read_ahead(chain, 700, 900, 200).steps
 
 
 def test_plan_stops_at_a_missing_index_or_an_open_end() -> None:
     known, unknown = states(100, 100), states(100, known=False)
-    steps = plan_read_ahead([known[0], unknown[0]], 0, 1000, 50)
+    steps = plan_read_ahead([known[0], unknown[0]], 0, 1000, 50).steps
     assert [type(step) for step in steps] == [FetchExtent, FetchExtent, LoadIndex]
     blind = SegmentState(known[0].segment, BatchBoundaries(0, (), (), 100), ExtentMap())
-    (step,) = plan_read_ahead([blind], 0, 1000, 20)
+    (step,) = plan_read_ahead([blind], 0, 1000, 20).steps
     assert isinstance(step, FetchExtent)
     assert step.extent.open_end
     blind.extents.add(step.extent)
-    assert plan_read_ahead([blind], 0, 1000, 20) == []
+    assert plan_read_ahead([blind], 0, 1000, 20).steps == []
     blind.extents.set_stop(0, 17)
-    (step,) = plan_read_ahead([blind], 0, 1000, 20)
+    (step,) = plan_read_ahead([blind], 0, 1000, 20).steps
     assert isinstance(step, FetchExtent)
     assert step.extent.range.start == 17
+
+
+def test_plan_needs_no_index_for_a_small_segment_and_continues_after_a_missing_one() -> None:
+    plan = plan_read_ahead(states(60, 200, 60, 200, 60, known=False), 0, 500, 50)
+    assert [type(step) for step in plan.steps] == [FetchExtent, LoadIndex, FetchExtent, LoadIndex]
+    assert plan.covered_bytes == 60
 
 
 def test_total_read_ahead_is_at_most_half_the_cache() -> None:
@@ -268,15 +280,19 @@ def test_total_read_ahead_is_at_most_half_the_cache() -> None:
 def test_streams_advance_and_idle_ones_are_evicted() -> None:
     segment, streams = states(10)[0].segment, ReadStreams(2)
     for offset in (1, 2, 3):
-        streams.advance(PART, offset * 100, offset, ReadStream(segment, 0, sequential=True, used_ms=offset * 10_000))
+        streams.advance(PART, offset * 100, offset, ReadStream(segment, 0, used_ms=offset * 10_000))
     assert streams.at(PART, 1) is None
     kept = streams.at(PART, 2)
     assert kept is not None
     streams.advance(PART, 2, 5, kept)
     assert streams.at(PART, 2) is None
     assert streams.at(PART, 5) is kept
+    other = streams.at(PART, 3)
+    assert other is not None
+    streams.mark_active(kept, 20_000)
+    streams.mark_active(other, 24_000)
     assert streams.count_active(now_ms=25_000) == 2
-    kept.used_ms = 40_000
+    streams.mark_active(kept, 40_000)
     assert streams.count_active(now_ms=45_000) == 1
 
 

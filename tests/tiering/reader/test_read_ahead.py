@@ -34,11 +34,20 @@ def test_default_ranges_are_4_to_16_mib() -> None:
 
 def test_window_grows_with_the_bytes_read_sequentially() -> None:
     begun = size_read_ahead(reads(2, MIB, 5), SHARE, LARGEST)
-    assert (begun.window_bytes, begun.range_bytes) == (8 * MIB, 4 * MIB)
-    middle = size_read_ahead(reads(6, MIB, 5), SHARE, LARGEST)
+    assert (begun.window_bytes, begun.range_bytes) == (16 * MIB, 16 * MIB // 3)
+    middle = size_read_ahead(reads(3, MIB, 5), SHARE, LARGEST)
     assert (middle.window_bytes, middle.range_bytes) == (24 * MIB, 8 * MIB)
     long = size_read_ahead(reads(100, 8 * MIB, 5), SHARE, LARGEST)
     assert (long.window_bytes, long.range_bytes) == (112 * MIB, 16 * MIB)
+
+
+def test_reader_that_waits_for_the_bucket_gets_more_connections() -> None:
+    history = reads(100, 8 * MIB, 5).after_response(MIB, wait_ms=50)
+    assert size_read_ahead(history, SHARE, LARGEST).range_bytes == 8 * MIB
+    assert size_read_ahead(history, SHARE, LARGEST, active=8).range_bytes == 16 * MIB, "each has its own connections"
+    for _ in range(50):
+        history = history.after_request(5).after_response(8 * MIB)
+    assert size_read_ahead(history, SHARE, LARGEST).range_bytes == 16 * MIB
 
 
 def test_slow_reader_gets_a_few_seconds_of_data_in_small_ranges() -> None:
@@ -91,7 +100,7 @@ async def ahead_after(log: RemoteLog, cache_dir: Path, pause_ms: int, options: R
 
 def test_fast_reader_gets_more_read_ahead_than_a_slow_one(tmp_path: Path) -> None:
     log = synthetic(3, 100)
-    options = replace(SMALL, range_bytes=16_384, read_ahead=6, memory_bytes=1 << 20)
+    options = replace(SMALL, range_bytes=16_384, read_ahead=6)
 
     async def work() -> None:
         fast = await ahead_after(log, tmp_path / "fast", 0, options, 40_000)

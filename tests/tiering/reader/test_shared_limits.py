@@ -1,53 +1,12 @@
-"""Limits shared by all readers: download memory, index memory, and the end of read-ahead."""
+"""Limits shared by all readers: index memory, and the end of read-ahead."""
 
 import asyncio
-import threading
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
-
 from kit.builders.remote_log import FAR, PART, SMALL, RemoteLog, content, reader_of, run, synthetic
-from tierd.tiering.reader.download_permits import Ticket
 from tierd.tiering.reader.remote_reader import RemoteReader
-
-RANGE = SMALL.first_bytes
-
-
-@pytest.mark.parametrize("at_once", [1, 3])
-def test_downloads_share_one_memory_budget(tmp_path: Path, at_once: int) -> None:
-    log, gate = synthetic(8, 10), threading.Event()
-
-    def before(operation: str, key: str) -> None:
-        assert not key.endswith(".log") or gate.wait(60)
-
-    log.store.before = before
-    options = replace(SMALL, memory_bytes=at_once * 2 * RANGE - 1, first_bytes=2 * RANGE - 1)
-
-    async def work() -> None:
-        async with reader_of(log, tmp_path, options) as reader:
-            bases = [segment.base for segment in log.rows.segments]
-            reads = [reader.read(PART, base, max_bytes=1, stop=FAR, committed=False) for base in bases]
-            tasks = [asyncio.create_task(read) for read in reads]
-            try:
-                while len(tickets := [ticket for ticket in pending_tickets(reader) if ticket.urgent]) < len(bases):
-                    await asyncio.sleep(0)
-                for _ in range(10):
-                    await asyncio.sleep(0)
-                assert sum(ticket.granted.done() for ticket in tickets) == at_once
-            finally:
-                gate.set()
-            for slice in await asyncio.gather(*tasks):
-                content(slice)
-
-    run(work)
-
-
-def pending_tickets(reader: RemoteReader) -> list[Ticket]:
-    """Return the tickets of all started downloads, granted or not."""
-    slots = [slot for slots in reader._pool._segments.values() for slot in slots.all()]
-    return [slot.ticket for slot in slots if slot.ticket is not None]
 
 
 def test_index_evicted_from_memory_is_read_from_the_disk_cache(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from tierd.broker.common.tasks import wait_until
 from tierd.broker.fetch.fast_path import FetchFastPath
 from tierd.broker.fetch.limits import LargeFetchLimiter
 from tierd.broker.fetch.partition_reader import PARTITIONS_PER_YIELD, PartitionReader, ReadPass
-from tierd.broker.fetch.remote_reads import RemoteReadManager
+from tierd.broker.fetch.remote_reads import RemoteReadManager, wait_for_bytes
 from tierd.broker.fetch.sessions import FetchContext, FetchSessionCache
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.sender import Reply
@@ -26,7 +26,7 @@ from tierd.wire.primitives import TopicKey
 REMOTE_WAIT_MS = 500
 """Minimum wait for a remote read, even if the client's max wait is shorter (Kafka's default)."""
 REMOTE_WAIT_WITH_DATA_MS = 50
-"""Maximum wait for a remote read when enough local data is ready to send."""
+"""Maximum wait for a remote read once enough data is ready to send. Later fetches do not wait for it again."""
 
 
 class FetchResult(NamedTuple):
@@ -181,13 +181,15 @@ class FetchHandler:
         """Run the planned remote reads concurrently. A late read leaves its partition empty and fills the cache."""
         assert self._reads is not None
         request = context.request
-        wait_ms = max(request.max_wait_ms, REMOTE_WAIT_MS)
-        if read_pass.read_bytes >= request.min_bytes and read_pass.read_bytes > 0:
-            wait_ms = min(wait_ms, REMOTE_WAIT_WITH_DATA_MS)
+        deadline = started_s + max(request.max_wait_ms, REMOTE_WAIT_MS) / 1000
+        late = {want for _, _, want in read_pass.remote if self._reads.is_late(want)}
         tasks = [(slot, want, self._reads.begin(want)) for *slot, want in read_pass.remote]
-        deadline = started_s + wait_ms / 1000
         try:
-            await wait_until(deadline, [task for _, _, task in tasks])
+            missing_bytes = max(request.min_bytes, 1) - read_pass.read_bytes
+            await wait_for_bytes([task for _, _, task in tasks], missing_bytes, deadline)
+            if recent := [task for _, want, task in tasks if not task.done() and want not in late]:
+                now_s = asyncio.get_running_loop().time()
+                await wait_until(min(deadline, now_s + REMOTE_WAIT_WITH_DATA_MS / 1000), recent)
         except asyncio.CancelledError:
             for _, want, task in tasks:
                 self._reads.detach(want, task)

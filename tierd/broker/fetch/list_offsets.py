@@ -20,8 +20,10 @@ LATEST, EARLIEST, LARGEST_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, NEXT_UPLOAD 
 _FIRST_VERSION = {LATEST: 1, EARLIEST: 1, LARGEST_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, NEXT_UPLOAD: 11}
 REMOTE_WAIT_S = 10.0
 """Maximum wait for the bucket. Clients drop the connection after 30 s, and their later requests queue behind this."""
-PARTITIONS_PER_BATCH = 16
-"""Partitions of one request that are looked up concurrently."""
+PARTITIONS_PER_BATCH = 256
+"""Partitions of one request that are looked up concurrently, which is more than the bucket serves at once."""
+MAX_LOCAL_SEARCHES = 64
+"""Over all requests. Each holds a segment file open while it waits for a thread."""
 
 _Result = TypeVar("_Result")
 Row = dict[str, object]
@@ -37,6 +39,7 @@ class ListOffsets:
         self._partitions = partitions
         self._tier = tier
         self._threads = threads
+        self._local_searches = asyncio.Semaphore(MAX_LOCAL_SEARCHES)
 
     async def __call__(self, header: RequestHeader, request: Any) -> dict[str, object]:
         committed = getattr(request, "isolation_level", 0) == 1
@@ -46,18 +49,14 @@ class ListOffsets:
         shorter = 0.0 < timeout_s < REMOTE_WAIT_S
         deadline = asyncio.get_running_loop().time() + (timeout_s if shorter else REMOTE_WAIT_S)
         timeout_code = ErrorCode.REQUEST_TIMED_OUT if shorter else ErrorCode.KAFKA_STORAGE_ERROR
-        topics = []
-        for name, wanted in _group_requests(request.topics).items():
-            rows: list[Row] = []
-            remaining = iter(wanted.items())
-            while batch := list(itertools.islice(remaining, PARTITIONS_PER_BATCH)):
-                found = [
-                    self._row(header.version, name, index, requested, committed, deadline, timeout_code)
-                    for index, requested in batch
-                ]
-                rows += await asyncio.gather(*found)
-            topics.append({"name": name, "partitions": rows})
-        return {"topics": topics}
+        grouped = _group_requests(request.topics)
+        rows: dict[str, list[Row]] = {name: [] for name in grouped}
+        remaining = ((name, *item) for name, wanted in grouped.items() for item in wanted.items())
+        while batch := list(itertools.islice(remaining, PARTITIONS_PER_BATCH)):
+            lookups = [self._row(header.version, *wanted, committed, deadline, timeout_code) for wanted in batch]
+            for (name, _, _), row in zip(batch, await asyncio.gather(*lookups), strict=True):
+                rows[name].append(row)
+        return {"topics": [{"name": name, "partitions": found} for name, found in rows.items()]}
 
     async def _row(
         self,
@@ -154,7 +153,8 @@ class ListOffsets:
         """Run a search, restarting it after each repair of a damaged segment. Raise CorruptFile or OSError."""
         while True:
             try:
-                return await self._run(search())
+                async with self._local_searches:
+                    return await self._run(search())
             except RepairInProgress:
                 await partition.changed()
 

@@ -20,7 +20,7 @@ from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import FetchPartition, PartitionFetched
 from tierd.wire.primitives import TopicKey
 
-MAX_REMOTE_READS = 16
+MAX_REMOTE_READS = 64
 """Per request. Further remote partitions are left for the next request."""
 PARTITIONS_PER_YIELD = 100
 

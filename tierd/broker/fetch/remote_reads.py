@@ -6,6 +6,7 @@ result is released after a delay, or immediately if file descriptors are scarce.
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from tierd.base import fd_limits
@@ -58,6 +59,11 @@ class RemoteReadManager:
             want.partition.remote_attempt_ms = self._clock.monotonic_ms()  # Counts as a new attempt.
             return detached
         return asyncio.get_running_loop().create_task(self._read(want))
+
+    def is_late(self, want: RemoteReadRequest) -> bool:
+        """Return whether an earlier fetch has stopped waiting for this read, and it is still in progress."""
+        detached = self._detached.get(_key(want))
+        return detached is not None and not detached.done()
 
     def detach(self, want: RemoteReadRequest, task: "asyncio.Task[LogSlice]") -> None:
         """Keep a read that its fetch no longer waits for, so that the next fetch can take it."""
@@ -166,6 +172,17 @@ class RemoteReadManager:
         if self._detached.get(key) is task:
             del self._detached[key]
             _release(task)
+
+
+async def wait_for_bytes(tasks: "Iterable[asyncio.Task[LogSlice]]", size_bytes: int, deadline: float) -> None:
+    """Wait until the reads have returned *size_bytes*, all have ended, or the loop's clock reaches *deadline*."""
+    pending, loop = set(tasks), asyncio.get_running_loop()
+    while pending and size_bytes > 0:
+        timeout_s = max(deadline - loop.time(), 0)
+        done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if not done:
+            return
+        size_bytes -= sum(task.result().length for task in done if not task.cancelled() and task.exception() is None)
 
 
 def _key(want: RemoteReadRequest) -> Key:

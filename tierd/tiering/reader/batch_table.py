@@ -115,10 +115,6 @@ class BatchTableBuilder:
             if header is not None:
                 self._add(header)
 
-    def pass_through(self, piece: bytes) -> bytes:
-        self.feed(memoryview(piece))
-        return piece
-
     def table(self) -> BatchTable | None:
         """Return the table of the complete batches so far. A partial last batch is for the caller to detect."""
         return BatchTable(self._bases, self._nexts, self._stops) if self._bases else None
@@ -149,11 +145,3 @@ class BatchTableBuilder:
         self._bases.append(header.base_offset)
         self._nexts.append(self._floor)
         self._stops.append(self._stop)
-
-
-def build_batch_table(data: memoryview, where: str, at: int, *, floor: int, ceiling: int) -> BatchTable | None:
-    """Validate the complete batches in *data*, which starts at byte *at* of object *where*. Return None if there is
-    none. The caller detects a partial last batch through `length`. Raises CorruptFile."""
-    builder = BatchTableBuilder(where, at, floor=floor, ceiling=ceiling)
-    builder.feed(data)
-    return builder.table()

@@ -11,8 +11,8 @@ import itertools
 import logging
 import os
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from concurrent.futures import Executor
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -39,18 +39,44 @@ class CacheFile:
     dropped: bool = False
 
 
+class PartialFile:
+    """A cache file that is being written under a temporary name. See `DiskCache.create`."""
+
+    def __init__(self, fd: int, path: str, folder: str) -> None:
+        self._fd = fd
+        self._path = path
+        self._folder = folder
+        self.size_bytes = 0
+        self.committed = False
+
+    def append(self, data: memoryview) -> None:
+        self.size_bytes += len(data)
+        while data:
+            data = data[os.write(self._fd, data) :]
+
+    def read_start(self, size_bytes: int) -> bytes:
+        return os.pread(self._fd, size_bytes, 0)
+
+    def commit(self, name: str, size_bytes: int) -> None:
+        """Keep the first *size_bytes*, and give the file its final *name*."""
+        if size_bytes < self.size_bytes:
+            os.ftruncate(self._fd, size_bytes)
+        os.rename(self._path, f"{self._folder}/{name}")
+        self.committed = True
+
+
 class DiskCache:
     """A size-limited LRU cache of files with data that was downloaded from the bucket.
 
-    Event loop only, except for `write`. A file in use counts against the limit until released, even if dropped.
+    Event loop only, except for `create` and `write`. A file in use counts against the limit until it is released, even
+    if it was dropped.
     """
 
-    def __init__(self, directory: Path, budget_bytes: int, max_open: int, unlinker: Executor) -> None:
+    def __init__(self, directory: Path, budget_bytes: int, max_open: int) -> None:
         self.directory = directory
         self._folder = str(directory)
         self._budget_bytes = budget_bytes
         self._max_open = max_open
-        self._unlinker = unlinker
         self._files: dict[str, CacheFile] = {}
         self._idle: OrderedDict[CacheFile, None] = OrderedDict()
         self._open = 0
@@ -71,28 +97,33 @@ class DiskCache:
     def path(self, name: str) -> Path:
         return self.directory / name
 
-    def write(self, name: str | Callable[[], str], pieces: Iterator[Buffer]) -> None:
-        """Atomically write *pieces* to a file. A callable *name* is evaluated after the last piece. Thread-safe. Raises
-        DiskFull and whatever *pieces* raises."""
+    @contextmanager
+    def create(self) -> Iterator[PartialFile]:
+        """Open a new file, which is deleted unless the block commits it. Thread-safe. Raises DiskFull."""
         tmp = self._tmp()
-        fd = self._create(tmp)
         try:
-            for piece in pieces:
-                _write_all(fd, memoryview(piece).cast("B"))
-            os.rename(tmp, self.path(name if isinstance(name, str) else name()))
+            fd = self._open_new(tmp)
+            file = PartialFile(fd, tmp, self._folder)
+            try:
+                yield file
+            finally:
+                os.close(fd)
+                if not file.committed:
+                    _unlink(tmp)
         except OSError as error:
-            os.unlink(tmp)
             if error.errno in _DISK_FULL_ERRNOS:
                 raise DiskFull(f"no space for the read cache in {self.directory}; reduce remote.cache.bytes") from error
             raise
-        except BaseException:
-            os.unlink(tmp)
-            raise
-        finally:
-            os.close(fd)
 
-    def _create(self, tmp: Path) -> int:
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+    def write(self, name: str, pieces: Iterable[Buffer]) -> None:
+        """Atomically write *pieces* to a file. Thread-safe. Raises DiskFull and whatever *pieces* raises."""
+        with self.create() as file:
+            for piece in pieces:
+                file.append(memoryview(piece).cast("B"))
+            file.commit(name, file.size_bytes)
+
+    def _open_new(self, tmp: str) -> int:
+        flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         try:
             return os.open(tmp, flags, 0o600)
         except FileNotFoundError:  # the cache directory was deleted externally
@@ -186,11 +217,11 @@ class DiskCache:
             os.rename(path, trash)
         except FileNotFoundError:
             return
-        self._unlinker.submit(_unlink, trash)
+        asyncio.get_running_loop().run_in_executor(None, _unlink, trash)
 
-    def _tmp(self) -> Path:
+    def _tmp(self) -> str:
         """Return a unique temporary path. Thread-safe."""
-        return self.path(f"{next(self._numbers)}{_TMP}")
+        return f"{self._folder}/{next(self._numbers)}{_TMP}"
 
     def _evict_for(self, size_bytes: int, spare: CacheFile | None = None) -> bool:
         while self.used_bytes + size_bytes > self._budget_bytes:
@@ -212,13 +243,8 @@ class DiskCache:
                 waiter.set_result(None)
 
 
-def _write_all(fd: int, data: memoryview) -> None:
-    while data:
-        data = data[os.write(fd, data) :]
-
-
-def _unlink(path: Path) -> None:
+def _unlink(path: str) -> None:
     try:
-        path.unlink(missing_ok=True)
+        Path(path).unlink(missing_ok=True)
     except OSError as error:
-        log.warning("cannot delete a read cache file", extra={"path": str(path), "error": str(error)})
+        log.warning("cannot delete a read cache file", extra={"path": path, "error": str(error)})

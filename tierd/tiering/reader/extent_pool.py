@@ -9,20 +9,23 @@ import logging
 import os
 from collections import OrderedDict
 from collections.abc import Coroutine
-from concurrent.futures import Executor
+from functools import partial
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.byte_range import ByteRange
+from tierd.remote.store import PIECE_BYTES
+from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
+from tierd.storage.format.offset_index import ENTRY_BYTES
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.reader.batch_table import BatchTable, build_batch_table
+from tierd.tiering.reader.batch_table import BatchTable, BatchTableBuilder
 from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
-from tierd.tiering.reader.download_permits import DownloadPermits, Ticket
+from tierd.tiering.reader.download_queue import Download, DownloadQueue
 from tierd.tiering.reader.extent_slots import ExtentName, SegmentSlots, Slot
 from tierd.tiering.reader.extents import BatchBoundaries, Extent, next_extent
 from tierd.tiering.reader.index_cache import RemoteIndexCache
 from tierd.tiering.reader.options import ReaderOptions
-from tierd.tiering.reader.range_fetcher import RangeFetcher, memory_bytes
+from tierd.tiering.reader.range_fetcher import FetchedExtent, RangeFetcher, SegmentGone
 
 log = logging.getLogger(__name__)
 
@@ -33,14 +36,14 @@ class ExtentPool:
         cache: DiskCache,
         fetcher: RangeFetcher,
         indexes: RemoteIndexCache,
-        threads: Executor,
+        downloads: DownloadQueue,
         options: ReaderOptions,
     ) -> None:
         self._cache = cache
         self._fetcher = fetcher
         self._indexes = indexes
-        self._permits = DownloadPermits(options.memory_bytes, options.threads)
-        self._threads = threads
+        self._downloads = downloads
+        self._large_batch_bytes = max(options.first_bytes // 2, HEADER_BYTES)
         self._table_bytes = options.table_bytes
         self._stretch_bytes = options.stretch_bytes
         self._tables: OrderedDict[Slot, int] = OrderedDict()
@@ -65,43 +68,82 @@ class ExtentPool:
         """Start downloading *extent*, which must not overlap an existing slot."""
         slots = self._get_or_create_slots(segment.segment_id)
         slot = slots.begin(extent)
-        slot.ticket = Ticket(memory_bytes(segment, extent), urgent)
-        self._run(slot, self._download(segment, slots, slot, extent, slot.ticket))
+        work, prepare = partial(self._fetcher.extent, segment, extent), partial(self._fetcher.prepare, segment)
+        slot.download = download = Download(work, urgent=urgent, memory_bytes=prepare)
+        self._run(slot, self._download(slots, slot, extent.range.length, download))
         return slot
 
     async def locate(
-        self, segment: RemoteSegment, offset: int, want_bytes: int, at_least: int = 0
+        self, segment: RemoteSegment, offset: int, want_bytes: int, position: int = 0
     ) -> tuple[Slot, BatchTable, int] | None:
         """Find the first batch in *segment* with last offset >= *offset*, downloading its byte range if necessary.
 
-        Return the range's slot, its batch table and the batch's index, or None. The search starts at byte *at_least* or
-        later. The slot's file is cached on return; acquire it before the next await. Download errors are propagated.
+        Return the range's slot, its batch table and the batch's index, or None. Pass the batch's *position* if it is
+        known; like a read at the segment's start, the call then needs no index. The slot's file is cached on return;
+        acquire it before the next await. Download errors are propagated.
         """
+        needs_index = not position and offset > segment.base
+        if needs_index and self.slots(segment.segment_id).holding(offset) is None:
+            await self._try_likely_position(segment, offset, want_bytes)
         while True:
-            slots = self.slots(segment.segment_id)
-            slot = slots.holding(offset)
+            slot = self.slots(segment.segment_id).holding(offset)
             if slot is None:
-                known = await self._boundaries(segment, offset)
-                slots = self.slots(segment.segment_id)
-                position = max(known.at_or_below(offset), slots.known_below(offset), at_least)
+                known = await self._indexes.boundaries(segment) if needs_index else self._cached_boundaries(segment)
+                position = max(known.at_or_below(offset), self.slots(segment.segment_id).known_below(offset), position)
                 if position >= segment.size_bytes:
                     return None
-                slot = slots.at(position) or self.start(
-                    segment, next_extent(known, slots.map, position, want_bytes, self._stretch_bytes), urgent=True
-                )
+                slot = self._slot_at(segment, known, position, want_bytes)
             table = await self._wait_for_table(slot)
             number = None if table is None else table.find(offset)
             if table is not None and number is not None:
                 return slot, table, number
             if table is not None:
-                at_least = max(at_least, slot.stop)
+                position = max(position, slot.stop)
 
-    async def _boundaries(self, segment: RemoteSegment, offset: int) -> BatchBoundaries:
-        """Return the batch boundaries. A first read at the segment start prefetches the index without waiting."""
-        if offset > segment.base or self.slots(segment.segment_id):
-            return await self._indexes.boundaries(segment)
-        self._indexes.prefetch(segment)
-        return self._indexes.cached_boundaries(segment) or BatchBoundaries(segment.base, (), (), segment.size_bytes)
+    def header_position(self, segment: RemoteSegment, known: BatchBoundaries, offset: int) -> int | None:
+        """Return the likely position of the batch with *offset*, if `read_header` saves a large download."""
+        if segment.stored_bytes is not None or self.slots(segment.segment_id).holding(offset) is not None:
+            return None
+        return known.large_batch_at(offset, self._large_batch_bytes)
+
+    async def read_header(self, segment: RemoteSegment, position: int, offset: int) -> BatchHeader | None:
+        """Download only the batch header at *position*, without a CRC check. Return None unless it has *offset*."""
+        header = await self._downloads.run(Download(partial(self._fetcher.header, segment, position), urgent=True))
+        return header if header is not None and header.base_offset <= offset < header.next_offset else None
+
+    async def _try_likely_position(self, segment: RemoteSegment, offset: int, want_bytes: int) -> None:
+        """Download the range that probably has *offset*, if that avoids downloading a large index or a large batch.
+
+        The guess is not trusted: `locate` uses the range only if its validated batches include the offset.
+        """
+        known = await self._indexes.boundaries_near(segment, offset)
+        slots = self.slots(segment.segment_id)
+        certain = known.at_or_below(offset)
+        likely = known.large_batch_at(offset, self._large_batch_bytes) or certain
+        is_checked_path = likely == certain and known is self._indexes.cached_boundaries(segment)
+        if is_checked_path or not known.positions or slots.holding(offset) is not None:
+            return
+        position = max(likely, slots.known_below(offset))
+        try:
+            if position < segment.size_bytes:
+                await self._wait_for_table(self._slot_at(segment, known, position, want_bytes))
+        except SegmentGone:
+            raise
+        except CorruptFile as error:
+            log.debug("no valid batches at the likely position", extra={"error": str(error)})
+
+    def _cached_boundaries(self, segment: RemoteSegment) -> BatchBoundaries:
+        return self._indexes.cached_boundaries(segment) or BatchBoundaries.unknown(segment.base, segment.size_bytes)
+
+    def _slot_at(self, segment: RemoteSegment, known: BatchBoundaries, position: int, want_bytes: int) -> Slot:
+        """Return the slot with the batch at *position*. If there is none, start an urgent download."""
+        slots = self.slots(segment.segment_id)
+        if (slot := slots.at(position)) is not None:
+            return slot
+        if not known.positions:  # make the range large enough for one batch
+            want_bytes = max(want_bytes, min(_estimate_batch_bytes(segment), self._stretch_bytes))
+        extent = next_extent(known, slots.map, position, want_bytes, self._stretch_bytes)
+        return self.start(segment, extent, urgent=True)
 
     def cached_table(self, slot: Slot) -> BatchTable | None:
         """Return the slot's batch table if the extent is cached and the table is in memory."""
@@ -123,8 +165,8 @@ class ExtentPool:
         if slot.loading is None and slot.file is not None and slot.table is None:
             self._run(slot, self._rebuild_table(slot, slot.file))
         if slot.loading is not None:
-            if slot.ticket is not None:
-                self._permits.promote(slot.ticket)
+            if slot.download is not None:
+                self._downloads.promote(slot.download)
             await asyncio.shield(slot.loading)
         if slot.table is not None:
             self._tables.move_to_end(slot)
@@ -135,21 +177,18 @@ class ExtentPool:
         slot.loading.add_done_callback(_log_failure)
 
     async def _download(
-        self, segment: RemoteSegment, slots: SegmentSlots, slot: Slot, extent: Extent, ticket: Ticket
+        self, slots: SegmentSlots, slot: Slot, size_bytes: int, download: Download[FetchedExtent]
     ) -> None:
         try:
-            size_bytes = extent.range.length
-            if not await self._cache.reserve(size_bytes, wait=ticket.urgent):
+            if not await self._cache.reserve(size_bytes, wait=download.urgent):
                 return
             try:
-                async with self._permits.hold(ticket):
-                    loop = asyncio.get_running_loop()
-                    fetched = await loop.run_in_executor(self._threads, self._fetcher.extent, segment, extent)
+                fetched = await self._downloads.run(download)
             finally:
                 self._cache.unreserve(size_bytes)
             self._complete(slots, slot, fetched.name, fetched.table)
         finally:
-            slot.loading = slot.ticket = None
+            slot.loading = slot.download = None
             if slot.file is None:
                 self._remove(slots, slot)
 
@@ -160,8 +199,7 @@ class ExtentPool:
             fd = self._cache.acquire_if_exists(file)
             if fd is None:
                 return
-            job = asyncio.get_running_loop().run_in_executor(self._threads, _validate_file, fd, file, slot)
-            table = await job
+            table = await asyncio.to_thread(_validate_file, fd, file, slot)
         finally:
             slot.loading = None  # also after a failure, so that the next caller retries
             if fd is not None:
@@ -193,7 +231,15 @@ class ExtentPool:
             self._tables_bytes -= size_bytes
 
     def _get_or_create_slots(self, segment_id: Uuid) -> SegmentSlots:
-        return self._segments.setdefault(segment_id, SegmentSlots(segment_id))
+        if (slots := self._segments.get(segment_id)) is None:
+            slots = self._segments[segment_id] = SegmentSlots(segment_id)
+        return slots
+
+
+def _estimate_batch_bytes(segment: RemoteSegment) -> int:
+    """Return a quarter more than the mean distance between offset index entries, which large batches each have."""
+    entries = segment.layout.offset.length // ENTRY_BYTES
+    return segment.size_bytes * 5 // (4 * (entries + 1)) if entries else 0
 
 
 def _log_failure(task: asyncio.Task[None]) -> None:
@@ -208,11 +254,13 @@ def _validate_file(fd: int, file: CacheFile, slot: Slot) -> BatchTable | None:
 
     After a crash, the file can contain anything.
     """
-    data = os.pread(fd, file.size_bytes, 0)
+    builder = BatchTableBuilder(file.name, 0, floor=slot.first_offset, ceiling=slot.next_offset)
     try:
-        table = build_batch_table(memoryview(data), file.name, 0, floor=slot.first_offset, ceiling=slot.next_offset)
+        for at in range(0, file.size_bytes, PIECE_BYTES):
+            builder.feed(memoryview(os.pread(fd, PIECE_BYTES, at)))
     except CorruptFile as error:
         log.warning("corrupt read cache file; downloading it again", extra={"file": file.name, "reason": error.reason})
         return None
+    table = builder.table()
     whole = table is not None and (table.length, table.next_offset) == (file.size_bytes, slot.next_offset)
     return table if whole else None

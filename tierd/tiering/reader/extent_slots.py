@@ -4,11 +4,12 @@ import asyncio
 from bisect import bisect_right, insort
 from dataclasses import dataclass, field
 from operator import attrgetter
+from typing import Any
 
 from tierd.base.ids import ID_CHARS, Uuid
 from tierd.tiering.reader.batch_table import BatchTable
 from tierd.tiering.reader.disk_cache import CacheFile
-from tierd.tiering.reader.download_permits import Ticket
+from tierd.tiering.reader.download_queue import Download
 from tierd.tiering.reader.extents import Extent, ExtentMap
 
 
@@ -51,7 +52,7 @@ class Slot:
     segment_id: Uuid
     start: int
     loading: asyncio.Task[None] | None = None
-    ticket: Ticket | None = None
+    download: Download[Any] | None = None
     file: CacheFile | None = None
     table: BatchTable | None = None
     """None for a cached extent if the table was discarded or the file is from an earlier run. It is then rebuilt."""

@@ -23,6 +23,24 @@ class BatchBoundaries:
     """Ascending, each above 0 and below `size_bytes`."""
     size_bytes: int
 
+    @classmethod
+    def unknown(cls, base: int, size_bytes: int) -> "BatchBoundaries":
+        return cls(base, (), (), size_bytes)
+
+    def large_batch_at(self, offset: int, min_bytes: int) -> int | None:
+        """Return the likely position of the batch with *offset*, if the entries there are at least *min_bytes* apart.
+
+        Entries are that far apart where batches are large, and each such batch has one. An entry names a batch's last
+        offset, so `at_or_below` usually returns the batch before. The caller must check the result against the data.
+        """
+        at = bisect_left(self.offsets, offset - self.base)
+        if at == len(self.offsets):
+            return None
+        position = self.positions[at]
+        if self.offsets[at] == offset - self.base:
+            return position if self.at_or_above(position + 1) - position >= min_bytes else None
+        return position if at and position - self.positions[at - 1] >= min_bytes else None
+
     def at_or_below(self, offset: int) -> int:
         """Return a batch position from which a forward scan finds the first batch with last offset >= *offset*."""
         at = bisect_right(self.offsets, offset - self.base)

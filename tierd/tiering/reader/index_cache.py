@@ -1,7 +1,8 @@
 """A two-level cache, in memory and on disk, of the index files in the `.indexes` objects of remote segments.
 
 An `.indexes` object is fetched whole, with one GET, if it is small or if its CRC-32C is needed to check it. Otherwise
-only the required part is fetched. The cache file of a part is its CRC-32C (4 bytes, big-endian) and its bytes.
+only the required part is fetched. The cache file of a part is its CRC-32C (4 bytes, big-endian) and its bytes. The
+first seek in a segment with large indexes reads only a window of the offset index, which serves as a hint.
 """
 
 import asyncio
@@ -9,9 +10,9 @@ import logging
 import os
 from collections import OrderedDict
 from collections.abc import Callable
-from concurrent.futures import Executor
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from typing import Any
 
 from crc32c import crc32c
@@ -19,11 +20,13 @@ from crc32c import crc32c
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.byte_range import ByteRange
+from tierd.storage.format.offset_index import ENTRY_BYTES
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
 from tierd.storage.segment.aborted_transactions import abort_open_transactions
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
+from tierd.tiering.reader.download_queue import Download, DownloadQueue
 from tierd.tiering.reader.extents import BatchBoundaries
 from tierd.tiering.reader.options import ReaderOptions
 from tierd.tiering.reader.range_fetcher import RangeFetcher, SegmentGone
@@ -32,6 +35,7 @@ log = logging.getLogger(__name__)
 
 _CRC_BYTES = 4
 _OBJECT_OVERHEAD_BYTES = 400
+_MAX_WINDOWS = 64
 
 
 class IndexKind(StrEnum):
@@ -48,37 +52,73 @@ class _Loaded:
     memory_bytes: int
 
 
+_Fetched = tuple[list[tuple[str, int]], _Loaded]
+"""The names and sizes of the cache files that a download wrote, and the index that was requested."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Load:
+    task: asyncio.Task[_Loaded]
+    download: Download[_Fetched]
+    """It runs only if the index is not in the disk cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Window:
+    """A part of an offset index, which locates the offsets in [start, stop). It is not covered by a checksum."""
+
+    boundaries: BatchBoundaries
+    start: int
+    stop: int
+
+
 class RemoteIndexCache:
     """Loads and caches the indexes of remote segments. Event loop only."""
 
-    def __init__(self, fetcher: RangeFetcher, cache: DiskCache, threads: Executor, options: ReaderOptions) -> None:
+    def __init__(
+        self, fetcher: RangeFetcher, cache: DiskCache, downloads: DownloadQueue, options: ReaderOptions
+    ) -> None:
         self._fetcher = fetcher
         self._cache = cache
-        self._threads = threads
+        self._downloads = downloads
+        self._window_bytes = options.index_window_bytes
         self._memory_bytes = options.index_bytes
         self._whole_bytes = options.whole_indexes_bytes
         self._unindexed_read_bytes = options.stretch_bytes // 2
         """A `.log` object up to this size is read without its offset index."""
         self._loaded: OrderedDict[tuple[Uuid, IndexKind], _Loaded] = OrderedDict()
         self._loaded_bytes = 0
-        self._loading: dict[tuple[Uuid, IndexKind], asyncio.Task[_Loaded]] = {}
+        self._loading: dict[tuple[Uuid, IndexKind], _Load] = {}
+        self._windows: OrderedDict[Uuid, asyncio.Task[_Window]] = OrderedDict()
 
     def cached_boundaries(self, segment: RemoteSegment) -> BatchBoundaries | None:
         """Return the batch boundaries if no I/O is needed to get them."""
         if segment.size_bytes <= self._unindexed_read_bytes or not segment.layout.offset.length:
-            return BatchBoundaries(segment.base, (), (), segment.size_bytes)
+            return BatchBoundaries.unknown(segment.base, segment.size_bytes)
         loaded = self._loaded.get((segment.segment_id, IndexKind.OFFSET))
         return None if loaded is None else loaded.value
 
-    def prefetch(self, segment: RemoteSegment) -> None:
-        """Start loading the offset index in the background."""
-        key = (segment.segment_id, IndexKind.OFFSET)
-        if key not in self._loading and self.cached_boundaries(segment) is None:
-            self._start_load(segment, IndexKind.OFFSET, segment.layout.offset)
-
-    async def boundaries(self, segment: RemoteSegment) -> BatchBoundaries:
+    async def boundaries(self, segment: RemoteSegment, *, urgent: bool = True) -> BatchBoundaries:
         """Return the batch boundaries. A corrupt offset index yields none, which is slower but still correct."""
-        return self.cached_boundaries(segment) or await self._load(segment, IndexKind.OFFSET, segment.layout.offset)
+        cached = self.cached_boundaries(segment)
+        return cached or await self._load(segment, IndexKind.OFFSET, segment.layout.offset, urgent=urgent)
+
+    async def boundaries_near(self, segment: RemoteSegment, offset: int) -> BatchBoundaries:
+        """Return at least the batch boundaries around *offset*. They may be corrupt, so check them against the data.
+
+        A window is fetched once per segment. After a seek outside it, further seeks are likely, and the whole index
+        saves a request for each.
+        """
+        segment_id = segment.segment_id
+        is_large = segment.indexes_bytes > self._whole_bytes and segment.key_id is None
+        is_present = (segment_id, IndexKind.OFFSET) in self._loading or self._cache.get(
+            _name(segment_id, IndexKind.OFFSET)
+        )
+        if is_large and not is_present and self.cached_boundaries(segment) is None:
+            window = await asyncio.shield(self._windows.get(segment_id) or self._start_window(segment, offset))
+            if window.start <= offset < window.stop:
+                return window.boundaries
+        return await self.boundaries(segment)
 
     async def times(self, segment: RemoteSegment) -> TimeEntries:
         """Return the time index. If it is missing or corrupt, the result is empty and searches scan from the start."""
@@ -86,6 +126,13 @@ class RemoteIndexCache:
             return TimeEntries(segment.base)
         times: TimeEntries = await self._load(segment, IndexKind.TIMESTAMP, segment.layout.timestamp)
         return times
+
+    async def times_and_boundaries(self, segment: RemoteSegment) -> tuple[TimeEntries, BatchBoundaries]:
+        """Return the time index and the batch boundaries, with one request or two concurrent ones."""
+        if self._is_fetched_whole(segment):
+            return await self.times(segment), await self.boundaries(segment)
+        times, boundaries = await asyncio.gather(self.times(segment), self.boundaries(segment))
+        return times, boundaries
 
     async def aborted(self, segment: RemoteSegment) -> list[AbortedEntry]:
         """Return the transaction index. Raises CorruptFile if it is corrupt, because there is no safe fallback."""
@@ -102,6 +149,7 @@ class RemoteIndexCache:
         return entries
 
     def forget(self, segment_id: Uuid) -> None:
+        self._windows.pop(segment_id, None)
         for kind in IndexKind:
             loaded = self._loaded.pop((segment_id, kind), None)
             if loaded is not None:
@@ -111,22 +159,66 @@ class RemoteIndexCache:
                 self._cache.drop(file)
 
     async def close(self) -> None:
-        await asyncio.gather(*self._loading.values(), return_exceptions=True)
+        tasks = [*(load.task for load in self._loading.values()), *self._windows.values()]
+        await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _load(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> Any:
+    def _start_window(self, segment: RemoteSegment, offset: int) -> "asyncio.Task[_Window]":
+        def forget_if_failed(done: asyncio.Task[_Window]) -> None:
+            if done.cancelled() or done.exception() is not None:
+                self._windows.pop(segment.segment_id, None)
+
+        self._start_manifest(segment, urgent=True)
+        download = Download(partial(self._fetch_window, segment, offset), urgent=True)
+        task = self._windows[segment.segment_id] = asyncio.create_task(self._downloads.run(download))
+        task.add_done_callback(forget_if_failed)
+        if len(self._windows) > _MAX_WINDOWS:
+            self._windows.popitem(last=False)
+        return task
+
+    def _fetch_window(self, segment: RemoteSegment, offset: int) -> _Window:
+        """Download the entries at which *offset* would be if offsets were spread evenly over the index."""
+        where = segment.layout.offset
+        total = where.length // ENTRY_BYTES
+        count = min(total, self._window_bytes // ENTRY_BYTES)
+        middle = total * (offset - segment.base) // (segment.next_base - segment.base)
+        first = max(0, min(middle - count // 2, total - count))
+        part = ByteRange(where.start + first * ENTRY_BYTES, where.start + (first + count) * ENTRY_BYTES)
+        parse = _parser(segment, IndexKind.OFFSET)
+        known = parse(b"").value
+        try:
+            if count:
+                known = self._fetcher.indexes(segment, [part], lambda raws: parse(raws[0]), checked=False)[1].value
+        except SegmentGone:
+            raise
+        except CorruptFile:
+            pass  # loading the whole index reports it
+        if not known.offsets:
+            return _Window(known, 0, 0)
+        start = segment.base + (known.offsets[0] if first else 0)
+        stop = segment.next_base if first + count == total else segment.base + known.offsets[-1]
+        return _Window(known, start, stop)
+
+    def _start_manifest(self, segment: RemoteSegment, *, urgent: bool) -> None:
+        """Load the manifest of a compressed or encrypted segment together with its index, to save a round trip."""
+        if segment.stored_bytes is not None:
+            self._downloads.start(Download(partial(self._fetcher.prepare, segment), urgent=urgent))
+
+    async def _load(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange, *, urgent: bool = True) -> Any:
         key = (segment.segment_id, kind)
         loaded = self._loaded.get(key)
         if loaded is not None:
             self._loaded.move_to_end(key)
             return loaded.value
-        task = self._loading.get(key) or self._start_load(segment, kind, where)
-        return (await asyncio.shield(task)).value
-
-    def _start_load(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> "asyncio.Task[_Loaded]":
-        key = (segment.segment_id, kind)
-        task = self._loading[key] = asyncio.create_task(self._read_or_fetch(segment, kind, where))
-        task.add_done_callback(lambda done: self._on_loaded(key, done))
-        return task
+        load = self._loading.get(key)
+        if load is None:
+            download = Download(partial(self._fetch, segment, kind, where, _parser(segment, kind)), urgent=urgent)
+            load = self._loading[key] = _Load(
+                asyncio.create_task(self._read_or_fetch(segment, kind, download)), download
+            )
+            load.task.add_done_callback(partial(self._on_loaded, key))
+        elif urgent:
+            self._downloads.promote(load.download)
+        return (await asyncio.shield(load.task)).value
 
     def _on_loaded(self, key: tuple[Uuid, IndexKind], done: asyncio.Task[_Loaded]) -> None:
         del self._loading[key]
@@ -138,16 +230,17 @@ class RemoteIndexCache:
         while self._loaded_bytes > self._memory_bytes and len(self._loaded) > 1:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].memory_bytes
 
-    async def _read_or_fetch(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> _Loaded:
-        loop = asyncio.get_running_loop()
+    async def _read_or_fetch(self, segment: RemoteSegment, kind: IndexKind, download: Download[_Fetched]) -> _Loaded:
         parse = _parser(segment, kind)
         file = self._cache.get(_name(segment.segment_id, kind))
         if file is not None:
             found = await self._from_file(file, parse)
             if found is not None:
                 return found
+        if kind in (IndexKind.OFFSET, IndexKind.TIMESTAMP):
+            self._start_manifest(segment, urgent=download.urgent)
         try:
-            files, loaded = await loop.run_in_executor(self._threads, self._fetch, segment, kind, where, parse)
+            files, loaded = await self._downloads.run(download)
         except SegmentGone:
             raise
         except CorruptFile as error:
@@ -164,32 +257,30 @@ class RemoteIndexCache:
         if (fd := self._cache.acquire_if_exists(file)) is None:
             return None
         try:
-            job = asyncio.get_running_loop().run_in_executor(self._threads, _read, fd, file.size_bytes, parse)
-            found = await job
+            found = await asyncio.to_thread(_read, fd, file.size_bytes, parse)
         finally:
             self._cache.release(file)
         if found is None:
             self._cache.drop(file)
         return found
 
+    def _is_fetched_whole(self, segment: RemoteSegment) -> bool:
+        return _needs_whole_for_crc(segment) or segment.indexes_bytes <= self._whole_bytes
+
     def _fetch(
         self, segment: RemoteSegment, kind: IndexKind, where: ByteRange, parse: Callable[[bytes], _Loaded]
-    ) -> tuple[list[tuple[str, int]], _Loaded]:
+    ) -> _Fetched:
         is_essential = kind is IndexKind.TRANSACTION
-        if segment.key_id is None and segment.indexes_crc is not None and kind is not IndexKind.PRODUCERS:
-            return self._fetch_whole(segment, where, parse)  # a flipped bit in an entry would make lookups skip records
-        if segment.indexes_bytes <= self._whole_bytes and kind is not IndexKind.PRODUCERS:
+        if self._is_fetched_whole(segment) and kind is not IndexKind.PRODUCERS:
             try:
                 return self._fetch_whole(segment, where, parse)
             except CorruptFile as error:  # a sparse index is only a hint, and this part may be intact
-                if is_essential or isinstance(error, SegmentGone):
+                if is_essential or _needs_whole_for_crc(segment) or isinstance(error, SegmentGone):
                     raise
         (raw,), loaded = self._fetcher.indexes(segment, [where], lambda raws: parse(raws[0]), checked=is_essential)
         return [self._write(segment, kind, raw)], loaded
 
-    def _fetch_whole(
-        self, segment: RemoteSegment, where: ByteRange, parse: Callable[[bytes], _Loaded]
-    ) -> tuple[list[tuple[str, int]], _Loaded]:
+    def _fetch_whole(self, segment: RemoteSegment, where: ByteRange, parse: Callable[[bytes], _Loaded]) -> _Fetched:
         layout = segment.layout
         ranges = {
             IndexKind.OFFSET: layout.offset,
@@ -205,8 +296,13 @@ class RemoteIndexCache:
 
     def _write(self, segment: RemoteSegment, kind: IndexKind, raw: bytes) -> tuple[str, int]:
         name = _name(segment.segment_id, kind)
-        self._cache.write(name, iter([crc32c(raw).to_bytes(_CRC_BYTES, "big"), raw]))
+        self._cache.write(name, [crc32c(raw).to_bytes(_CRC_BYTES, "big") + raw])
         return name, _CRC_BYTES + len(raw)
+
+
+def _needs_whole_for_crc(segment: RemoteSegment) -> bool:
+    """Whether only the object's CRC-32C can detect a flipped bit in an entry, which would make lookups skip records."""
+    return segment.key_id is None and segment.indexes_crc is not None
 
 
 def is_index_name(name: str) -> bool:

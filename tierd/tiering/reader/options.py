@@ -19,14 +19,16 @@ class ReaderOptions:
     """Disk space for extents and indexes. Read-ahead uses at most half of it."""
     memory_bytes: int = 64 * MIB
     """Memory for the downloads in flight, shared by all readers."""
-    threads: int = 10
-    """Concurrent requests. One is reserved for reads that a client is waiting for."""
+    threads: int | None = None
+    """An upper limit on concurrent requests, of which one is reserved for reads that a client is waiting for."""
     index_bytes: int = 32 * MIB
     """Memory for offset, time and transaction indexes."""
     table_bytes: int = 16 * MIB
     """Memory for the batch tables of cached extents, at about 20 bytes per batch."""
     whole_indexes_bytes: int = MIB // 4
     """An `.indexes` object up to this size is fetched with one request."""
+    index_window_bytes: int = MIB // 16
+    """Of a larger one, the first seek in a segment fetches only this much of the offset index."""
     open_files: int = 512
     """The maximum number of open cache files. Further reads wait."""
     spans: int = 16

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -13,13 +12,14 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store import ObjectStore
-from tierd.remote.wrappers.rate_limits import RequestPriority, set_thread_priority
+from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice, TimestampOffset
 from tierd.tiering.catalog.etag_check import EtagRecorder
 from tierd.tiering.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.tiering.reader.aborted_transactions import TxnIndexLocator, collect_aborted
 from tierd.tiering.reader.batch_table import BatchTable
 from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
+from tierd.tiering.reader.download_queue import DownloadQueue
 from tierd.tiering.reader.extent_pool import ExtentPool
 from tierd.tiering.reader.extent_slots import ExtentName, Slot
 from tierd.tiering.reader.index_cache import RemoteIndexCache, is_index_name
@@ -27,6 +27,7 @@ from tierd.tiering.reader.options import ReaderOptions
 from tierd.tiering.reader.range_fetcher import RangeFetcher, SegmentGone
 from tierd.tiering.reader.read_ahead import (
     MAX_PLANNED_SEGMENTS,
+    MIN_RANGE_DIVISOR,
     FetchExtent,
     ReadStream,
     ReadStreams,
@@ -64,7 +65,7 @@ class _Response:
 class RemoteReader:
     """Serves fetches and timestamp lookups from the bucket through a disk cache. Implements `RemoteReads`.
 
-    Event loop only; requests and validation run in its own thread pool.
+    Event loop only; requests and validation run on the transfer scheduler.
     """
 
     def __init__(
@@ -76,25 +77,24 @@ class RemoteReader:
         options: ReaderOptions | None = None,
         ring: KeyRing = NO_KEYS,
         is_skippable_gap: Callable[[PartitionId, int, int], bool] = lambda *_: False,
+        transfers: TransferScheduler | None = None,
     ) -> None:
         """Use *directory* exclusively as the cache, and reuse the files of an earlier run.
 
-        *is_skippable_gap* returns whether reads may skip the offsets [start, stop) that no segment has.
+        *is_skippable_gap* returns whether reads may skip the offsets [start, stop) that no segment has. Without
+        *transfers*, the reader has a scheduler of its own.
         """
         self._is_skippable_gap = is_skippable_gap
         self._options = options = options or ReaderOptions()
         self._source = source
         self._clock = clock
-        priority = (RequestPriority.CLIENT,)
-        self._threads = ThreadPoolExecutor(options.threads + 2, "tierd-read", set_thread_priority, priority)
-        self._cache = DiskCache(directory, options.cache_bytes, options.open_files, self._threads)
+        self._downloads = DownloadQueue(transfers or TransferScheduler(), options.threads)
+        self._cache = DiskCache(directory, options.cache_bytes, options.open_files)
         etags = source if isinstance(source, EtagRecorder) else None
-        fetcher = RangeFetcher(store, self._cache, options.range_bytes, ring, clock, etags)
-        self._indexes = RemoteIndexCache(fetcher, self._cache, self._threads, options)
-        self._pool = ExtentPool(self._cache, fetcher, self._indexes, self._threads, options)
-        self._times = TimestampLookup(
-            source, self._pool, self._indexes, self._cache, self._threads, options.first_bytes
-        )
+        fetcher = RangeFetcher(store, self._cache, ring, clock, etags)
+        self._indexes = RemoteIndexCache(fetcher, self._cache, self._downloads, options)
+        self._pool = ExtentPool(self._cache, fetcher, self._indexes, self._downloads, options)
+        self._times = TimestampLookup(source, self._pool, self._indexes, self._cache, options.first_bytes)
         self._txn_segments = TxnIndexLocator(source, is_skippable_gap)
         self._streams = ReadStreams(options.streams)
         self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
@@ -107,12 +107,14 @@ class RemoteReader:
         waits for the first extent only, and includes further extents if they are already cached. Also raises DiskFull
         if the cache's disk is full.
         """
+        requested_ms = self._clock.monotonic_ms()
         stream = self._streams.at(part, offset)
         if stream is not None:
-            stream.history = stream.history.after_request(self._clock.monotonic_ms() - stream.used_ms)
+            stream.history = stream.history.after_request(requested_ms - stream.used_ms)
+            self._streams.mark_active(stream, requested_ms)
         await self._cache.wait_for_descriptor()
         while True:
-            found = await self._find(part, offset, stop, stream)
+            found = await self._find_and_read_ahead(part, offset, stop, stream)
             if found is None:
                 return EMPTY_SLICE
             response = self._gather(found, max_bytes, stop)
@@ -121,7 +123,7 @@ class RemoteReader:
             if found.slot.file is not None:
                 return EMPTY_SLICE  # otherwise the cache file was deleted externally: download it again
         try:
-            self._advance_stream(part, offset, stop, stream, response)
+            self._advance_stream(part, offset, stop, stream, response, requested_ms)
             aborted: tuple[AbortedTxn, ...] = ()
             if committed:
                 aborted = await collect_aborted(
@@ -158,8 +160,20 @@ class RemoteReader:
             task.cancel()
         await asyncio.gather(*self._index_loads.values(), return_exceptions=True)
         await self._pool.close()
+        await self._downloads.close()
         await self._indexes.close()
-        await asyncio.to_thread(self._threads.shutdown)
+
+    async def _find_and_read_ahead(
+        self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None
+    ) -> _ReadStart | None:
+        """Call `_find`. If a sequential reader has to wait, read ahead meanwhile, after its own range has started."""
+        if stream is None:
+            return await self._find(part, offset, stop, stream)
+        planning = asyncio.get_running_loop().call_soon(self._read_ahead, stream, stop)
+        try:
+            return await self._find(part, offset, stop, stream)
+        finally:
+            planning.cancel()
 
     async def _find(self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None) -> _ReadStart | None:
         """Find the first batch with last offset >= *offset* in a segment that starts before *stop*."""
@@ -242,7 +256,13 @@ class RemoteReader:
         return None
 
     def _advance_stream(
-        self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None, response: _Response
+        self,
+        part: PartitionId,
+        offset: int,
+        stop: int,
+        stream: ReadStream | None,
+        response: _Response,
+        requested_ms: int,
     ) -> None:
         """Record the reader's next position, and read ahead if it is sequential. A reader that has reached *stop*
         continues in the local log, so its share of the cache is released."""
@@ -250,39 +270,39 @@ class RemoteReader:
             self._streams.remove(part, offset)
             return
         now_ms = self._clock.monotonic_ms()
-        if stream is None:
-            stream = ReadStream(response.segment, response.position, used_ms=now_ms)
-        else:
-            stream.segment, stream.position = response.segment, response.position
-            stream.sequential, stream.used_ms = True, now_ms
-        stream.history = stream.history.after_response(response.length)
+        is_sequential = stream is not None
+        stream = stream or ReadStream(response.segment, response.position, used_ms=now_ms)
+        stream.segment, stream.position, stream.used_ms = response.segment, response.position, now_ms
+        stream.history = stream.history.after_response(response.length, now_ms - requested_ms)
         self._streams.advance(part, offset, response.next_offset, stream)
-        if stream.sequential and stream.is_plan_due():
+        if is_sequential and stream.history.run_bytes >= stream.next_plan_bytes:
             self._read_ahead(stream, stop)
 
-    def _read_ahead(self, stream: ReadStream, stop: int) -> None:
+    def _read_ahead(self, stream: ReadStream, stop: int, *, load_indexes: bool = True) -> None:
         options = self._options
         active = self._streams.count_active(self._clock.monotonic_ms())
         share_bytes = window_bytes(options.read_ahead * options.range_bytes, options.cache_bytes, active)
-        size = size_read_ahead(stream.history, share_bytes, options.range_bytes)
-        stream.planned = stream.segment.base, stream.position, size.step_bytes
+        size = size_read_ahead(stream.history, share_bytes, options.range_bytes, active)
         chain = islice(self._chain(stream.segment, stop), MAX_PLANNED_SEGMENTS)
-        for step in plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes):
+        plan = plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes)
+        step_bytes = min(size.step_bytes, plan.covered_bytes // MIN_RANGE_DIVISOR)
+        stream.next_plan_bytes = stream.history.run_bytes + step_bytes
+        for step in plan.steps:
             if isinstance(step, FetchExtent):
                 self._pool.start(step.segment, step.extent, urgent=False)
-            elif step.segment.segment_id not in self._index_loads:
+            elif load_indexes and step.segment.segment_id not in self._index_loads:
                 task = asyncio.create_task(self._load_index_and_read_ahead(step.segment, stream, stop))
                 self._index_loads[step.segment.segment_id] = task
 
     async def _load_index_and_read_ahead(self, segment: RemoteSegment, stream: ReadStream, stop: int) -> None:
         try:
-            await self._indexes.boundaries(segment)
+            await self._indexes.boundaries(segment, urgent=False)
         except TierdError as error:
             log.debug("read-ahead skipped", extra={"object": segment.indexes_key, "error": str(error)})
             return
         finally:
             del self._index_loads[segment.segment_id]
-        self._read_ahead(stream, stop)
+        self._read_ahead(stream, stop, load_indexes=False)  # or indexes could evict each other without end
 
     def _chain(self, segment: RemoteSegment | None, stop: int) -> Iterator[SegmentState]:
         while segment is not None and segment.base < stop:

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import os
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
@@ -20,11 +20,13 @@ from tierd.storage.log.hidden_timestamps import (
     max_timestamp_of,
     plan_checks,
 )
+from tierd.storage.segment.sparse_index import TimeEntries
 from tierd.storage.view import TimestampOffset
 from tierd.tiering.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.tiering.reader.batch_table import BatchRange, BatchTable
 from tierd.tiering.reader.disk_cache import DiskCache
 from tierd.tiering.reader.extent_pool import ExtentPool
+from tierd.tiering.reader.extents import BatchBoundaries
 from tierd.tiering.reader.index_cache import RemoteIndexCache
 
 log = logging.getLogger(__name__)
@@ -33,6 +35,8 @@ T = TypeVar("T")
 
 _FULL_SCAN_FACTOR = 16
 """A segment that is read completely is fetched in ranges that are this much larger."""
+_MARGIN_DIVISOR = 8
+"""A range that the indexes delimit is extended by the first range's size divided by this."""
 _OPTIONAL_CHECK_S = 2.0
 """A search waits no longer than this for the checks of segments that are not known to have hidden timestamps."""
 
@@ -72,14 +76,12 @@ class TimestampLookup:
         pool: ExtentPool,
         indexes: RemoteIndexCache,
         cache: DiskCache,
-        threads: Executor,
         want_bytes: int,
     ) -> None:
         self._source = source
         self._pool = pool
         self._indexes = indexes
         self._cache = cache
-        self._threads = threads
         self._want_bytes = want_bytes
         self._hidden: dict[Uuid, _HiddenTimes] = {}
 
@@ -90,7 +92,15 @@ class TimestampLookup:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*, including control records."""
         segments = await self._segments(part, start, stop)
         checks = remote_checks(segments, timestamp_ms)
-        await self._check_dated(segments, checks)
+        search = partial(self._search, segments, checks, timestamp_ms, start, stop)
+        found, _ = await asyncio.gather(search(), self._check_dated(segments, checks))
+        if any(self._hidden_of(segment).peaks for segment in segments if segment.base in checks):
+            return await search()  # the concurrent checks may have found an earlier record
+        return found
+
+    async def _search(
+        self, segments: list[RemoteSegment], checks: dict[int, TimestampCheck], timestamp_ms: int, start: int, stop: int
+    ) -> TimestampOffset | None:
         for segment in segments:
             if not segment.largest_timestamp_ms and segment.base in checks:
                 await self._find_hidden(segment, checks[segment.base], timestamp_ms)
@@ -154,6 +164,10 @@ class TimestampLookup:
 
     async def _last_lacks_timestamp(self, segment: RemoteSegment) -> bool:
         last_offset = segment.next_base - 1
+        known = await self._indexes.boundaries_near(segment, last_offset)
+        position = self._pool.header_position(segment, known, last_offset)
+        if position is not None and (header := await self._pool.read_header(segment, position, last_offset)):
+            return header.lacks_max_timestamp
         return bool(await self._scan(segment, last_offset, segment.next_base, _lacks_timestamp))
 
     async def _find_hidden(self, segment: RemoteSegment, check: TimestampCheck, until_ms: int | None = None) -> None:
@@ -175,35 +189,60 @@ class TimestampLookup:
             hidden.next_offset = segment.next_base if next_offset is None else next_offset
 
     async def _segments(self, part: PartitionId, start: int, stop: int) -> list[RemoteSegment]:
-        loop = asyncio.get_running_loop()
-        rows = await loop.run_in_executor(self._threads, self._source.in_range, part, start, stop)
+        rows = await asyncio.to_thread(self._source.in_range, part, start, stop)
         return [segment for segment in rows if segment.size_bytes]
 
     async def _first_in(
         self, segment: RemoteSegment, timestamp_ms: int, start: int, stop: int
     ) -> TimestampOffset | None:
+        def scan(fd: int, name: str, table: BatchTable, number: int) -> TimestampOffset | None:
+            return first_at(fd, name, table, number, timestamp_ms, start, stop)
+
+        async def search_from(offset: int, want_bytes: int = 0) -> TimestampOffset | None:
+            begin = offset if hidden_at is None else min(offset, hidden_at)
+            return await self._scan(segment, max(begin, start), stop, scan, want_bytes)
+
         hidden_at = self._hidden_of(segment).first_offset_at(timestamp_ms)
         if hidden_at is not None and (segment.largest_timestamp_ms or 0) < timestamp_ms:
-            begin = hidden_at
-        else:
-            entry = (await self._indexes.times(segment)).entry_at(timestamp_ms - 1)
-            begin = entry[1] + 1 if entry is not None and await self._is_confirmed(segment, *entry) else segment.base
-            begin = begin if hidden_at is None else min(begin, hidden_at)
-        begin = max(begin, start)
-        return await self._scan(
-            segment, begin, stop, lambda fd, name, table, n: first_at(fd, name, table, n, timestamp_ms, start, stop)
-        )
+            return await search_from(hidden_at)
+        if segment.size_bytes <= self._want_bytes:
+            return await search_from(segment.base)
+        times, known = await self._indexes.times_and_boundaries(segment)
+        entry = times.entry_at(timestamp_ms - 1)
+        if entry is None:
+            return await search_from(segment.base, self._range_bytes(times, known, timestamp_ms, segment.base))
+        entry_ms, offset = entry
+        position = self._pool.header_position(segment, known, offset)
+        if position is not None:  # the entry's batch is large, and its header is enough to confirm the entry
+            want_bytes = self._range_bytes(times, known, timestamp_ms, offset + 1)
+            header, found = await asyncio.gather(
+                self._pool.read_header(segment, position, offset), search_from(offset + 1, want_bytes)
+            )
+            if header is not None and _has_timestamp(header, entry_ms):
+                return found
+        want_bytes = self._range_bytes(times, known, timestamp_ms, offset)
+        is_confirmed = await self._is_confirmed(segment, entry_ms, offset, want_bytes)
+        return await search_from(offset + 1 if is_confirmed else segment.base)
 
-    async def _is_confirmed(self, segment: RemoteSegment, timestamp_ms: int, offset: int) -> bool:
+    def _range_bytes(self, times: TimeEntries, known: BatchBoundaries, timestamp_ms: int, offset: int) -> int:
+        """Return the size of a range from *offset* into the first indexed batch that reaches *timestamp_ms*."""
+        at = bisect_left(times.timestamps, timestamp_ms)
+        if at == len(times) or not known.positions:
+            return self._want_bytes
+        start = known.large_batch_at(offset, self._want_bytes // 2) or known.at_or_below(offset)
+        distance_bytes = max(0, known.at_or_below(times.offsets[at]) - start)
+        margin_bytes = distance_bytes // 8 + self._want_bytes // _MARGIN_DIVISOR
+        return min(distance_bytes + margin_bytes, _FULL_SCAN_FACTOR * self._want_bytes)
+
+    async def _is_confirmed(self, segment: RemoteSegment, timestamp_ms: int, offset: int, want_bytes: int) -> bool:
         """Whether the batch at *offset* has the timestamp that a time index entry records for it. A checksum does not
         cover corruption from before the upload, and Aiven's plugin records none."""
 
         def compare(fd: int, name: str, table: BatchTable, number: int) -> bool:
             header, _ = next(_batches(fd, table, number, segment.next_base, name))
-            matches = table.base_offset(number) <= offset and header.max_timestamp_ms == timestamp_ms
-            return matches and not header.lacks_max_timestamp
+            return table.base_offset(number) <= offset and _has_timestamp(header, timestamp_ms)
 
-        return bool(await self._scan(segment, offset, offset + 1, compare))
+        return bool(await self._scan(segment, offset, offset + 1, compare, want_bytes))
 
     async def _largest_in(self, segment: RemoteSegment, start: int, stop: int) -> TimestampOffset | None:
         largest, at = self._largest_ms(segment), segment.largest_timestamp_offset
@@ -226,9 +265,9 @@ class TimestampLookup:
         self, segment: RemoteSegment, begin: int, stop: int, scan: Scan[T], want_bytes: int = 0
     ) -> T | None:
         """Run *scan* over the extents of *segment* from offset *begin* to *stop*, until it finds something."""
-        loop = asyncio.get_running_loop()
+        position = 0
         while begin < min(stop, segment.next_base):
-            located = await self._pool.locate(segment, begin, want_bytes or self._want_bytes)
+            located = await self._pool.locate(segment, begin, want_bytes or self._want_bytes, position)
             if located is None or located[0].file is None:
                 return None
             slot, table, number = located
@@ -236,12 +275,12 @@ class TimestampLookup:
             if (fd := self._cache.acquire_if_exists(file)) is None:
                 continue
             try:
-                found = await loop.run_in_executor(self._threads, scan, fd, segment.log_key, table, number)
+                found = await asyncio.to_thread(scan, fd, segment.log_key, table, number)
             finally:
                 self._cache.release(file)
             if found is not None:
                 return found
-            begin = slot.next_offset
+            begin, position, want_bytes = slot.next_offset, slot.stop, max(want_bytes, self._want_bytes)
         return None
 
 
@@ -306,6 +345,10 @@ def _hidden_in(stop_at_legacy: bool, fd: int, name: str, table: BatchTable, numb
         if header.lacks_max_timestamp:
             hidden_ms = max(hidden_ms, _max_timestamp(fd, header, at))
     return hidden_ms, table.next_offset
+
+
+def _has_timestamp(header: BatchHeader, timestamp_ms: int) -> bool:
+    return header.max_timestamp_ms == timestamp_ms and not header.lacks_max_timestamp
 
 
 def _lacks_timestamp(fd: int, name: str, table: BatchTable, number: int) -> bool:

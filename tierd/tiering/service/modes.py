@@ -124,6 +124,8 @@ def _open_reader(
     The caller must then push a cleanup that closes the store, because closing the reader waits for its requests.
     """
     cache, read_options = options.state_dir / CACHE, reader_options(options, skip_gaps=skip_gaps)
-    reader = RemoteReader(bucket.store, catalog, cache, process.clock, read_options, bucket.ring, is_skippable_gap)
+    reader = RemoteReader(
+        bucket.store, catalog, cache, process.clock, read_options, bucket.ring, is_skippable_gap, bucket.transfers
+    )
     process.cleanup.push_async_callback(reader.close)
     return reader

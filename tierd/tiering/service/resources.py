@@ -91,7 +91,6 @@ def reader_options(options: TiererOptions, *, skip_gaps: bool = False) -> Reader
         range_bytes=remote.range_bytes,
         read_ahead=remote.read_ahead,
         cache_bytes=remote.cache_bytes,
-        memory_bytes=remote.memory_bytes,
-        threads=remote.read_threads,
+        threads=remote.read_limit,
         skip_gaps=skip_gaps,
     )

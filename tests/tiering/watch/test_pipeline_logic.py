@@ -75,7 +75,7 @@ def test_end_offsets_are_polled_during_writes_and_once_afterwards() -> None:
     assert cache.due({PART: second}) == {PART}
     cache.record_response({PART: second}, {})  # its leader did not respond
     assert cache.due({PART: second}) == {PART}
-    cache.retain([])
+    cache.forget(PART)
     assert (cache.by_partition, cache.due({PART: first})) == ({}, {PART})
 
 
@@ -91,17 +91,17 @@ def test_broker_process_receives_only_changes() -> None:
 
     async def run() -> None:
         updates = PartitionUpdates()
-        updates.replace_all([partition])
+        updates.update(PART, partition)
         assert await updates.next_changes() == ((partition,), (), True)
-        updates.replace_all([partition])
+        updates.update(PART, partition)
         later = EndOffsets(high_watermark=50, last_stable=50, leader_epoch=3)
         updates.update_ends({PART: later})
         # the broker process already has these end offsets
-        updates.replace_all([describe_replica(REPLICA, None, later, 1)])
+        updates.update(PART, describe_replica(REPLICA, None, later, 1))
         waiting = asyncio.ensure_future(updates.next_changes())
         await asyncio.sleep(0)
         assert not waiting.done()
-        updates.replace_all([])
+        updates.update(PART, None)
         assert await waiting == ((), (PART,), True)
 
     asyncio.run(run())

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.tiering.watch.change_feed import ChangeFeed
 from tierd.tiering.watch.log_dir_scanner import ScanResult
 from tierd.tiering.watch.replicas import ClusterTopic, Placement, Replica
 
@@ -24,10 +25,34 @@ class BrokerState:
     topics: Mapping[str, ClusterTopic] = field(default_factory=dict)
     assigned_ids: Mapping[Uuid, Uuid] = field(default_factory=dict)
     """The id under which a replica is archived, by each of its `local_topic_ids` (see `topic_id_resolver`)."""
+    changes: ChangeFeed = field(default_factory=ChangeFeed)
 
     @property
     def replicas(self) -> Mapping[PartitionId, Replica]:
         return self.last_scan.replicas.by_id
+
+    def set_scan(self, scan: ScanResult) -> None:
+        self.last_scan = scan
+        self.changes.mark(*(replica.id for replica in (*scan.replicas.changed, *scan.replicas.gone)))
+
+    def set_topics(self, topics: Mapping[str, ClusterTopic]) -> None:
+        """Replace the cluster's metadata, and mark the replicas that the differences concern."""
+        if topics == self.topics:
+            return
+        before, self.topics = self.topics, topics
+        for name, parts in self.last_scan.replicas.by_topic.items():
+            old, new = before.get(name), topics.get(name)
+            if old == new:
+                continue
+            if (
+                old
+                and new
+                and (old.id, old.compacted, len(old.partitions)) == (new.id, new.compacted, len(new.partitions))
+            ):
+                moved = (p for p in parts if old.partitions.get(p.partition) != new.partitions.get(p.partition))
+                self.changes.mark(*moved)
+            else:
+                self.changes.mark(*parts)
 
     def leads(self, replica: Replica) -> bool:
         placement = self._placement(replica)

@@ -1,8 +1,9 @@
 """Checks that the watch-mode instances of this Kafka cluster may write to the bucket. Blocking."""
 
 import os
+import threading
 
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import Uuid
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
@@ -34,3 +35,27 @@ def require_unclaimed(bucket: Bucket) -> None:
         raise StartRefused(
             f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for watch mode"
         )
+
+
+class SharedUnclaimedCheck:
+    """Runs `require_unclaimed` once for all the threads that are waiting for it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._started = self._finished = 0
+        self._error: TierdError | None = None
+
+    def require(self, bucket: Bucket) -> None:
+        """Like `require_unclaimed`. The result is that of a check that started after this call."""
+        earlier = self._started
+        with self._lock:
+            if self._finished <= earlier:
+                self._started += 1
+                try:
+                    require_unclaimed(bucket)
+                    self._error = None
+                except TierdError as error:
+                    self._error = error
+                self._finished = self._started
+            if self._error is not None:
+                raise self._error

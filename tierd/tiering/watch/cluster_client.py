@@ -30,6 +30,10 @@ _DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
 class ClusterUnavailable(TierdError): ...
 
 
+_Assignment = list[tuple[int, int, list[int]]]
+"""The number, leader and in-sync replicas of each partition of a topic."""
+
+
 class _Details(NamedTuple):
     fetched_ms: int
     id: Uuid
@@ -54,6 +58,8 @@ class ClusterClient:
         self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
         """All partitions of the cluster by leader, as of the last successful call of `topics`."""
         self._details: dict[str, _Details] = {}
+        self._assignments: dict[str, _Assignment] = {}
+        self._placements: dict[str, Mapping[int, Placement]] = {}
         settings: dict[str, Any] = {**_DEFAULT_PROPERTIES, **properties, "error_cb": self._on_error}
         try:
             self._client = AdminClient(settings)
@@ -74,12 +80,31 @@ class ClusterClient:
             self.denied = frozenset(self._fetch_details(due))
         except KafkaException as error:
             raise self._explain(error) from error
-        self.led_by = _group_by_leader(metadata)
+        self._update_placements(metadata)
         self._details = {name: details for name, details in self._details.items() if name in existing}
+        for name in self._details.keys() - self._placements.keys():
+            self._placements[name] = _placements(existing[name])
         return {
-            name: ClusterTopic(id=cached.id, compacted=cached.compacted, partitions=_placements(existing[name]))
+            name: ClusterTopic(id=cached.id, compacted=cached.compacted, partitions=self._placements[name])
             for name, cached in self._details.items()
         }
+
+    def _update_placements(self, metadata: Mapping[str, TopicMetadata]) -> None:
+        """Discard what was derived from the topics that have changed. Keeping the rest makes it cheap to compare."""
+        before, self._assignments = (
+            self._assignments,
+            {
+                name: [(number, partition.leader, partition.isrs) for number, partition in topic.partitions.items()]
+                for name, topic in metadata.items()
+            },
+        )
+        if self._assignments != before:
+            self.led_by = _group_by_leader(metadata)
+            self._placements = {
+                name: placements
+                for name, placements in self._placements.items()
+                if self._assignments.get(name) == before[name]
+            }
 
     def fetch_cluster_id(self) -> str:
         """Raises ClusterUnavailable."""

@@ -6,12 +6,13 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from tierd.base.ids import PartitionId
 from tierd.base.log_output import FailureLogThrottle
 from tierd.storage.format import file_names
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.cluster_client import ClusterClient, ClusterUnavailable
 from tierd.tiering.watch.kafka_checkpoints import applicable_ends, ends_from_checkpoints
 from tierd.tiering.watch.replicas import EndOffsets, Replica
@@ -21,19 +22,26 @@ ActiveSegmentStat = tuple[int, int, int]
 """The base offset, size and mtime of an active segment."""
 
 
-def stat_active_segments(replicas: Iterable[Replica]) -> dict[PartitionId, ActiveSegmentStat]:
-    """Return the base offset, size and mtime of each replica's active segment.
+class _ActiveSegment(NamedTuple):
+    base: int
+    path: str
+    settled: ActiveSegmentStat | None = None
+    """A state for which the end offsets are known."""
 
-    Blocking. A replica whose active segment has just disappeared is omitted.
+
+def stat_active_segments(segments: Mapping[PartitionId, _ActiveSegment]) -> dict[PartitionId, ActiveSegmentStat]:
+    """Return the base offset, size and mtime of each active segment that has changed since it was last settled.
+
+    Blocking. A segment that has just disappeared is omitted.
     """
     stats: dict[PartitionId, ActiveSegmentStat] = {}
-    for replica in replicas:
-        base = replica.bases[-1]
+    for part, (base, path, settled) in segments.items():
         try:
-            stat = os.stat(f"{replica.directory}/{file_names.log_file(base)}")
+            stat = os.stat(path)
         except OSError:
             continue  # the next scan will show what happened to it
-        stats[replica.id] = (base, stat.st_size, stat.st_mtime_ns)
+        if (current := (base, stat.st_size, stat.st_mtime_ns)) != settled:
+            stats[part] = current
     return stats
 
 
@@ -42,6 +50,10 @@ class EndOffsetCache:
     """The last known end offsets, and the state of each active segment when they were queried."""
 
     by_partition: dict[PartitionId, EndOffsets] = field(default_factory=dict)
+    new_epochs: set[PartitionId] = field(default_factory=set)
+    """The partitions whose leader epoch changed after the metadata was requested, which may name the wrong leader."""
+    on_change: Callable[..., None] = lambda *_: None
+    """Receives the partitions whose end offsets have changed."""
     _queried: dict[PartitionId, tuple[ActiveSegmentStat, bool]] = field(default_factory=dict)
     """The flag is true if the segment was unchanged between the last two queries."""
 
@@ -67,15 +79,17 @@ class EndOffsetCache:
         newer = {
             part: new for part, new in ends.items() if part not in known or _sort_key(new) > _sort_key(known[part])
         }
+        self.new_epochs.update(
+            part for part, new in newer.items() if part not in known or known[part].leader_epoch != new.leader_epoch
+        )
         self.by_partition.update(newer)
+        self.on_change(*newer)
         return newer
 
-    def retain(self, parts: Iterable[PartitionId]) -> None:
-        kept = set(parts)
-        for gone in self.by_partition.keys() - kept:
-            del self.by_partition[gone]
-        for gone in self._queried.keys() - kept:
-            del self._queried[gone]
+    def forget(self, part: PartitionId) -> None:
+        self.by_partition.pop(part, None)
+        self._queried.pop(part, None)
+        self.new_epochs.discard(part)
 
 
 def _sort_key(ends: EndOffsets) -> tuple[int, int, int]:
@@ -87,7 +101,10 @@ Result = TypeVar("Result")
 
 @dataclass(slots=True)
 class ClusterPoller:
-    """Polls the Kafka cluster for topic metadata and end offsets, and updates `broker.topics` and `end_offsets`."""
+    """Polls the Kafka cluster for topic metadata and end offsets, and updates `broker.topics` and `end_offsets`.
+
+    Calls of `refresh_metadata` and `poll_written` must not overlap.
+    """
 
     broker: BrokerState
     cluster: ClusterClient
@@ -97,18 +114,24 @@ class ClusterPoller:
     error: str | None = None
     """Why the last poll failed, or None."""
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    _changes: Subscription = field(init=False)
+    _active: dict[PartitionId, _ActiveSegment] = field(default_factory=dict)
+    _doubtful: dict[PartitionId, str] = field(default_factory=dict)
+    """The topic of each replica that suggests that the cached topic settings are out of date."""
 
-    async def poll(self, extra_partitions: Callable[[], set[PartitionId]]) -> None:
-        """Refresh the metadata, then the end offsets of the replicas being written and of *extra_partitions*."""
-        on_disk, stale = {}, set[str]()
-        for replica in self.broker.replicas.values():
-            on_disk[replica.name.topic] = replica.kafka_topic_id
-            # If retention deletes segments of a topic that is cached as compacted, its policy may have changed.
-            # Without a topic id, a new directory is the only sign that a topic was created again with other settings.
-            if (replica.expired and not self.broker.is_wanted(replica)) or replica.is_provisional:
-                stale.add(replica.name.topic)
+    def __post_init__(self) -> None:
+        self._changes = self.broker.changes.subscribe()
+        self.end_offsets.on_change = self.broker.changes.mark
+
+    async def refresh_metadata(self) -> None:
+        """Update `broker.topics`, or set `error`."""
+        self._apply_changes()
+        replicas, stale = self.broker.last_scan.replicas, set(self._doubtful.values())
+        on_disk = {topic: replicas.by_id[parts[-1]].kafka_topic_id for topic, parts in replicas.by_topic.items()}
+        known = self.end_offsets.by_partition
+        epochs = {part: known[part].leader_epoch for part in self.end_offsets.new_epochs}
         try:
-            self.broker.topics = await self.run_in_thread(lambda: self.cluster.topics(on_disk, stale))
+            self.broker.set_topics(await self.run_in_thread(lambda: self.cluster.topics(on_disk, stale)))
         except ClusterUnavailable as error:
             self.error = f"cannot refresh partition leaders; using the last known ones: {error}"
             if (times := self._log_throttle.failed("cluster")) is not None:
@@ -116,18 +139,39 @@ class ClusterPoller:
             return
         self.error = None
         self._log_throttle.well("cluster")
-        replicas = self.broker.replicas
-        stats = await self.run_in_thread(lambda: stat_active_segments(replicas.values()))
-        ends = await self._ends(self.end_offsets.due(stats) | extra_partitions())
-        self.end_offsets.retain(replicas)
+        self.end_offsets.new_epochs -= {part for part, epoch in epochs.items() if known[part].leader_epoch == epoch}
+
+    async def poll_written(self, extra_partitions: set[PartitionId]) -> None:
+        """Query the end offsets of the replicas that are being written, and of *extra_partitions*."""
+        self._apply_changes()
+        stats = await self.run_in_thread(lambda: stat_active_segments(self._active))
+        ends = await self._ends(self.end_offsets.due(stats) | extra_partitions)
         self.end_offsets.record_response(stats, ends)
+        for part in stats.keys() - self.end_offsets.due(stats):
+            self._active[part] = self._active[part]._replace(settled=stats[part])
+
+    def _apply_changes(self) -> None:
+        with self._changes.take() as parts:
+            for part in parts:
+                self._doubtful.pop(part, None)
+                if (replica := self.broker.replicas.get(part)) is None:
+                    self._active.pop(part, None)
+                    self.end_offsets.forget(part)
+                    continue
+                base = replica.bases[-1]
+                self._active[part] = _ActiveSegment(base, f"{replica.directory}/{file_names.log_file(base)}")
+                # If retention deletes segments of a topic that is cached as compacted, its policy may have changed.
+                # Without a topic id, only a new directory shows that a topic was created again with other settings.
+                if (replica.expired and not self.broker.is_wanted(replica)) or replica.is_provisional:
+                    self._doubtful[part] = replica.name.topic
 
     async def poll_changed_ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         """Query the end offsets of *parts*, and return those that have advanced."""
         return self.end_offsets.update(await self._ends(parts))
 
     async def _ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
-        replicas = list(filter(self.broker.is_current, self._replicas(parts)))
+        if not (replicas := list(filter(self.broker.is_current, self._replicas(parts)))):
+            return {}
         names = [replica.name for replica in replicas]
         return await self.run_in_thread(lambda: applicable_ends(replicas, self.cluster.ends(names)))
 

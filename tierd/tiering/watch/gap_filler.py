@@ -9,12 +9,13 @@ import logging
 import os
 import random
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
@@ -26,10 +27,12 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head, read_head, update_head
 from tierd.remote.status.failures import Operation
+from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.scratch_space import ScratchSpace
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.watch.broker_state import BrokerState
@@ -183,6 +186,12 @@ _GapKey = tuple[PartitionId, int, _Delay]
 """The partition, the first offset of the gap, and the action."""
 
 
+class _Work(NamedTuple):
+    run: Callable[[], None]
+    scratch_bytes: int = 0
+    """The size of the largest segment that it may have to trim."""
+
+
 @dataclass(slots=True)
 class GapFillScheduler:
     """Finds the gaps that this instance can fill or explain, and retries after failures. Event loop only."""
@@ -205,17 +214,23 @@ class GapFillScheduler:
             for gap_key in found
         }
         self.context.failures.retain(Operation.UPLOAD, found)
-        for gap_key, work in found.items():
-            if self._due_ms[gap_key] <= now_ms and self._may_copy:
-                del self._due_ms[gap_key]
-                try:
-                    await self._run_exclusive(work)
-                except (TierdError, OSError) as error:
-                    fields = {"partition": str(gap_key[0]), "start": gap_key[1]}
-                    log.warning("cannot fill a gap in the bucket; will retry: %s", error, extra=fields)
-                    self._record_failure(gap_key, error)
-                else:
-                    self.context.failures.succeeded(Operation.UPLOAD, gap_key)
+
+        async def attempt(gap_key: _GapKey, run: Callable[[], Awaitable[None]]) -> None:
+            if not self._may_copy:
+                return
+            del self._due_ms[gap_key]
+            try:
+                await run()
+            except (TierdError, OSError) as error:
+                fields = {"partition": str(gap_key[0]), "start": gap_key[1]}
+                log.warning("cannot fill a gap in the bucket; will retry: %s", error, extra=fields)
+                self._record_failure(gap_key, error)
+            else:
+                self.context.failures.succeeded(Operation.UPLOAD, gap_key)
+
+        for action in _Delay:
+            due = {key: work for key, work in found.items() if key[2] is action and self._due_ms[key] <= now_ms}
+            await self._run_all(due, attempt)
 
     def _record_failure(self, gap_key: _GapKey, error: Exception) -> None:
         part = gap_key[0]
@@ -225,10 +240,13 @@ class GapFillScheduler:
 
     async def fill_now(self) -> None:
         """Fill all gaps without the delay, for `tierd copy --wait`. Raises TierdError, OSError."""
-        for work in self._to_fill().values() if self.context.held else ():
+
+        async def attempt(_: _GapKey, run: Callable[[], Awaitable[None]]) -> None:
             if not self._may_copy:
                 raise TierdError(f"cannot upload pinned records: {self.context.paused}")
-            await self._run_exclusive(work)
+            await run()
+
+        await self._run_all(self._to_fill() if self.context.held else {}, attempt)
 
     def notes(self) -> list[str]:
         parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}
@@ -239,12 +257,25 @@ class GapFillScheduler:
     def _may_copy(self) -> bool:
         return self.context.held and self.context.paused is None
 
-    async def _run_exclusive(self, work: Callable[[], None]) -> None:
-        async with self._lock:
-            await self.context.blocking(work)
+    async def _run_all(
+        self, due: Mapping[_GapKey, _Work], attempt: Callable[[_GapKey, Callable[[], Awaitable[None]]], Awaitable[None]]
+    ) -> None:
+        """Pass the work of different partitions to *attempt*, in parallel."""
+        remote = self.context.options.remote
+        scratch = ScratchSpace(remote.copy_threads)
 
-    def _to_fill(self) -> dict[_GapKey, Callable[[], None]]:
-        found: dict[_GapKey, Callable[[], None]] = {}
+        async def run(work: _Work) -> None:
+            async with scratch.reserve(work.scratch_bytes):
+                await self.context.blocking(work.run, Priority.BULK)
+
+        if due:
+            async with self._lock:
+                await self.context.bucket.transfers.for_each(
+                    due, lambda key: attempt(key, partial(run, due[key])), remote.copy_limit
+                )
+
+    def _to_fill(self) -> dict[_GapKey, _Work]:
+        found: dict[_GapKey, _Work] = {}
         for part, name in self.pins.names.items():
             pinned, head = self.pins.segments(part), self.inventory.heads.get(part)
             if pinned is None or not self.broker.is_selected(name.topic):
@@ -255,17 +286,19 @@ class GapFillScheduler:
             else:
                 missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless)
             if missing:
-                fill = self.filler(name, part).fill
-                found[part, missing[0][0], _Delay.TO_FILL] = partial(fill, pinned, beyond_end=is_leaderless)
+                fill = partial(self.filler(name, part).fill, pinned, beyond_end=is_leaderless)
+                cuts = [offset for span in missing for offset in span]
+                trimmed = (s.size_bytes for s in pinned.closed if any(s.base < cut < s.next_base for cut in cuts))
+                found[part, missing[0][0], _Delay.TO_FILL] = _Work(fill, max(trimmed, default=0))
         return found
 
-    def _to_record(self) -> dict[_GapKey, Callable[[], None]]:
-        found: dict[_GapKey, Callable[[], None]] = {}
+    def _to_record(self) -> dict[_GapKey, _Work]:
+        found: dict[_GapKey, _Work] = {}
         for part, head in self.inventory.heads.items() if self.dropped else ():
             gaps = self.dropped.of(part)
             if missing := unrecorded_gaps(head, gaps):
                 filler = self.filler(TopicPartition(head.topic, head.partition), part)
-                found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, head, gaps)
+                found[part, missing[0].start, _Delay.TO_RECORD] = _Work(partial(filler.record, head, gaps))
             elif gaps and max(gap.stop for gap in gaps) <= (head.copied_to or 0):
                 self.dropped.forget(part)
         return found

@@ -5,6 +5,7 @@ There is no claim on the whole bucket. Each head records the leader epoch of its
 
 import logging
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId, Uuid
@@ -42,6 +43,7 @@ class LeaderOwnership(Ownership):
     context: TiererContext
     terms: dict[PartitionId, Term] = field(default_factory=dict)
     """The partitions that the broker leads and that this tierd has acquired."""
+    on_fenced: Callable[[PartitionId], None] = lambda _: None
     _incarnation: Uuid = field(default_factory=lambda: Uuid(os.urandom(16)))
 
     @property
@@ -71,6 +73,7 @@ class LeaderOwnership(Ownership):
         """Release the partition. It is acquired again if the broker still leads it."""
         if self.terms.pop(part, None) is not None:
             log.info("released the partition", extra={"partition": self.context.views.name_of(part), "why": detail})
+            self.on_fenced(part)
 
     def owns(self, part: PartitionId) -> bool:
         return part in self.terms

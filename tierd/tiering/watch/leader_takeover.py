@@ -5,22 +5,23 @@ replica has. Their segments stop being authoritative, and the new leader's segme
 """
 
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import ClaimLost
-from tierd.remote.metadata.heads import Head, read_head
+from tierd.remote.metadata.heads import Head, StoredHead, read_head
 from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import HeadKey
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.partition_loader import PartitionLoader
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.catalog.segment_loader import list_segments
+from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments
 from tierd.tiering.startup.log_divergence import first_divergent_offset
-from tierd.tiering.watch.bucket_owner_check import require_unclaimed
+from tierd.tiering.watch.bucket_owner_check import SharedUnclaimedCheck
 
 log = logging.getLogger(__name__)
 
@@ -37,9 +38,19 @@ class DivergedSegment:
 
 @dataclass(frozen=True, slots=True)
 class TakeoverResult:
-    head: Head | None
+    stored: StoredHead | None
     """The head before the takeover, which determines the authoritative older segments."""
     diverged: DivergedSegment | None = None
+    is_head_corrupt: bool = False
+    is_vacant: bool = False
+    """Whether the partition had neither a head nor objects.
+
+    It then needs no `reload`: every writer creates the head before it uploads, so none can have been uploading.
+    """
+
+    @property
+    def head(self) -> Head | None:
+        return None if self.stored is None else self.stored.head
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,20 +64,49 @@ class LeaderTakeover:
     catalog: Catalog
     now_ms: Callable[[], int]
     keep_ms: int
+    _unclaimed: SharedUnclaimedCheck = field(default_factory=SharedUnclaimedCheck)
 
-    def load(self, name: TopicPartition, part: PartitionId, epoch: int, epochs: Sequence[EpochStart]) -> TakeoverResult:
+    def find_vacant(self, topic: str, topic_id: Uuid, parts: Collection[PartitionId]) -> set[PartitionId]:
+        """Return those of one topic's *parts* that have neither a head nor objects.
+
+        This does the reads of `load` for all of them together. Raises StartRefused, RemoteUnavailable.
+        """
+        store, keys = self.bucket.store, self.bucket.keys
+        listed = (keys.parse(info.key) for info in store.list(keys.heads_folder(topic, topic_id)))
+        with_head = {key.partition for key in listed if isinstance(key, HeadKey)}
+        folders = set(store.list_folders(keys.topic_folder(topic, topic_id)))
+        self._unclaimed.require(self.bucket)
+        return {
+            part
+            for part in parts
+            if part.partition not in with_head and keys.partition_folder(topic, topic_id, part.partition) not in folders
+        }
+
+    def load(
+        self,
+        name: TopicPartition,
+        part: PartitionId,
+        epoch: int,
+        epochs: Sequence[EpochStart],
+        *,
+        is_vacant: bool = False,
+    ) -> TakeoverResult:
         """Load *part* into the catalog. The broker leads it in *epoch*, and its log has *epochs*.
 
-        The caller must then write the head and call `reload`. Raises ClaimLost if another broker has led it in a later
-        epoch, StartRefused, RemoteUnavailable.
+        *is_vacant* is the result of `find_vacant`. The caller must then write the head and call `reload`. Raises
+        ClaimLost if another broker has led it in a later epoch, StartRefused, RemoteUnavailable.
         """
-        head, is_head_corrupt = self._read_head(name, part)
+        stored, is_corrupt = (None, False) if is_vacant else self._read_head(name, part)
+        head = None if stored is None else stored.head
         if head is not None and head.node is not None and head.epoch > epoch:
             raise ClaimLost(f"{name}: broker {head.node} leads the partition in epoch {head.epoch}, later than {epoch}")
-        if head is None or head.node is None:  # `serve --recover` may have claimed the bucket since startup
-            require_unclaimed(self.bucket)
-        self.catalog.reset_partition(part)
-        return TakeoverResult(head, self._load_segments(name, part, head, epochs, is_head_corrupt=is_head_corrupt))
+        if not is_vacant and (head is None or head.node is None):
+            self._unclaimed.require(self.bucket)  # `serve --recover` may have claimed the bucket since startup
+        if self.catalog.partition(part) is not None or self.catalog.segments(part):
+            self.catalog.reset_partition(part)
+        listed = [] if is_vacant else self._list(name, part)
+        diverged = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
+        return TakeoverResult(stored, diverged, is_corrupt, is_vacant=head is None and not is_corrupt and not listed)
 
     def reload(
         self, name: TopicPartition, part: PartitionId, previous: TakeoverResult, epochs: Sequence[EpochStart]
@@ -74,10 +114,14 @@ class LeaderTakeover:
         """List again, because the previous leader may have committed a segment while the head was being written."""
         # The remote end offset may have been rewound, so the head's value is ignored.
         head = None if previous.head is None else replace(previous.head, copied_to=None)
-        diverged = self._load_segments(name, part, head, epochs, is_head_corrupt=False)
-        return TakeoverResult(previous.head, previous.diverged if diverged is None else diverged)
+        diverged = self._load_segments(name, part, self._list(name, part), head, epochs, is_head_corrupt=False)
+        return previous if diverged is None else replace(previous, diverged=diverged)
 
-    def _read_head(self, name: TopicPartition, part: PartitionId) -> tuple[Head | None, bool]:
+    def _list(self, name: TopicPartition, part: PartitionId) -> Sequence[ListedSegment]:
+        store, keys = self.bucket.store, self.bucket.keys
+        return list_segments(store, keys, keys.partition_folder(name.topic, part.topic_id, part.partition))
+
+    def _read_head(self, name: TopicPartition, part: PartitionId) -> tuple[StoredHead | None, bool]:
         """Return the head, and whether it is corrupt. If it is, the manifests are used instead."""
         bucket = self.bucket
         try:
@@ -87,20 +131,19 @@ class LeaderTakeover:
         except CorruptFile as error:
             log.error("cannot parse the partition's head; using its manifests instead: %s", error)
             return None, True
-        return None if stored is None else stored.head, False
+        return stored, False
 
     def _load_segments(
         self,
         name: TopicPartition,
         part: PartitionId,
+        listed: Sequence[ListedSegment],
         head: Head | None,
         epochs: Sequence[EpochStart],
         *,
         is_head_corrupt: bool,
     ) -> DivergedSegment | None:
         bucket, catalog = self.bucket, self.catalog
-        folder = bucket.keys.partition_folder(name.topic, part.topic_id, part.partition)
-        listed = list_segments(bucket.store, bucket.keys, folder)
         found = PartitionLoader(bucket, catalog, self.now_ms).load(part, listed, head, is_head_corrupt=is_head_corrupt)
         catalog.ensure_partition(part, name.topic)
         diverges_at = first_divergent_offset(epochs, (row.remote for row in found.authoritative), _END)

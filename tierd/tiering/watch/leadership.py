@@ -3,15 +3,18 @@
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from tierd.base.errors import TierdError
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.config.state_files import CUTS
 from tierd.remote.errors import ClaimLost
+from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
@@ -20,6 +23,7 @@ from tierd.tiering.model.options import TopicState
 from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
 from tierd.tiering.watch.leader_ownership import LeaderOwnership, Term, head_version
 from tierd.tiering.watch.leader_takeover import LeaderTakeover, TakeoverResult
@@ -29,8 +33,9 @@ from tierd.tiering.watch.upload_views import UploadViewBuilder, uploadable_prefi
 
 log = logging.getLogger(__name__)
 
-_CONCURRENCY = 4
-"""Partitions that are acquired concurrently. This is half of the bucket thread pool."""
+_MIN_SHARED_PROBE = 3
+_PARTITIONS_PER_PROBE = 20
+"""Listing a topic's heads pays off if at least one in this many of its partitions seems to have none."""
 
 
 class Blocker(NamedTuple):
@@ -58,7 +63,7 @@ class LeadershipManager:
     ends: Mapping[PartitionId, EndOffsets]
     pins: PinStore
     is_checked: Callable[[PartitionId, EndOffsets], bool]
-    """Whether the partition's pins have been checked against the leader's log."""
+    """Whether the partition's pins and its leader have been checked since it entered this leader epoch."""
     inventory: BucketInventory
     publisher: MetadataPublisher
     scheduler: UploadScheduler
@@ -68,39 +73,70 @@ class LeadershipManager:
     _view_builders: dict[PartitionId, UploadViewBuilder] = field(default_factory=dict)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _changes: Subscription = field(init=False)
+    _unacquired: set[PartitionId] = field(default_factory=set)
+    """The partitions that the broker leads and that have something to upload, but are not acquired yet."""
+    _changed: set[PartitionId] = field(default_factory=set)
+    """The led partitions that have changed since the last `acquire_led`."""
+    _observed_heads: object = None
+
+    def __post_init__(self) -> None:
+        self._changes = self.broker.changes.subscribe()
+        self.ownership.on_fenced = self.broker.changes.mark
 
     def partitions_to_poll(self) -> set[PartitionId]:
         """Return the partitions whose leader epoch is needed: those that have pins or are not acquired yet."""
-        pinned = set(self.pins.parts)
-        return {
-            replica.id
-            for replica in self._led_replicas()
-            if replica.id in pinned or replica.id not in self.ownership.terms
-        }
+        self.release_lost()
+        return self._unacquired | {part for part in self.pins.parts if part in self._view_builders}
 
     def release_lost(self) -> None:
         """Release the partitions that the broker no longer leads or whose head another tierd has written."""
-        for part in list(self._view_builders):
-            replica, term, ends = self.broker.replicas.get(part), self.ownership.terms.get(part), self.ends.get(part)
-            if not (replica and term and ends and self.broker.leads(replica) and ends.leader_epoch == term.epoch):
-                self._release(part)
-        if self.blockers:
-            led_ids = {led.id for led in self._led_replicas()}
-            self.blockers = {part: blocker for part, blocker in self.blockers.items() if part in led_ids}
+        with self._changes.take() as parts:
+            for part in parts:
+                replica = self.broker.replicas.get(part)
+                is_led = replica is not None and self.broker.leads(replica)
+                term, ends = self.ownership.terms.get(part), self.ends.get(part)
+                if part in self._view_builders and not (is_led and term and ends and ends.leader_epoch == term.epoch):
+                    self._release(part)
+                is_due = is_led and replica is not None and _has_uploads(replica)
+                if not is_due:
+                    self._set_blocker(part, None)
+                (self._unacquired.add if is_due and part not in self._view_builders else self._unacquired.discard)(part)
+                if is_led:
+                    self._changed.add(part)
 
-    async def acquire_led(self) -> None:
-        """Acquire newly led partitions and refresh the views of all acquired ones. Raises DiskFull."""
+    async def acquire_led(self, *, retry: bool = True) -> None:
+        """Acquire newly led partitions and refresh the views of those that have changed. Raises DiskFull.
+
+        With *retry*, also attempt those that could not be acquired or refreshed earlier.
+        """
         async with self._lock:
             self.release_lost()
             if not self.context.held:
                 return
-            new = (replica for replica in self._led_replicas() if replica.id not in self._view_builders)
-            due = iter([replica for replica in new if self.is_confirmed(replica)])
-            await asyncio.gather(*(self._acquire_each(due) for _ in range(_CONCURRENCY)))
-            for part in list(self._view_builders):
-                await self.refresh_view(part)
-                self._update_topic(part)
-                self.ownership.observe_head(part, self.inventory.heads.get(part))
+            changed, self._changed = self._changed, set()
+            if retry:
+                due = changed | self._unacquired | self.blockers.keys()
+            else:
+                due = {part for part in changed if part not in self.blockers}
+            try:
+                await self.context.bucket.transfers.for_each(
+                    [p for p in due if p in self._view_builders], self._refresh
+                )
+                await self._acquire_all(due & self._unacquired)
+            except BaseException:
+                self._changed |= changed
+                raise
+            if retry and self.inventory.heads is not self._observed_heads:
+                heads = self.inventory.heads
+                for part in self.ownership.terms:
+                    self.ownership.observe_head(part, heads.get(part))
+                self._observed_heads = heads
+
+    async def _refresh(self, part: PartitionId) -> None:
+        await self.refresh_view(part)
+        if part in self._view_builders:
+            self._update_topic(part)
 
     async def refresh_view(self, part: PartitionId) -> None:
         """Rebuild the partition's view and wake the upload scheduler."""
@@ -115,51 +151,82 @@ class LeadershipManager:
             self._record_blocker(builder.replica, error)
             return
         self._log_throttle.well(part)
-        self.blockers.pop(part, None)
+        self._set_blocker(part, None)
         if view is not None and self._view_builders.get(part) is builder:
             context.views.put(view)
             self.scheduler.wake(part)
+            self.broker.changes.mark(part)
 
-    def _led_replicas(self) -> Iterator[Replica]:
-        """Yield the led replicas that have something to upload: a rolled segment or, for partition 0, the topic
-        file."""
-        for replica in self.broker.replicas.values():
-            if (replica.bases[-1] or not replica.id.partition) and self.broker.leads(replica):
-                yield replica
+    async def _acquire_all(self, parts: Iterable[PartitionId]) -> None:
+        context = self.context
+        due = sorted(
+            filter(self._can_acquire, filter(None, map(self.broker.replicas.get, parts))),
+            key=lambda replica: replica.name,
+        )
+        takeover = LeaderTakeover(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
+        vacant = await self._find_vacant(takeover, due)
+        await context.bucket.transfers.for_each(
+            due, lambda replica: self._acquire(takeover, replica.id, is_vacant=replica.id in vacant)
+        )
 
-    async def _acquire_each(self, due: Iterator[Replica]) -> None:
-        for replica in due:
-            part, ends = replica.id, self.ends.get(replica.id)
-            if ends is None or not self.is_checked(part, ends) or self.scheduler.is_busy(part):
-                continue  # pins may be from a truncated log; an earlier term's upload would commit into this term
-            try:
-                taken = await self._acquire(replica, ends.leader_epoch)
-            except (TierdError, OSError) as error:
-                self._record_blocker(replica, error)
-                self._release(part)
-                continue
-            folder = self.context.options.state_dir / CUTS / str(part)
-            self._view_builders[part] = UploadViewBuilder(self.context, self.pins, folder, replica, taken.diverged)
-            log.info(
-                "started archiving the partition", extra={"partition": str(replica.name), "epoch": ends.leader_epoch}
-            )
-            await self.refresh_view(part)
+    def _can_acquire(self, replica: Replica) -> bool:
+        """Return False while pins may be from a truncated log, or an earlier term's upload may still commit."""
+        part, ends = replica.id, self.ends.get(replica.id)
+        is_ready = ends is not None and self.is_checked(part, ends) and not self.scheduler.is_busy(part)
+        return is_ready and self.broker.leads(replica) and self.is_confirmed(replica)
 
-    async def _acquire(self, replica: Replica, epoch: int) -> TakeoverResult:
+    async def _find_vacant(self, takeover: LeaderTakeover, replicas: Iterable[Replica]) -> set[PartitionId]:
+        """Return partitions that were never archived, for the topics that seem to have many of them."""
+        by_topic: dict[tuple[str, Uuid], list[PartitionId]] = {}
+        for replica in replicas:
+            if replica.id not in self.inventory.heads:
+                by_topic.setdefault((replica.name.topic, replica.id.topic_id), []).append(replica.id)
+        vacant: set[PartitionId] = set()
+
+        async def probe(key: tuple[str, Uuid]) -> None:
+            topic = self.broker.topics.get(key[0])
+            if topic and len(by_topic[key]) >= max(_MIN_SHARED_PROBE, len(topic.partitions) // _PARTITIONS_PER_PROBE):
+                vacant.update(await self.context.blocking(partial(takeover.find_vacant, *key, by_topic[key])))
+
+        with suppress(TierdError, OSError):  # each partition is then read on its own, and reports its error
+            await self.context.bucket.transfers.for_each(by_topic, probe)
+        return vacant
+
+    async def _acquire(self, takeover: LeaderTakeover, part: PartitionId, *, is_vacant: bool) -> None:
+        replica = self.broker.replicas.get(part)
+        if replica is None or not self._can_acquire(replica):
+            return  # it has changed while other partitions were acquired
+        epoch = self.ends[part].leader_epoch
+        try:
+            taken = await self._take_over(takeover, replica, epoch, is_vacant=is_vacant)
+        except (TierdError, OSError) as error:
+            self._record_blocker(replica, error)
+            self._release(part)
+            return
+        folder = self.context.options.state_dir / CUTS / str(part)
+        self._view_builders[part] = UploadViewBuilder(self.context, self.pins, folder, replica, taken.diverged)
+        self._unacquired.discard(part)
+        self.ownership.observe_head(part, self.inventory.heads.get(part))
+        self.broker.changes.mark(part)
+        log.info("started archiving the partition", extra={"partition": str(replica.name), "epoch": epoch})
+        await self._refresh(part)
+
+    async def _take_over(
+        self, takeover: LeaderTakeover, replica: Replica, epoch: int, *, is_vacant: bool
+    ) -> TakeoverResult:
         """Load the partition's remote state and fence the previous leader's tierd. Raises TierdError, OSError."""
         context, part, name = self.context, replica.id, replica.name
-        epochs = await context.blocking(lambda: read_epochs(replica.directory))
-        if not epochs:
-            await context.blocking(lambda: _require_current_format(replica))
-            raise ClaimLost(f"{replica.directory / file_names.LEADER_EPOCH_CHECKPOINT} is missing, empty or unreadable")
-        if epochs[-1].epoch != epoch:
-            raise ClaimLost(f"the cluster reports leader epoch {epoch}, but the log is in epoch {epochs[-1].epoch}")
+
+        def load() -> tuple[list[EpochStart], TakeoverResult]:
+            epochs = _read_current_epochs(replica, epoch)
+            result = takeover.load(name, part, epoch, epochs, is_vacant=is_vacant)
+            if result.head is None:
+                context.catalog.set_log_start(part, self._first_offset(replica))
+            return epochs, result
+
         await self.publisher.forget(part)
-        takeover = LeaderTakeover(context.bucket, context.catalog, context.now_ms, context.options.age_guard_ms)
-        result = await context.blocking(lambda: takeover.load(name, part, epoch, epochs))
+        epochs, result = await context.blocking(load)
         head = result.head
-        if head is None:
-            context.catalog.set_log_start(part, self._first_offset(replica))
         self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
         if head is not None and (head.epoch, head.node) == (epoch, context.node):
             return result  # no other leader has written since
@@ -167,7 +234,9 @@ class LeadershipManager:
             raise ClaimLost(
                 f"cannot write the partition head: {self.publisher.last_error or 'another writer changed it'}"
             )
-        return await context.blocking(lambda: takeover.reload(name, part, result, epochs))
+        return (
+            result if result.is_vacant else await context.blocking(lambda: takeover.reload(name, part, result, epochs))
+        )
 
     def _first_offset(self, replica: Replica) -> int:
         """Return the log start offset for a partition that has no head yet."""
@@ -181,6 +250,7 @@ class LeadershipManager:
         self.context.views.remove(part)
         self._view_builders.pop(part, None)
         self.scheduler.forget(part)
+        self.broker.changes.mark(part)
         self.context.catalog.reset_partition(part)
 
     def _update_topic(self, part: PartitionId) -> None:
@@ -201,9 +271,36 @@ class LeadershipManager:
             self.context.catalog.set_topic(current)
 
     def _record_blocker(self, replica: Replica, error: Exception) -> None:
-        self.blockers[replica.id] = Blocker(str(error), is_transient=isinstance(error, ClaimLost | FileNotFoundError))
+        self._set_blocker(
+            replica.id, Blocker(str(error), is_transient=isinstance(error, ClaimLost | FileNotFoundError))
+        )
         if (times := self._log_throttle.failed(replica.id)) is not None:
             log.warning("partition is not archived: %s", error, extra={"partition": str(replica.name), "times": times})
+
+    def _set_blocker(self, part: PartitionId, blocker: Blocker | None) -> None:
+        if self.blockers.get(part) == blocker:
+            return
+        if blocker is None:
+            del self.blockers[part]
+        else:
+            self.blockers[part] = blocker
+        self.broker.changes.mark(part)
+
+
+def _has_uploads(replica: Replica) -> bool:
+    """Return whether the replica has something to upload: a rolled segment or, for partition 0, the topic file."""
+    return bool(replica.bases[-1]) or not replica.id.partition
+
+
+def _read_current_epochs(replica: Replica, epoch: int) -> list[EpochStart]:
+    """Return the replica's leader epochs, which must end with *epoch*. Blocking. Raises TierdError, OSError."""
+    epochs = read_epochs(replica.directory)
+    if not epochs:
+        _require_current_format(replica)
+        raise ClaimLost(f"{replica.directory / file_names.LEADER_EPOCH_CHECKPOINT} is missing, empty or unreadable")
+    if epochs[-1].epoch != epoch:
+        raise ClaimLost(f"the cluster reports leader epoch {epoch}, but the log is in epoch {epochs[-1].epoch}")
+    return epochs
 
 
 def _require_current_format(replica: Replica) -> None:

@@ -45,6 +45,8 @@ class Replicas:
     """Directories that Kafka has renamed to `-delete` or `-stray` and not yet deleted."""
     failed: Mapping[Path, str] = field(default_factory=dict)
     """The error for each log or partition directory that cannot be read."""
+    by_topic: Mapping[str, Sequence[PartitionId]] = field(default_factory=dict)
+    """The keys of `by_id` by topic name. It is the same object until a replica is added or removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,10 @@ class ScanResult:
     replicas: Replicas = field(default_factory=Replicas)
     seen: Mapping[Path, Mapping[str, _DirectoryListing]] = field(default_factory=dict, repr=False)
     """By log directory, then by the path of the partition directory."""
+    assigned_ids: Mapping[Uuid, Uuid] | None = None
+
+    def has_directory(self, path: str) -> bool:
+        return any(path in listings for listings in self.seen.values())
 
 
 def scan_log_dirs(
@@ -78,7 +84,39 @@ def scan_log_dirs(
         except OSError as error:
             failed[log_dir] = _describe_error(log_dir, error)
             seen[log_dir] = known
-    return ScanResult(_compare(before.replicas, _identify(seen, assigned_ids), failed), seen)
+    if (seen, assigned_ids) == (before.seen, before.assigned_ids):
+        return replace(before, replicas=replace(before.replicas, changed=(), gone=(), failed=failed))
+    return ScanResult(_compare(before.replicas, _identify(seen, assigned_ids), failed), seen, assigned_ids)
+
+
+def rescan_directories(before: ScanResult, paths: Iterable[str], now_ms: int) -> ScanResult | None:
+    """Scan only the partition directories *paths*. Blocking.
+
+    Return None if one of them is new, gone or unreadable, or has another topic id. Only `scan_log_dirs` handles that.
+    """
+    seen = {log_dir: dict(listings) for log_dir, listings in before.seen.items()}
+    changed = []
+    for path in paths:
+        listings = next((listings for listings in seen.values() if path in listings), None)
+        if listings is None:
+            return None
+        old = listings[path].replica
+        try:
+            listings[path] = _scan_partition_dir(path, listings[path], now_ms)
+        except (OSError, CorruptFile):
+            return None
+        if (new := listings[path].replica) is old:
+            continue
+        if old is None or new is None or (old.id, old.identity) != (new.id, new.identity):
+            return None
+        replica = _apply_assigned_id(new, before.assigned_ids or {})
+        current = before.replicas.by_id.get(replica.id)
+        if current is None or current.directory != replica.directory:
+            return None
+        changed.append(replica)
+    by_id = dict(before.replicas.by_id)
+    by_id.update((replica.id, replica) for replica in changed)
+    return replace(before, replicas=replace(before.replicas, by_id=by_id, changed=tuple(changed), gone=()), seen=seen)
 
 
 def _describe_error(log_dir: Path, error: OSError) -> str:
@@ -107,9 +145,14 @@ def _compare(before: Replicas, replicas: Sequence[Replica], failed: Mapping[Path
     found = {replica.id: replica for replica in replicas if not replica.removed}
     removed = (replica for replica in replicas if replica.removed and replica.id not in found)
     furthest = {replica.id: replica for replica in sorted(removed, key=lambda replica: replica.bases[-1])}
-    changed = tuple(replica for id, replica in found.items() if before.by_id.get(id) != replica)
+    pairs = ((before.by_id.get(id), replica) for id, replica in found.items())
+    changed = tuple(replica for old, replica in pairs if old is not replica and old != replica)
     gone = tuple(replica for id, replica in before.by_id.items() if id not in found)
-    return Replicas(found, changed, gone, tuple(furthest.values()), failed)
+    by_topic: dict[str, list[PartitionId]] = {}
+    for id, replica in found.items():
+        by_topic.setdefault(replica.name.topic, []).append(id)
+    topics = before.by_topic if by_topic == before.by_topic else by_topic
+    return Replicas(found, changed, gone, tuple(furthest.values()), failed, topics)
 
 
 def _scan_log_dir(
@@ -131,7 +174,7 @@ def _scan_log_dir(
             if before is None and not _is_replica(entry.name, wanted):
                 continue
             try:
-                found[entry.path] = _scan_partition_dir(entry, before, now_ms)
+                found[entry.path] = _scan_partition_dir(entry.path, before, now_ms)
             except NotADirectoryError:
                 continue
             except FileNotFoundError:
@@ -159,15 +202,15 @@ def partition_of(name: str) -> TopicPartition | None:
     return TopicPartition(marked.topic, marked.partition)
 
 
-def _scan_partition_dir(entry: os.DirEntry[str], before: _DirectoryListing | None, now_ms: int) -> _DirectoryListing:
+def _scan_partition_dir(path: str, before: _DirectoryListing | None, now_ms: int) -> _DirectoryListing:
     """List one partition directory, or return *before* if it is unchanged. Raises OSError, CorruptFile."""
-    stat = entry.stat()
+    stat = os.stat(path)
     if before is not None and before.mark == (stat.st_ino, stat.st_mtime_ns):
         return before
-    folder = os.open(entry.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:  # read through the descriptor, because the topic may be deleted and created again meanwhile
         stat = os.fstat(folder)
-        replica = _replica(entry.path, folder)
+        replica = _replica(path, folder)
     finally:
         os.close(folder)
     if before is not None and before.replica == replica:

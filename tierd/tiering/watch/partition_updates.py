@@ -1,8 +1,9 @@
 """Queues changes of the local Kafka replicas for the broker process. Event loop only."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
@@ -21,18 +22,19 @@ class PartitionUpdates:
     _removed: dict[PartitionId, None] = field(default_factory=dict)
     _has_changes: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def replace_all(self, partitions: Iterable[FollowedPartition]) -> None:
-        current = {partition.id: partition for partition in partitions}
-        for part in self._current.keys() - current.keys():
+    def update(self, part: PartitionId, partition: FollowedPartition | None) -> None:
+        """Record the current state of a replica; None if it is not served."""
+        if self._current.get(part) == partition:
+            return
+        if partition is None:
+            del self._current[part]
             self._changed.pop(part, None)
             self._removed[part] = None
-        for part, partition in current.items():
-            if self._current.get(part) != partition:
-                self._changed[part] = None
-                self._removed.pop(part, None)
-        self._current = current
-        if self._changed or self._removed:
-            self._has_changes.set()
+        else:
+            self._current[part] = partition
+            self._changed[part] = None
+            self._removed.pop(part, None)
+        self._has_changes.set()
 
     def update_ends(self, ends: Mapping[PartitionId, EndOffsets]) -> None:
         """Apply end offsets that the broker process has already received in another message."""
@@ -43,7 +45,7 @@ class PartitionUpdates:
     async def next_changes(self) -> tuple[tuple[FollowedPartition, ...], tuple[PartitionId, ...], bool]:
         """Wait for changes. Return the changed and removed partitions, and whether no more changes are queued."""
         await self._has_changes.wait()
-        parts = list(self._changed)[:_MAX_PER_REPLY]
+        parts = list(islice(self._changed, _MAX_PER_REPLY))
         for part in parts:
             del self._changed[part]
         gone, self._removed = tuple(self._removed), {}

@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
@@ -19,10 +19,11 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.head_coverage import divergence_start
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
-from tierd.tiering.watch.log_dir_scanner import partition_of, scan_log_dirs
+from tierd.tiering.watch.log_dir_scanner import partition_of, rescan_directories, scan_log_dirs
 from tierd.tiering.watch.log_dirs import WatchedLogDirs
 from tierd.tiering.watch.pin_store import PinStore, SoleCopy, oldest
 from tierd.tiering.watch.replicas import EndOffsets, Replica
+from tierd.tiering.watch.rounds import FULL_ROUND, Depth, Round
 
 log = logging.getLogger(__name__)
 _DROPPED_KEY = "given_up"
@@ -95,45 +96,92 @@ class PinManager:
     _failures: _Failures = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
+    def __post_init__(self) -> None:
+        self.pins.on_change = self.broker.changes.mark
+
     @property
     def pins(self) -> PinStore:
         return self.log_dirs.pins
 
-    def run_once(self, ends: Mapping[PartitionId, EndOffsets]) -> None:
-        """Scan, pin and unpin. *ends* must have been obtained before this call; segments below them become stable."""
+    def run_once(
+        self, ends: Mapping[PartitionId, EndOffsets], scope: Round = FULL_ROUND, due: Collection[PartitionId] = ()
+    ) -> tuple[Replica, ...]:
+        """Scan, pin and unpin, and return the replicas whose files have changed.
+
+        *ends* must have been obtained before this call; segments below them become stable. *due* is a result of
+        `needing_update`, which a full round does not need.
+        """
         with self._lock:
-            broker, failures = self.broker, _Failures()
-            if self.log_dirs.refresh():
-                self._full_check_at_ms = 0
-            now_ms, pin_dirs = self.context.clock.now_ms(), self.pins.pin_dirs
-            broker.last_scan = scan_log_dirs(
-                broker.last_scan, pin_dirs, wanted=broker.is_selected, now_ms=now_ms, assigned_ids=broker.assigned_ids
-            )
-            self._transfer_pins(failures)
-            for replica in broker.last_scan.replicas.gone:
-                self.pins.mark_log_removed(replica.id)
-                self._epochs.pop(replica.id, None)
-            self._rescued.intersection_update(broker.last_scan.replicas.removed)
-            for replica in set(broker.last_scan.replicas.removed) - self._rescued:
-                with self._recording_errors(_CANNOT_PIN, failures, replica.name):
-                    self._rescue(replica, ends.get(replica.id))
-            for part in self._to_pin(ends):
-                with self._recording_errors(_CANNOT_PIN, failures, broker.replicas[part].name):
+            failures = _Failures()
+            self._due.update(due)
+            if scope.depth is Depth.ALL or not self._rescan(scope.directories):
+                self._scan_all(ends, failures)
+                scope = FULL_ROUND
+            changed = self.broker.last_scan.replicas.changed
+            self._due.update(replica.id for replica in changed)
+            for part in self._to_pin():
+                with self._recording_errors(_CANNOT_PIN, failures, self.broker.replicas[part].name):
                     self._pin(part, ends.get(part))
-            for part in self.pins.parts:
-                with self._recording_errors("cannot unpin uploaded segments", failures):
-                    self.pins.unpin(part, self._unneeded_ranges(part))
-            for part, name in self.pins.names.items():
-                if self.is_vouched_for(name.topic) and part not in self._due and part not in self._skipped:
-                    with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
-                        self.pins.vouch(part)
-            with self._recording_errors("cannot enforce the disk space limit for pins", failures):
-                self._enforce_space_limits()
-            self._failures = failures
+            if scope.depth >= Depth.ENDS:
+                self._release_pins(failures)
+            if scope.depth >= Depth.RETRY:
+                with self._recording_errors("cannot enforce the disk space limit for pins", failures):
+                    self._enforce_space_limits()
+            self._failures = failures if scope.depth is Depth.ALL else self._failures | failures
+            return changed
+
+    def _rescan(self, directories: Collection[str]) -> bool:
+        """Scan *directories* and those of the replicas that are due. Return False if a full scan is needed instead."""
+        broker = self.broker
+        if broker.assigned_ids != broker.last_scan.assigned_ids:
+            return False
+        due = (str(replica.directory) for replica in map(broker.replicas.get, self._due) if replica is not None)
+        scan = rescan_directories(broker.last_scan, {*directories, *due}, self.context.clock.now_ms())
+        if scan is not None:
+            broker.set_scan(scan)
+        return scan is not None
+
+    def _scan_all(self, ends: Mapping[PartitionId, EndOffsets], failures: _Failures) -> None:
+        broker, clock = self.broker, self.context.clock
+        if self.log_dirs.refresh():
+            self._full_check_at_ms = 0
+        broker.set_scan(
+            scan_log_dirs(
+                broker.last_scan,
+                self.pins.pin_dirs,
+                wanted=broker.is_selected,
+                now_ms=clock.now_ms(),
+                assigned_ids=broker.assigned_ids,
+            )
+        )
+        self._transfer_pins(failures)
+        for replica in broker.last_scan.replicas.gone:
+            self.pins.mark_log_removed(replica.id)
+            self._epochs.pop(replica.id, None)
+        self._skipped -= {replica.id for replica in broker.last_scan.replicas.gone}
+        self._rescued.intersection_update(broker.last_scan.replicas.removed)
+        for replica in set(broker.last_scan.replicas.removed) - self._rescued:
+            with self._recording_errors(_CANNOT_PIN, failures, replica.name):
+                self._rescue(replica, ends.get(replica.id))
+        self._due |= self.needing_update(ends)
+        if clock.monotonic_ms() >= self._full_check_at_ms:
+            self._due.update(broker.replicas)
+            self._full_check_at_ms = clock.monotonic_ms() + _FULL_CHECK_INTERVAL_MS
+
+    def _release_pins(self, failures: _Failures) -> None:
+        """Unpin the segments that the bucket has, and mark those that the operator vouches for as stable."""
+        for part in self.pins.parts:
+            with self._recording_errors("cannot unpin uploaded segments", failures):
+                self.pins.unpin(part, self._unneeded_ranges(part))
+        for part, name in self.pins.names.items():
+            if self.is_vouched_for(name.topic) and part not in self._due and part not in self._skipped:
+                with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
+                    self.pins.vouch(part)
 
     def _transfer_pins(self, failures: _Failures) -> None:
         """Move pins from a provisional id, or from Kafka's id, to the id under which the replica is archived."""
-        replicas, pinned = self.broker.last_scan.replicas, set(self.pins.parts)
+        replicas = self.broker.last_scan.replicas
+        pinned = {part for part in self.pins.parts if part not in replicas.by_id}
         for replica in (*replicas.by_id.values(), *replicas.removed) if pinned else ():
             former = {PartitionId(topic_id, replica.id.partition) for topic_id in replica.local_topic_ids}
             for old in (former - {replica.id}) & pinned:
@@ -142,31 +190,31 @@ class PinManager:
                     self._due.add(replica.id)
                     pinned.remove(old)
 
-    def needing_update(self, ends: Mapping[PartitionId, EndOffsets]) -> set[PartitionId]:
-        """Return the partitions for which a run with *ends* has work. These have pins that can become stable or that an
-        election may have invalidated, or are no longer compacted."""
-        skipped = filter(None, map(self.broker.replicas.get, self._skipped))
-        wanted = {replica.id for replica in skipped if self.broker.is_wanted(replica)}
-        elected = {part for part in ends.keys() & self.pins.parts if not self.is_checked(part, ends[part])}
-        unconfirmed = self.pins.unconfirmed_ends
-        stable = {part for part, end in unconfirmed.items() if part in ends and end <= ends[part].last_stable}
-        return wanted | elected | stable
+    def needing_update(
+        self, ends: Mapping[PartitionId, EndOffsets], parts: Collection[PartitionId] | None = None
+    ) -> set[PartitionId]:
+        """Return those of *parts*, or of all partitions, for which a run with *ends* has work.
+
+        These have pins that can become stable or that an election may have invalidated, or are no longer compacted.
+        """
+        skipped = filter(None, map(self.broker.replicas.get, self._skipped if parts is None else ()))
+        due = {replica.id for replica in skipped if self.broker.is_wanted(replica)}
+        for part in self.pins.parts if parts is None else parts:
+            if (offsets := ends.get(part)) is not None:
+                end = self.pins.unconfirmed_end(part)
+                if not self.is_checked(part, offsets) or (end is not None and end <= offsets.last_stable):
+                    due.add(part)
+        return due
 
     def is_checked(self, part: PartitionId, ends: EndOffsets) -> bool:
         """Return whether the partition's pins have been compared with the replica in this leader epoch."""
         return self.pins.segments(part) is None or self._epochs.get(part) == ends.leader_epoch
 
-    def _to_pin(self, ends: Mapping[PartitionId, EndOffsets]) -> list[PartitionId]:
-        replicas, before, now_ms = self.broker.replicas, self._skipped, self.context.clock.monotonic_ms()
-        self._due |= {replica.id for replica in self.broker.last_scan.replicas.changed} | self.needing_update(ends)
-        if now_ms >= self._full_check_at_ms:
-            self._due |= replicas.keys()
-            self._full_check_at_ms = now_ms + _FULL_CHECK_INTERVAL_MS
-        self._due &= replicas.keys()
-        self._skipped = frozenset(
-            part for part in self._due | (self._skipped & replicas.keys()) if not self.broker.is_wanted(replicas[part])
-        )
-        self._due |= (before - self._skipped) & replicas.keys()
+    def _to_pin(self) -> list[PartitionId]:
+        replicas = self.broker.replicas
+        self._due = {part for part in self._due if part in replicas}
+        compacted = {part for part in self._due if not self.broker.is_wanted(replicas[part])}
+        self._skipped = (self._skipped - self._due) | compacted
         return list(self._due)
 
     def _pin(self, part: PartitionId, ends: EndOffsets | None) -> None:

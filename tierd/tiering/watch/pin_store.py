@@ -8,7 +8,7 @@ Blocking. `segments` and the properties are thread-safe. Other calls must not ov
 """
 
 import os
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -98,6 +98,8 @@ class PinStore:
     holder: PinHolder
     pin_dirs: dict[Path, Path] = field(default_factory=dict)
     """The pin directory of each loaded log directory."""
+    on_change: Callable[[PartitionId], None] = lambda _: None
+    """Called after the pins of a partition have changed."""
     _parts: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
 
     def load(self, log_dir: Path, pin_dir: Path) -> None:
@@ -114,7 +116,8 @@ class PinStore:
     def abandon(self, log_dir: Path) -> None:
         """Undo `load` without changing any file."""
         pin_dir = self.pin_dirs.pop(log_dir)
-        self._parts = {part: pins for part, pins in self._parts.items() if not pins.folder.is_relative_to(pin_dir)}
+        for part in [part for part, pins in self._parts.items() if pins.folder.is_relative_to(pin_dir)]:
+            self._set(part, None)
 
     @property
     def parts(self) -> tuple[PartitionId, ...]:
@@ -130,6 +133,11 @@ class PinStore:
     def unconfirmed_ends(self) -> dict[PartitionId, int]:
         """The last stable offset that each partition must reach for its next pin to become stable."""
         return {part: end for part, pins in self._parts.copy().items() if (end := pins.unconfirmed_end) is not None}
+
+    def unconfirmed_end(self, part: PartitionId) -> int | None:
+        """Return the partition's entry of `unconfirmed_ends`, or None."""
+        pinned = self._parts.get(part)
+        return None if pinned is None else pinned.unconfirmed_end
 
     def segments(self, part: PartitionId) -> PinnedSegments | None:
         """Return the pinned segments of *part*, or None if there are none."""
@@ -153,7 +161,7 @@ class PinStore:
         if pinner.has_unused_files:
             self._store(replica.id, after)
         elif after.pins:
-            self._parts[replica.id] = after
+            self._set(replica.id, after)
         if failure is not None:
             raise failure
 
@@ -164,11 +172,11 @@ class PinStore:
         target = self._parts.get(replica.id) or self._empty(replica)
         needed = [base for base, pin in source.pins.items() if pin.stable or replica.removed or base < replica.bases[0]]
         self._store(replica.id, self._move_pins(source, target, needed, link=True))
-        del self._parts[old]
+        self._set(old, None)
 
     def mark_log_removed(self, part: PartitionId) -> None:
         if part in self._parts:
-            self._parts[part] = replace(self._parts[part], bases=())
+            self._set(part, replace(self._parts[part], bases=()))
 
     def vouch(self, part: PartitionId) -> None:
         """Durably mark as stable the pins that can never be confirmed, because Kafka's log is gone or starts after a
@@ -180,7 +188,7 @@ class PinStore:
             stable = {base: replace(before.pins[base], stable=True) for base in stranded}
             after = replace(before, pins={**before.pins, **stable})
             write_stable(self.disk, after.folder, after.stable)
-            self._parts[part] = after
+            self._set(part, after)
 
     def unpin(self, part: PartitionId, unneeded: Sequence[Span]) -> None:
         """Unpin every segment whose offsets are all in *unneeded*. Raises OSError."""
@@ -224,8 +232,12 @@ class PinStore:
 
     def _store(self, part: PartitionId, pinned: _PartitionPins) -> None:
         """Make *pinned* the partition's state, and delete all other files in its folder."""
-        if pinned.pins:
-            self._parts[part] = pinned
-        else:
-            self._parts.pop(part, None)
+        self._set(part, pinned if pinned.pins else None)
         remove_unused_files(self.disk, self.holder.drop, pinned.folder, pinned.pins.keys(), pinned.ends)
+
+    def _set(self, part: PartitionId, pinned: _PartitionPins | None) -> None:
+        if pinned is None:
+            self._parts.pop(part, None)
+        else:
+            self._parts[part] = pinned
+        self.on_change(part)

@@ -1,12 +1,14 @@
 """The stages of watch mode: pin segments, poll the cluster, upload as leader, and fill gaps. Event loop only.
 
 Pinning needs only the disk, polling needs the cluster, and the last two stages need the bucket. Each stage runs in its
-own task and wakes the next, so an unresponsive bucket or cluster never delays pinning.
+own task and wakes the next, so an unresponsive bucket or cluster never delays pinning. The `Depth` of a round
+says how much is read from the disk and the cluster; the stages then process the partitions that have changed.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -14,12 +16,14 @@ from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.cluster_poller import ClusterPoller
 from tierd.tiering.watch.gap_filler import GapFillScheduler
 from tierd.tiering.watch.leadership import LeadershipManager
 from tierd.tiering.watch.partition_updates import PartitionUpdates, describe_replica
 from tierd.tiering.watch.pin_manager import PinManager
 from tierd.tiering.watch.replicas import EndOffsets
+from tierd.tiering.watch.rounds import FULL_ROUND, Depth, Round, Wakeup
 from tierd.tiering.watch.topic_id_resolver import TopicIdResolver
 from tierd.tiering.watch.unarchived_partitions import UnarchivedPartitions
 
@@ -27,6 +31,8 @@ log = logging.getLogger(__name__)
 
 _CATCH_UP_ATTEMPTS = 10
 _CATCH_UP_PAUSE_S = 0.5
+_MIN_RECHECK_MS, _MAX_RECHECK_MS = 50, 4_000
+"""After a roll, the last stable offset is polled at doubling intervals in this range, until the segment is stable."""
 
 Step = Callable[[], Awaitable[object]]
 
@@ -47,22 +53,48 @@ class WatchPipeline:
     unarchived: UnarchivedPartitions
     updates: PartitionUpdates = field(default_factory=PartitionUpdates)
     """Changes to send to the broker process."""
-    polled: asyncio.Event = field(default_factory=asyncio.Event)
+    polled: Wakeup = field(default_factory=Wakeup)
     """Wakes the stages that need the bucket."""
     _polling: asyncio.Lock = field(default_factory=asyncio.Lock)
     _resolving: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _changes: Subscription = field(init=False)
+    _rolled_ms: dict[PartitionId, int] = field(default_factory=dict)
+    """When each partition recently got a pin that is not stable yet, by the monotonic clock."""
 
-    async def run(self, pause: Step, after_lead: Step) -> None:
-        """Run until cancelled, awaiting *pause* between disk scans. Unexpected errors are propagated."""
-        pinned, polled, led = asyncio.Event(), self.polled, asyncio.Event()
-        leader_steps: list[Step] = [self.resolve_ids, self.leadership.acquire_led, after_lead]
+    def __post_init__(self) -> None:
+        self._changes = self.broker.changes.subscribe()
+
+    async def run(self, next_round: Callable[[], Awaitable[Round]], report: Step) -> None:
+        """Run until cancelled, awaiting *next_round* between disk scans. Unexpected errors are propagated."""
+        pinned, to_fill, to_report = Wakeup(), Wakeup(), Wakeup()
+
+        async def pin() -> None:
+            scope = await next_round()
+            with _tolerating_full_disk():
+                await self.update_pins(scope)
+            pinned.set(scope.depth)
+
+        async def poll() -> None:
+            depth = await pinned.wait(self._recheck_delay_s())
+            with _tolerating_full_disk():
+                await self.poll_cluster(depth)
+            self.polled.set(depth)
+
+        async def lead() -> None:
+            retry = await self.polled.wait() >= Depth.RETRY
+            with _tolerating_full_disk():
+                if retry:
+                    await self.resolve_ids()
+                await self.leadership.acquire_led(retry=retry)
+            if retry:
+                to_fill.set()
+                to_report.set()
+
         await self.update_pins()
         pinned.set()
         async with asyncio.TaskGroup() as stages:
-            stages.create_task(_run_stage(pause, [self.update_pins], pinned))
-            stages.create_task(_run_stage(partial(_wait_and_clear, pinned), [self.poll_cluster], polled))
-            stages.create_task(_run_stage(partial(_wait_and_clear, polled), leader_steps, led))
-            stages.create_task(_run_stage(partial(_wait_and_clear, led), [self.gap_filler.run_once]))
+            for steps in ([pin], [poll], [lead], [to_fill.wait, self.gap_filler.run_once], [to_report.wait, report]):
+                stages.create_task(_run_stage(steps))
 
     async def run_once(self) -> None:
         """Run the stages up to leadership once, in order, so that the uploader sees every segment closed so far."""
@@ -86,20 +118,49 @@ class WatchPipeline:
                 await self.update_pins()
                 await self.poll_cluster()
 
-    async def update_pins(self) -> None:
-        await self.poller.run_in_thread(partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition)))
+    async def update_pins(self, scope: Round = FULL_ROUND, due: Collection[PartitionId] = ()) -> None:
+        run = partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition), scope, due)
+        changed = await self.poller.run_in_thread(run)
+        self._rolled_ms.update(dict.fromkeys((replica.id for replica in changed), self._now_ms()))
 
-    async def poll_cluster(self) -> None:
-        pins = self.pin_manager.pins
+    async def poll_cluster(self, depth: Depth = Depth.ALL) -> None:
+        poller, pins, ends = self.poller, self.pin_manager.pins, self.poller.end_offsets
         async with self._polling:
-            await self.poller.poll(lambda: self.leadership.partitions_to_poll() | pins.unconfirmed_ends.keys())
+            if poller.error is not None:
+                depth = Depth.ALL
+            if depth is Depth.ALL:
+                await poller.refresh_metadata()
+            is_partial = depth < Depth.ENDS
+            candidates = self._rolled_ms if is_partial else pins.parts
+            unconfirmed = {part for part in candidates if pins.unconfirmed_end(part) is not None}
+            if is_partial:
+                await poller.poll_changed_ends(unconfirmed)
+            elif poller.error is None:
+                await poller.poll_written(self.leadership.partitions_to_poll() | unconfirmed)
             # Without a head, only the cluster can tell whether the topic should be archived.
-            await self.poller.read_local_ends(pins.unconfirmed_ends.keys() & self.leadership.inventory.heads.keys())
+            await poller.read_local_ends(part for part in unconfirmed if part in self.leadership.inventory.heads)
+            if ends.new_epochs and poller.error is None:
+                await poller.refresh_metadata()
+                is_partial = False
             self.leadership.release_lost()
-            if self.pin_manager.needing_update(self.poller.end_offsets.by_partition):
-                await self.update_pins()
-            self.updates.replace_all(self._followed())
-            self.unarchived.refresh()
+            if due := self.pin_manager.needing_update(ends.by_partition, unconfirmed if is_partial else None):
+                await self.update_pins(Round(Depth.ROLLED), due)
+            self._update_followed()
+            if depth >= Depth.RETRY:
+                self.unarchived.refresh()
+
+    def _recheck_delay_s(self) -> float | None:
+        """Return when to poll again for the segments that have just rolled, or None if all of them are stable."""
+        now_ms, pins = self._now_ms(), self.pin_manager.pins
+        self._rolled_ms = {
+            part: at_ms
+            for part, at_ms in self._rolled_ms.items()
+            if now_ms - at_ms < _MAX_RECHECK_MS and pins.unconfirmed_end(part) is not None
+        }
+        return max(_MIN_RECHECK_MS, now_ms - max(self._rolled_ms.values())) / 1000 if self._rolled_ms else None
+
+    def _now_ms(self) -> int:
+        return self.leadership.context.clock.monotonic_ms()
 
     async def tail(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         """Return the end offsets of *parts* that have advanced. The caller sends them to the broker process."""
@@ -107,13 +168,18 @@ class WatchPipeline:
         self.updates.update_ends(moved)
         return moved
 
-    def _followed(self) -> Iterator[FollowedPartition]:
-        """Yield the replicas that can be served. For one that is out of sync, the bucket has more data."""
-        for part, replica in self.broker.replicas.items():
-            ends = self.poller.end_offsets.by_partition.get(part)
-            if ends is not None and self.broker.is_current(replica):
-                partitions = len(self.broker.topics[replica.name.topic].partitions)
-                yield describe_replica(replica, self.pin_manager.pins.segments(part), ends, partitions)
+    def _update_followed(self) -> None:
+        with self._changes.take() as parts:
+            for part in parts:
+                self.updates.update(part, self._describe(part))
+
+    def _describe(self, part: PartitionId) -> FollowedPartition | None:
+        """Return the replica if it can be served. For one that is out of sync, the bucket has more data."""
+        replica, ends = self.broker.replicas.get(part), self.poller.end_offsets.by_partition.get(part)
+        if replica is None or ends is None or not self.broker.is_current(replica):
+            return None
+        partitions = len(self.broker.topics[replica.name.topic].partitions)
+        return describe_replica(replica, self.pin_manager.pins.segments(part), ends, partitions)
 
     def health_problems(self) -> list[str]:
         """Problems that degrade health, apart from unarchived partitions."""
@@ -125,18 +191,16 @@ class WatchPipeline:
         return [*self.health_problems(), *(note for source in sources for note in source.notes())]
 
 
-async def _wait_and_clear(woken: asyncio.Event) -> None:
-    await woken.wait()
-    woken.clear()
+@contextmanager
+def _tolerating_full_disk() -> Iterator[None]:
+    try:
+        yield
+    except DiskFull as error:
+        log.warning("archiving is suspended until the state directory has free space: %s", error)
 
 
-async def _run_stage(wait: Step, steps: list[Step], done: asyncio.Event | None = None) -> None:
+async def _run_stage(steps: Sequence[Step]) -> None:
     while True:
-        await wait()
-        try:
+        with _tolerating_full_disk():
             for step in steps:
                 await step()
-        except DiskFull as error:
-            log.warning("archiving is suspended until the state directory has free space: %s", error)
-        if done is not None:
-            done.set()

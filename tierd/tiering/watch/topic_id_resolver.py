@@ -5,9 +5,9 @@ bucket. The resolver then finds its id in the bucket and sets `BrokerState.assig
 The mapping is saved in the catalog, so that these partitions can be served after a restart during a bucket outage.
 """
 
+import asyncio
 import json
 import logging
-from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -23,6 +23,7 @@ from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.topic_ids.assignment import TopicIdResolution, resolve_topic_id
 from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.log_dirs import WatchedLogDirs
 from tierd.tiering.watch.replicas import Replica
 
@@ -71,6 +72,20 @@ class TopicIdResolver:
     _prune_at_ms: int = 0
     _new_histories: dict[str, str] = field(default_factory=dict)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    _changes: Subscription = field(init=False)
+    _groups: dict[str, list[Replica]] = field(default_factory=dict)
+    """The in-sync replicas of each topic whose id must be resolved."""
+    _group_inputs: object = None
+    _unsettled: set[str] = field(default_factory=set)
+    """The topics whose replicas may have changed since they were resolved."""
+
+    def __post_init__(self) -> None:
+        self._changes = self.broker.changes.subscribe()
+
+    @property
+    def state(self) -> object:
+        """A value that changes when `is_confirmed` or `get_error` may return something else for the same argument."""
+        return self._listed_ms is None, self._listing_error, set(self._etags), dict(self.errors), len(self._confirmed)
 
     def is_confirmed(self, replica: Replica) -> bool:
         """Whether this process has checked the replica's id against the bucket, which it must before writing."""
@@ -88,12 +103,15 @@ class TopicIdResolver:
         """Resolve the topics that need it, and return whether `BrokerState.assigned_ids` changed. Raises DiskFull."""
         if not self.context.held or not await self._refresh_listing():
             return False
-        assigned, topics = self._prune(dict(self.broker.assigned_ids)), self._group_replicas()
+        self._update_groups()
+        assigned, topics = self._prune(dict(self.broker.assigned_ids)), self._groups
         self.errors = {topic: error for topic, error in self.errors.items() if topic in topics}
         self._resolved = {topic: resolved for topic, resolved in self._resolved.items() if topic in topics}
+        due = [topic for topic in topics if topic in self._unsettled or not self._has_current_file(topic)]
         try:
-            for topic, replicas in topics.items():
-                await self._resolve_topic(topic, replicas, assigned)
+            await self.context.bucket.transfers.for_each(
+                due, lambda topic: self._resolve_topic(topic, topics[topic], assigned)
+            )
         except RemoteUnavailable as error:  # trying the other topics would wait for one timeout each
             self.errors |= {topic: str(error) for topic in topics if topic not in self._resolved}
         if assigned == self.broker.assigned_ids:
@@ -117,16 +135,26 @@ class TopicIdResolver:
     def _needs_resolution(self, replica: Replica) -> bool:
         return replica.kafka_topic_id != replica.id.topic_id or replica.name.topic in self._etags
 
-    def _group_replicas(self) -> dict[str, list[Replica]]:
-        """Return the replicas of each topic whose id must be resolved.
+    def _update_groups(self) -> None:
+        """Collect the replicas of each changed topic whose id must be resolved.
 
         Only in-sync replicas count: any other may be incomplete, or left over from a deleted topic.
         """
-        by_topic: dict[str, list[Replica]] = defaultdict(list)
-        for replica in self.broker.replicas.values():
-            if self.broker.is_in_sync(replica):
-                by_topic[replica.name.topic].append(replica)
-        return {topic: group for topic, group in by_topic.items() if any(map(self._needs_resolution, group))}
+        with self._changes.take() as parts:
+            replicas = self.broker.last_scan.replicas
+            changed = filter(None, map(replicas.by_id.get, parts))
+            topics = {r.name.topic for r in changed if r.name.topic in self._groups or self._needs_resolution(r)}
+        if (inputs := (replicas.by_topic, set(self._etags))) != self._group_inputs:
+            topics, self._group_inputs = {*replicas.by_topic, *self._groups}, inputs
+        for topic in topics:
+            local = (replicas.by_id[part] for part in replicas.by_topic.get(topic, ()))
+            group = list(filter(self.broker.is_in_sync, local))
+            if any(map(self._needs_resolution, group)):
+                self._groups[topic] = group
+                self._unsettled.add(topic)
+            else:
+                self._groups.pop(topic, None)
+                self._unsettled.discard(topic)
 
     def _prune(self, assigned: dict[Uuid, Uuid]) -> dict[Uuid, Uuid]:
         """Forget directories that were absent twice in a row. A single scan can miss one that is being renamed."""
@@ -147,9 +175,10 @@ class TopicIdResolver:
         Raises RemoteUnavailable.
         """
         if self._is_up_to_date(topic, _describe_inputs(replicas, [replica.bases[-1] for replica in replicas])):
+            self._unsettled.discard(topic)
             return  # the common case needs no file access
         try:
-            newest = await self.context.blocking(lambda: _find_newest_segments(replicas))
+            newest = await asyncio.to_thread(_find_newest_segments, replicas)
             inputs = _describe_inputs(replicas, newest)
             if self._is_up_to_date(topic, inputs) or self._is_metadata_pending(topic, replicas, newest):
                 return
@@ -168,8 +197,12 @@ class TopicIdResolver:
         self._resolved[topic] = _Resolved(inputs, result)
 
     def _is_up_to_date(self, topic: str, inputs: frozenset[Hashable]) -> bool:
+        return self._has_current_file(topic) and self._resolved[topic].inputs == inputs
+
+    def _has_current_file(self, topic: str) -> bool:
+        """Return whether the topic was resolved with the latest known version of its topic id file."""
         last = self._resolved.get(topic)
-        return last is not None and last.inputs == inputs and last.result.etag == self._etags.get(topic)
+        return last is not None and last.result.etag == self._etags.get(topic)
 
     def _is_metadata_pending(self, topic: str, replicas: Sequence[Replica], newest: Sequence[int | None]) -> bool:
         """Return whether to wait for Kafka to write the topic's id instead of assigning one.

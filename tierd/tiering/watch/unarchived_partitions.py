@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
-from tierd.base.ids import TopicPartition
+from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.cluster_poller import ClusterPoller
 from tierd.tiering.watch.leadership import LeadershipManager
 from tierd.tiering.watch.pin_manager import PinManager
@@ -38,6 +39,15 @@ class UnarchivedPartitions:
     leadership: LeadershipManager
     _report_at_ms: dict[TopicPartition, int] = field(default_factory=dict)
     """When the grace period of each partition with a finding ends."""
+    _changes: Subscription = field(init=False)
+    _findings: dict[PartitionId, _Finding] = field(default_factory=dict)
+    _shared_inputs: object = None
+    """What `_findings` depend on, apart from the state of each partition."""
+    _missing: list[_Finding] = field(default_factory=list)
+    _missing_inputs: object = None
+
+    def __post_init__(self) -> None:
+        self._changes = self.broker.changes.subscribe()
 
     def list_failures(self) -> list[Failure]:
         now_ms = self.clock.monotonic_ms()
@@ -59,20 +69,42 @@ class UnarchivedPartitions:
 
     def refresh(self) -> list[_Finding]:
         """Return the current findings and start the grace period of new ones."""
-        unconfirmed, replicas = self.pin_manager.pins.unconfirmed_ends, self.broker.replicas.values()
-        checked = (self._check_replica(replica, has_unconfirmed_pins=replica.id in unconfirmed) for replica in replicas)
-        findings = [*filter(None, checked), *self._find_missing()]
+        self._update_findings()
+        findings = [*self._findings.values(), *self._missing]
         deadline_ms = self.clock.monotonic_ms() + GRACE_MS
         self._report_at_ms = {item.name: self._report_at_ms.get(item.name, deadline_ms) for item in findings}
         return findings
 
-    def _check_replica(self, replica: Replica, *, has_unconfirmed_pins: bool) -> _Finding | None:
+    def _update_findings(self) -> None:
+        """Check the partitions that have changed, or all of them if a shared input has."""
+        broker, cluster = self.broker, self.poller.cluster
+        shared = (cluster.denied, self.poller.error, self.leadership.context.held, self.ids.state)
+        with self._changes.take() as parts:
+            replicas = broker.last_scan.replicas
+            if shared != self._shared_inputs:
+                parts.update(replicas.by_id)
+            for part in parts:
+                replica = replicas.by_id.get(part)
+                if replica is not None and (finding := self._check_replica(replica)) is not None:
+                    self._findings[part] = finding
+                else:
+                    self._findings.pop(part, None)
+                if self._missing or (replica is not None and broker.get_placement(replica) is None):
+                    self._missing_inputs = None
+        self._shared_inputs = shared
+        unusable = self.pin_manager.log_dirs.unusable
+        inputs = (shared, cluster.led_by, broker.topics, replicas.by_topic, replicas.failed, unusable)
+        if inputs != self._missing_inputs:
+            self._missing, self._missing_inputs = list(self._find_missing()), inputs
+
+    def _check_replica(self, replica: Replica) -> _Finding | None:
         if not self.broker.is_wanted(replica) or replica.name.topic in self.poller.cluster.denied:
             return None
         if self.broker.is_in_sync(replica) and not self.ids.is_confirmed(replica):
             return self._check_unconfirmed(replica)
         if self.broker.leads(replica):
             return self._check_led(replica)
+        has_unconfirmed_pins = self.pin_manager.pins.unconfirmed_end(replica.id) is not None
         if has_unconfirmed_pins and (reason := self._explain_missing_leader(replica)):
             return _Finding(replica.name, reason, is_transient=True)
         return None  # the leader's instance archives it, or this one fills in its stable pins

@@ -11,6 +11,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import NotFound
+from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
@@ -135,10 +136,10 @@ class UploadViewBuilder:
 
     async def _next_uploadable(self, pinned: PinnedSegments, copied_to: int) -> PinnedSegments:
         if self._partial is not None and self._partial.next_base <= copied_to:
-            await self.context.blocking(lambda: shutil.rmtree(self.folder, ignore_errors=True))
+            await asyncio.to_thread(shutil.rmtree, self.folder, ignore_errors=True)
             self._partial = None
         if self._partial is None and (self.diverged or segment_spanning(pinned.stable, copied_to)):
-            self._partial = await self.context.blocking(lambda: self._build_partial(pinned, copied_to))
+            self._partial = await self.context.blocking(lambda: self._build_partial(pinned, copied_to), Priority.BULK)
         if self._partial is None:
             return uploadable_prefix(pinned, copied_to)
         return PinnedSegments(self.folder, (self._partial,))

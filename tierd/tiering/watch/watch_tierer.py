@@ -7,7 +7,7 @@ the instances of one cluster share a bucket.
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from tierd import __version__
@@ -19,8 +19,9 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.config.state_files import CUTS
 from tierd.remote.metadata.node_reports import NodeReport, put_node
 from tierd.remote.status.failures import Operation, summarize
-from tierd.remote.status.views import Claim, ClaimState
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.remote.store_factory import Bucket
+from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.core.bucket_probe import has_conditional_writes, report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer
@@ -32,6 +33,7 @@ from tierd.tiering.watch.backlog_estimate import PartitionBacklog, UploadRate, d
 from tierd.tiering.watch.broker_access import BrokerAccess
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.bucket_owner_check import join_archive
+from tierd.tiering.watch.change_feed import ChangeFeed
 from tierd.tiering.watch.cluster_gaps import ClusterGaps
 from tierd.tiering.watch.cluster_poller import ClusterPoller
 from tierd.tiering.watch.gap_filler import GapFiller, GapFillScheduler
@@ -50,6 +52,16 @@ _THREADS = 4
 """One thread each for disk scans, cluster queries, end offset polling and admin commands."""
 _TAIL_POLL_S = 0.1
 _REPORT_INTERVAL_MS = 60_000
+
+
+class _KafkaLocalTier(ExternalLocalTier):
+    """Passes changes of a partition's remote state on to the pipeline."""
+
+    def __init__(self, changes: ChangeFeed) -> None:
+        self._changes = changes
+
+    def remote_changed(self, remote: RemotePartition) -> None:
+        self._changes.mark(remote.id)
 
 
 class WatchTierer(BaseTierer):
@@ -72,12 +84,13 @@ class WatchTierer(BaseTierer):
         fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
         """*inventory* describes all partitions in the bucket. The caller keeps it up to date."""
+        changes = ChangeFeed()
         super().__init__(
             options,
             clock,
             bucket,
             catalog,
-            ExternalLocalTier(),
+            _KafkaLocalTier(changes),
             disk=disk,
             drop_cached=drop_cached,
             fatal=fatal,
@@ -85,23 +98,25 @@ class WatchTierer(BaseTierer):
         )
         self.context.node = options.node_id
         self._watch_threads = ThreadPoolExecutor(_THREADS, "watch")
-        self.pipeline = self._build_pipeline(access, inventory)
+        self.pipeline = self._build_pipeline(access, inventory, changes)
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
         self.context.failures.add_source(self.pipeline.unarchived.list_failures)
         self.gaps = ClusterGaps(self.context, self.scheduler, self.publisher, inventory, self._create_gap_filler)
         for row in catalog.partitions():  # other brokers may have led these partitions since the last run
             catalog.reset_partition(row.part)
+        self._with_segments: set[PartitionId] = set()
+        self.context.views.subscribe(self._on_view_changed)
         self._last_report: tuple[int, object] = (0, None)
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
         self._log_throttle = FailureLogThrottle()
 
-    def _build_pipeline(self, access: BrokerAccess, inventory: BucketInventory) -> WatchPipeline:
+    def _build_pipeline(self, access: BrokerAccess, inventory: BucketInventory, changes: ChangeFeed) -> WatchPipeline:
         context, watch = self.context, self.context.options.watch
         assert watch is not None
         assert isinstance(context.ownership, LeaderOwnership)
-        broker = BrokerState(context.options.node_id, watch.compacted, watch.is_selected)
+        broker = BrokerState(context.options.node_id, watch.compacted, watch.is_selected, changes=changes)
         broker.assigned_ids = load_assigned_ids(context.catalog)
         dropped = DroppedPins(context.catalog)
         ids = TopicIdResolver(context, broker, access.log_dirs, inventory)
@@ -121,7 +136,7 @@ class WatchTierer(BaseTierer):
             broker,
             poller.end_offsets.by_partition,
             pin_manager.pins,
-            pin_manager.is_checked,
+            lambda part, ends: part not in poller.end_offsets.new_epochs and pin_manager.is_checked(part, ends),
             inventory,
             self.publisher,
             self.scheduler,
@@ -158,8 +173,8 @@ class WatchTierer(BaseTierer):
     async def run_pipeline(self) -> None:
         """Scan the log directories repeatedly until cancelled. Only unexpected errors are raised."""
         assert self.context.options.watch is not None
-        rescan_s = self.context.options.watch.rescan_ms / 1000
-        trigger = InotifyTrigger(self.pin_manager.pins.pin_dirs)
+        rescan_s, broker = self.context.options.watch.rescan_ms / 1000, self.pipeline.broker
+        trigger = InotifyTrigger(self.pin_manager.pins.pin_dirs, lambda path: broker.last_scan.has_directory(path))
         await trigger.start()
         try:
             await self.pipeline.run(lambda: trigger.wait(rescan_s), self._write_node_report)
@@ -181,7 +196,7 @@ class WatchTierer(BaseTierer):
         (self._has_tailed.set if parts else self._has_tailed.clear)()
 
     def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> GapFiller:
-        folder = self.context.options.state_dir / CUTS / "filling"
+        folder = self.context.options.state_dir / CUTS / "filling" / str(part)
         return GapFiller(
             self.context, self.scheduler.runner.resources(), self._disk, folder, self.scheduler.count_upload, name, part
         )
@@ -198,7 +213,7 @@ class WatchTierer(BaseTierer):
         if not context.held or now_ms - last_ms < interval_ms:
             return
         self._last_report = now_ms, summary
-        waiting = [segment for part in context.views for segment in self.scheduler.uncopied(part)]
+        waiting = [segment for segments in self._waiting_segments().values() for segment in segments]
         report = NodeReport(
             node=context.options.node_id,
             host=socket.gethostname(),
@@ -222,13 +237,23 @@ class WatchTierer(BaseTierer):
             self._log_throttle.well(Operation.NODE_REPORT)
             context.failures.succeeded(Operation.NODE_REPORT)
 
+    def _waiting_segments(self) -> dict[PartitionId, Sequence[SegmentView]]:
+        """Return the segments that are not uploaded yet, for the partitions that have any."""
+        return {part: segments for part in self._with_segments if (segments := self.scheduler.uncopied(part))}
+
+    def _on_view_changed(self, before: PartitionView | None, after: PartitionView | None) -> None:
+        if after is not None and after.closed:
+            self._with_segments.add(after.id)
+        elif before is not None:
+            self._with_segments.discard(before.id)
+
     def notes(self) -> list[str]:
         views, catalog = self.context.views, self.context.catalog
-        sizes = {part: [segment.size_bytes for segment in self.scheduler.uncopied(part)] for part in views}
-        lagging_topics = {part.topic_id for part in views if sizes[part]}
+        sizes = {part: [segment.size_bytes for segment in found] for part, found in self._waiting_segments().items()}
+        lagging_topics = {part.topic_id for part in sizes}
         waiting = [
-            PartitionBacklog(view.name.topic, catalog.bytes_above(part, 0), sizes[part])
-            for part, view in views.items()
+            PartitionBacklog(view.name.topic, catalog.bytes_above(part, 0), sizes.get(part, []))
+            for part, view in (views.items() if sizes else ())
             if part.topic_id in lagging_topics
         ]
         return [*self.pipeline.notes(), *describe_backlog(waiting, self._upload_rate.bytes_s), *super().notes()]

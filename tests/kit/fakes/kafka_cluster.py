@@ -1,0 +1,47 @@
+"""A stand-in for watch mode's Kafka admin client, which reports what the test tells it."""
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.remote.status.failures import Failure
+from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
+
+
+@dataclass
+class FakeClusterClient:
+    leaders: dict[TopicPartition, int] = field(default_factory=dict)
+    end_offsets: dict[TopicPartition, EndOffsets] = field(default_factory=dict)
+    in_sync: frozenset[int] = frozenset({1, 2})
+    metadata_requests: int = 0
+    queried: list[TopicPartition] = field(default_factory=list)
+    """The partitions of all end offset requests so far."""
+    denied: Collection[str] = ()
+    led_by: Mapping[int | None, frozenset[TopicPartition]] = field(default_factory=dict)
+
+    def lead(self, name: TopicPartition, end: int, *, node: int = 1, epoch: int = 0) -> None:
+        self.leaders[name] = node
+        self.end_offsets[name] = EndOffsets(high_watermark=end, last_stable=end, leader_epoch=epoch)
+
+    def topics(self, on_disk: Mapping[str, Uuid | None], stale: Collection[str] = ()) -> dict[str, ClusterTopic]:
+        self.metadata_requests += 1
+        placements: dict[str, dict[int, Placement]] = {topic: {} for topic in on_disk}
+        for name, node in self.leaders.items():
+            placements.get(name.topic, {})[name.partition] = Placement(node, self.in_sync)
+        self.led_by = {
+            node: frozenset(name for name, leader in self.leaders.items() if leader == node) for node in self.in_sync
+        }
+        return {
+            topic: ClusterTopic(id=on_disk[topic] or NO_ID, compacted=False, partitions=partitions)
+            for topic, partitions in placements.items()
+        }
+
+    def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
+        self.queried += partitions
+        return {name: self.end_offsets[name] for name in partitions if name in self.end_offsets}
+
+    def list_failures(self) -> list[Failure]:
+        return []
+
+    def notes(self) -> Iterator[str]:
+        yield from ()

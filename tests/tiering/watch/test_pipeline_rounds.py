@@ -67,7 +67,7 @@ async def watching(root: Path, *, archived: bool = True) -> AsyncIterator[Watche
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110
+        while not condition():
             await asyncio.sleep(0.01)
 
 

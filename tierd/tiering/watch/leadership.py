@@ -228,6 +228,8 @@ class LeadershipManager:
         epochs, result = await context.blocking(load)
         head = result.head
         self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
+        if not result.is_head_corrupt:
+            self.publisher.remember(part, result.stored)
         if head is not None and (head.epoch, head.node) == (epoch, context.node):
             return result  # no other leader has written since
         if not await self.publisher.write_heads([part]):

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.base.text import counted
@@ -34,11 +34,11 @@ from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.claim_ownership import BucketClaimOwnership
-from tierd.tiering.core.scratch_space import ScratchSpace
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.importing.object_check import find_damaged, group_for_listing
 from tierd.tiering.importing.partition_plan import PartitionPlan, plan_partition, read_archived_log
 from tierd.tiering.importing.report import ImportReport
+from tierd.tiering.importing.segment_uploads import SegmentUploads
 from tierd.tiering.importing.source_logs import (
     CLEANUP_POLICY,
     Notice,
@@ -128,7 +128,7 @@ class _Importer:
         self._staging = self._context.options.state_dir / _STAGING
         self._transfers = self._context.bucket.transfers
         self._tasks = self._transfers.group(Priority.BULK)
-        self._scratch = ScratchSpace(self._context.options.remote.copy_threads)
+        self._segments = SegmentUploads(tierer, report, self._blocking, self._retried)
         self._views: dict[TopicPartition, PartitionView] = {}
         self._with_assigned_ids: Collection[str] = ()
         """The names of the topics that have a topic id file in the bucket."""
@@ -288,11 +288,9 @@ class _Importer:
     async def _attempt(self, partition: SourcePartition, view: PartitionView, root: Path, *, deep: bool) -> None:
         log, workspace, plan = await self._blocking(partial(self._plan, partition, view.id, root, deep=deep))
         pending = self._pending[view.id] = deque(plan.uploads)
-        while pending:
+        if pending:
             self._uploaded.add(view.id)
-            async with self._scratch.reserve(pending[0].scratch_bytes):
-                await self._upload(replace(view, log_start=plan.log_start), pending[0], workspace)
-            pending.popleft()
+            await self._segments.upload(replace(view, log_start=plan.log_start), pending, workspace)
         if partition.cleanup_policy == "delete" and not plan.errors:
             self._report_sparse_segments(view.id, plan)
         self._ownership.completed[view.id] = replace(plan, uploads=[], intact=merge_spans(plan.intact))
@@ -312,24 +310,6 @@ class _Importer:
         else:
             self._catalog.set_log_start(part, plan.log_start)
         return log, workspace, plan
-
-    async def _upload(self, view: PartitionView, upload: Upload, workspace: Workspace) -> None:
-        staged = await self._retried(partial(workspace.stage, upload, self._context.bucket))
-        if staged is None:
-            await asyncio.to_thread(workspace.discard_staged)
-            return
-        directory, segment = staged
-        replaced = set() if upload.replaces is None else {upload.replaces.remote.segment_id}
-        copy = partial(self._tierer.scheduler.runner.run, replace(view, directory=directory), segment, replaced)
-        self._context.losses.clear(view.id, await self._retried(copy))
-        if not upload.is_unchanged:
-            await asyncio.to_thread(workspace.discard_staged)
-        self.report.segments += 1
-        self.report.size_bytes += segment.size_bytes
-        self.report.replaced += len(replaced)
-        # Only the head records a range without records, so it is written before any later segment.
-        if not segment.size_bytes and not await self._tierer.publisher.ensure_head_current(view.id):
-            raise self._tierer.publisher.last_error or RemoteUnavailable(self._context.claim_status.why_not_owned)
 
     async def _find_damaged(self, partitions: dict[PartitionId, SourcePartition]) -> list[CatalogSegment]:
         """Return the archived segments of *partitions* that are not intact.

@@ -7,6 +7,7 @@ temporary file. Nothing here has to survive a crash.
 
 import os
 import shutil
+import threading
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
@@ -105,6 +106,7 @@ class Workspace:
         self._disk = disk
         self._log = log
         self._links, self._staged, self._fetched = root / "source", root / "staged", root / "archived"
+        self._linking = threading.Lock()
         bases = [segment.base for segment in log.segments]
         self._is_tidy = not log.files.repairs and log.files.bases[: len(bases)] == bases
         """Whether the source directory has no file that the uploader must not see."""
@@ -117,12 +119,7 @@ class Workspace:
         """Return the directory and segment to copy; None if the archive already has all of its records. Raises
         CorruptFile, OSError, and what reading the bucket raises."""
         if upload.is_unchanged:
-            source = self._log.files.directory
-            if self._is_tidy and _read_snapshot(source, upload.stop) is not None:
-                return source, upload.sources[0].view()
-            self._link_source()
-            self._snapshot(upload.stop)
-            return self._links, upload.sources[0].view()
+            return self.locate(upload)
         _recreate(self._staged)
         ranges: Sequence[ByteRange] | None = upload.ranges
         aborted = [entry for source in upload.sources for entry in _aborted(source.extent.files.path(Suffix.TXN_INDEX))]
@@ -148,6 +145,16 @@ class Workspace:
             largest_timestamp_ms=None,
             append_ms=max(append_ms, upload.replaces.remote.append_ms if upload.replaces else 0),
         )
+
+    def locate(self, upload: Upload) -> tuple[Path, SegmentView]:
+        """Like `stage`, for an upload that `is_unchanged`. Thread-safe."""
+        source = self._log.files.directory
+        if self._is_tidy and _read_snapshot(source, upload.stop) is not None:
+            return source, upload.sources[0].view()
+        with self._linking:
+            self._link_source()
+            self._snapshot(upload.stop)
+        return self._links, upload.sources[0].view()
 
     def discard_staged(self) -> None:
         """Delete the temporary copy that `stage` has made."""

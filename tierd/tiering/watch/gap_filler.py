@@ -32,7 +32,7 @@ from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.scratch_space import ScratchSpace
+from tierd.tiering.core.size_gate import SCRATCH_BYTES, SizeGate
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.watch.broker_state import BrokerState
@@ -262,10 +262,10 @@ class GapFillScheduler:
     ) -> None:
         """Pass the work of different partitions to *attempt*, in parallel."""
         remote = self.context.options.remote
-        scratch = ScratchSpace(remote.copy_threads)
+        scratch = SizeGate(lambda: SCRATCH_BYTES, always=remote.copy_threads)
 
         async def run(work: _Work) -> None:
-            async with scratch.reserve(work.scratch_bytes):
+            async with scratch.admit(work.scratch_bytes):
                 await self.context.blocking(work.run, Priority.BULK)
 
         if due:

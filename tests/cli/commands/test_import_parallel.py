@@ -1,0 +1,113 @@
+"""`tierd import` of many partitions and segments: concurrency, commit order and the number of requests."""
+
+import contextlib
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kit.builders.kafka_log_dirs import ImportHarness, expected, write_partition
+from tierd.remote.errors import RequestRefused
+from tierd.remote.file.store import FileStore
+from tierd.tiering.importing import object_check
+from tierd.tiering.upload import index_files
+
+
+@pytest.fixture
+def importer(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> ImportHarness:
+    return ImportHarness(capsys, tmp_path)
+
+
+def before(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, hook: Callable[[Any], object]) -> None:
+    """Call *hook* with the second argument of each call of a function, which for a store is the key."""
+    real = getattr(owner, name)
+
+    def call(first: Any, second: Any, *args: Any, **kwargs: Any) -> Any:
+        hook(second)
+        return real(first, second, *args, **kwargs)
+
+    monkeypatch.setattr(owner, name, call)
+
+
+def write_partitions(importer: ImportHarness, count: int) -> None:
+    for number in range(count):
+        write_partition(importer.source, f"orders-{number}", (0, 3, 4))
+
+
+def test_partitions_are_uploaded_together_and_share_a_listing(
+    importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_partitions(importer, 6)
+    sending, listed = threading.Barrier(6, timeout=30), []
+    before(monkeypatch, FileStore, "put", lambda key: key.endswith(".log") and sending.wait())
+    before(monkeypatch, FileStore, "list", listed.append)
+    code, report = importer.run()
+    assert (code, report["segments"]) == (0, 6)
+    assert sum(prefix.startswith("orders-") for prefix in listed) == 1
+
+
+def test_shared_listings_find_the_missing_object_of_every_partition(
+    importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(object_check, "_SEGMENTS_PER_LISTING", 5)
+    write_partitions(importer, 12)
+
+    def lose_indexes(key: str) -> None:
+        if key.endswith(".rsm-manifest") and "/10/" not in key:
+            (importer.bucket / key).with_suffix(".indexes").unlink()
+
+    before(monkeypatch, FileStore, "put", lose_indexes)
+    code, report = importer.run()
+    assert (code, [row["partition"] for row in report["left"]]) == (1, [*range(10), 11])
+
+
+def test_copy_threads_is_an_upper_limit(importer: ImportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_partitions(importer, 2)
+    write_partition(importer.source, "long-0", range(6))
+    second, overlapped = threading.Barrier(2), []
+
+    def send(key: str) -> None:
+        if key.endswith(".log"):
+            second.reset() if second.broken else None
+            with contextlib.suppress(threading.BrokenBarrierError):
+                overlapped.append(second.wait(0.1))
+
+    before(monkeypatch, FileStore, "put", send)
+    assert importer.run("--set", "remote.copy.threads=1")[0] == 0
+    assert not overlapped
+
+
+def test_segments_are_sent_ahead_and_committed_in_order_up_to_a_failure(
+    importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_partition(importer.source, "orders-0", range(8))
+    sending, committed = threading.Barrier(5, timeout=30), []
+    sent: set[int] = set()
+
+    def put(key: str) -> None:
+        base = int(key.rpartition("/")[2][:20]) if key.startswith("orders-") else None
+        if key.endswith(".rsm-manifest"):
+            committed.append(base)
+        if key.endswith(".log") and base and base not in sent:
+            sent.add(base)
+            sending.wait()
+        if key.endswith(".log") and base == 3:
+            raise RequestRefused(key, "AccessDenied", "denied")
+
+    with monkeypatch.context() as patch:
+        before(patch, FileStore, "put", put)
+        assert importer.run()[0] != 0
+    assert committed == [0, 1, 2]
+    code, report = importer.run()
+    assert (code, report["segments"]) == (0, 3)
+    assert importer.restored() == {"orders-0": expected(range(6))}
+
+
+def test_missing_snapshots_are_rebuilt_in_one_pass(importer: ImportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_partition(importer.source, "orders-0", range(6))
+    replayed: list[int] = []
+    before(monkeypatch, index_files, "replay", lambda segment: replayed.append(segment.base))
+    assert importer.run()[0] == 0
+    assert replayed == [0, 1, 2, 3]

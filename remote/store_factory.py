@@ -105,5 +105,5 @@ def open_store(
         store = S3Store(
             location.bucket, options, clock=clock, meter=meter, limits=limits, limiter=transfers.concurrency
         )
-        store.prober = Prober(store, keys.own_folder, clock)
+        store.prober = Prober(store, keys.own_folder, clock, transfers)
     return Bucket(store, keys, url, transfers=transfers)

@@ -2,16 +2,20 @@
 
 Each check tests the positive and the negative case of its feature on keys of its own, and deletes them. A transient
 error is no result: the check raises, and runs again when its result is next needed. A store from `open_store` runs the
-checks that a write depends on before that write, so a process that only reads never probes.
+checks that a write depends on before that write, so a process that only reads never probes. The checks
+are independent of each other, and run in parallel to keep that delay short.
 """
 
+import itertools
 import logging
 import secrets
 import threading
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -22,8 +26,12 @@ from tierd.remote.s3.capabilities import S3Features, Support
 from tierd.remote.s3.checksums import content_md5
 from tierd.remote.s3.store import PutRequest, S3Store, S3Upload
 from tierd.remote.store import ObjectInfo, ObjectStore, Upload
+from tierd.remote.transfer.priority import Priority
+from tierd.remote.transfer.scheduler import TransferScheduler
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _BODY = b"tierd capability probe: version 1\n"
 _SECOND = b"tierd capability probe: version 2\n"
@@ -99,14 +107,19 @@ class Prober:
     Thread-safe.
 
     Methods that run checks raise RemoteUnavailable, and RequestRefused if the server refuses even a plain PUT.
+    Concurrent callers share one run of a check, including its failure. Without *transfers*, checks run in sequence.
     """
 
-    def __init__(self, store: ObjectStore, folder: str, clock: Clock) -> None:
+    def __init__(
+        self, store: ObjectStore, folder: str, clock: Clock, transfers: TransferScheduler | None = None
+    ) -> None:
+        self._transfers = transfers
         self._store = store
         self._folder = folder
         self._clock = clock
         self._lock = threading.Lock()
         self._done: set[str] = set()
+        self._running: dict[str, Future[None]] = {}
         self._results: Mapping[str, bool] = {}
         self._multipart_retry_at_ms: int | None = None
 
@@ -140,33 +153,81 @@ class Prober:
 
     def prepare_upload(self) -> bool:
         """Run the checks that decide how a multipart upload is sent. Return False if they have no result yet."""
-        self._require("checksums")
+        if "checksums" in self._done:
+            self._try_multipart()
+        else:
+            _run_together(self._transfers, partial(self._require, "checksums"), self._try_multipart)
+        return "multipart" in self._done
+
+    def _try_multipart(self) -> None:
         retry_at_ms = self._multipart_retry_at_ms
         if retry_at_ms is None or self._clock.monotonic_ms() >= retry_at_ms:
             try:
                 self._require("multipart")
             except RemoteUnavailable as error:
-                self._multipart_retry_at_ms = self._clock.monotonic_ms() + MULTIPART_RETRY_MS
-                log.warning("multipart uploads use Content-MD5 until the capability probe succeeds: %s", error)
-        return "multipart" in self._done
+                if self._multipart_retry_at_ms == retry_at_ms:  # log a shared failure once
+                    self._multipart_retry_at_ms = self._clock.monotonic_ms() + MULTIPART_RETRY_MS
+                    log.warning("multipart uploads use Content-MD5 until the capability probe succeeds: %s", error)
 
     def _require(self, *names: str) -> None:
-        for name in names:
-            if name not in self._done:
-                with self._lock:
-                    if name not in self._done:
-                        self._run(name)
+        if self._done.issuperset(names):
+            return
+        with self._lock:
+            running = [self._running[name] for name in names if name in self._running]
+            missing = [name for name in names if name not in self._done and name not in self._running]
+        _run_together(self._transfers, *(partial(self._run_once, name) for name in missing))
+        for outcome in running:
+            outcome.result()
+
+    def _run_once(self, name: str) -> None:
+        """Run a check, or wait for the thread that is running it."""
+        own: Future[None] = Future()
+        with self._lock:
+            if name in self._done:
+                return
+            outcome = self._running.setdefault(name, own)
+        if outcome is not own:
+            outcome.result()
+            return
+        try:
+            self._run(name)
+            own.set_result(None)
+        except BaseException as error:
+            own.set_exception(error if isinstance(error, Exception) else RemoteUnavailable("the probe was interrupted"))
+            raise
+        finally:
+            with self._lock:
+                del self._running[name]
 
     def _run(self, name: str) -> None:
-        trial = _Trial(self._store, f"{self._folder}{PROBE_PREFIX}{secrets.token_hex(8)}")
+        is_put_form_known = "checksums" in self._done
+        trial = _Trial(self._store, f"{self._folder}{PROBE_PREFIX}{secrets.token_hex(8)}", self._transfers)
+        if not is_put_form_known:  # every server accepts Content-MD5
+            trial.features = replace(trial.features, put_checksums=False, put_md5=True)
         try:
-            results = {**self._results, **_CHECKS[name](trial)}
+            results = _CHECKS[name](trial)
         finally:
             deleted = trial.clean_up()
-        self._results = results | {"deletes": results.get("deletes", True) and deleted}
-        if isinstance(self._store, S3Store):
-            self._store.features = trial.features
-        self._done.add(name)
+        with self._lock:
+            self._results = {**self._results, **results, "deletes": self._results.get("deletes", True) and deleted}
+            if isinstance(self._store, S3Store):
+                self._store.features = replace(self._store.features, **trial.selected)
+            self._done.add(name)
+
+
+def _run_together(transfers: TransferScheduler | None, *steps: Callable[[], T]) -> list[T]:
+    """Run *steps* in parallel and return their results. After an error, do not wait for the others.
+
+    This thread runs every step that has not started elsewhere, because all threads may be waiting for the probe.
+    """
+    if transfers is None or not steps:
+        return [step() for step in steps]
+    group = transfers.group(Priority.METADATA)
+    others = [(step, group.submit(step)) for step in steps[1:]]
+    try:
+        return [steps[0](), *(step() if future.cancel() else future.result() for step, future in others)]
+    finally:
+        group.shutdown(wait=False, cancel_futures=True)
 
 
 class _Trial:
@@ -175,19 +236,23 @@ class _Trial:
     Requests name their features explicitly, so the store's other users see only the final selection.
     """
 
-    def __init__(self, store: ObjectStore, key_prefix: str) -> None:
+    def __init__(self, store: ObjectStore, key_prefix: str, transfers: TransferScheduler | None) -> None:
+        self.transfers = transfers
+        self.selected: dict[str, Any] = {}
         self.store = store
         self.s3 = store if isinstance(store, S3Store) else None
         self.features = S3Features() if self.s3 is None else self.s3.features
         self._key_prefix = key_prefix
         self._keys: list[str] = []
+        self._numbers = itertools.count()
         self._has_written = False
 
     def new_key(self) -> str:
-        self._keys.append(f"{self._key_prefix}-{len(self._keys)}")
-        return self._keys[-1]
+        self._keys.append(key := f"{self._key_prefix}-{next(self._numbers)}")
+        return key
 
     def select(self, **changes: Any) -> None:
+        self.selected |= changes
         self.features = replace(self.features, **changes)
 
     def put(self, key: str, body: bytes, features: S3Features | None = None, **condition: Any) -> ObjectInfo:
@@ -264,8 +329,12 @@ def _check_checksums(trial: _Trial) -> dict[str, bool]:
     accepted = _is_accepted(lambda: trial.put(key, _BODY, _CRC_ONLY), put_with_md5)
     if not accepted:
         put_with_md5()
-    stored = accepted and trial.store.head(key).crc32c == _CRC
-    results = {"checksum_stored": stored, "checksum_verified": accepted and _verifies_crc(trial)}
+    stored, verified = _run_together(
+        trial.transfers,
+        lambda: accepted and trial.store.head(key).crc32c == _CRC,
+        lambda: accepted and _verifies_crc(trial),
+    )
+    results = {"checksum_stored": stored, "checksum_verified": verified}
     if results["checksum_verified"] or trial.s3 is None:
         trial.select(put_checksums=True, put_md5=False)
         return results
@@ -289,8 +358,9 @@ def _verifies_crc(trial: _Trial) -> bool:
 
 def _check_conditions(trial: _Trial) -> dict[str, bool]:
     trial.select(if_none_match=Support.ENFORCED, if_match=Support.ENFORCED, unquoted_if_match=False)
-    create = _if_none_match_support(trial)
-    swap = _if_match_support(trial, trial.features)
+    create, swap = _run_together(
+        trial.transfers, lambda: _if_none_match_support(trial), lambda: _if_match_support(trial, trial.features)
+    )
     if swap is Support.REJECTED and trial.s3 is not None:
         swap = _if_match_support(trial, replace(trial.features, unquoted_if_match=True))
         trial.select(unquoted_if_match=swap is not Support.REJECTED)

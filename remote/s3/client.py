@@ -28,7 +28,7 @@ from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
 
-_CONNECT_TIMEOUT_S = 5.0
+CONNECT_TIMEOUT_S = 5.0
 _DEFAULT_REGION = "us-east-1"
 _CHECKSUM_MODE = "tierd_checksum_mode"
 
@@ -91,7 +91,7 @@ def make_client(options: S3Options) -> "S3Client":
     timeout_s = options.timeout_ms / 1000
     config = Config(
         signature_version="s3v4",
-        connect_timeout=min(timeout_s, _CONNECT_TIMEOUT_S),
+        connect_timeout=min(timeout_s, CONNECT_TIMEOUT_S),
         read_timeout=timeout_s,
         max_pool_connections=options.connections,
         retries={"total_max_attempts": 1, "mode": "standard"},

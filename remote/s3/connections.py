@@ -5,13 +5,19 @@ without an ETag, or like an empty listing.
 """
 
 import http.client
+import threading
+from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from botocore.awsrequest import AWSHTTPConnection, AWSHTTPConnectionPool, AWSHTTPSConnection, AWSHTTPSConnectionPool
 
 from tierd.remote.s3.watchdog import register_socket
 
 _BLANK_LINES = (b"\r\n", b"\n")
+_LOADED_BUNDLES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""The CA bundle that has been loaded into each TLS context."""
+_LOADING = threading.Lock()
 
 
 class _LastLineReader:
@@ -66,7 +72,17 @@ class _HttpConnection(_WatchdogMixin, AWSHTTPConnection):  # type: ignore[misc]
 
 
 class _HttpsConnection(_WatchdogMixin, AWSHTTPSConnection):  # type: ignore[misc]
-    """A watched HTTPS connection."""
+    """A watched HTTPS connection. It loads the CA bundle into the pool's shared TLS context only once."""
+
+    def connect(self) -> None:
+        has_tls_proxy = self.proxy is not None and self.proxy.scheme == "https"  # it has a context per connection
+        if self.ssl_context is not None and self.ca_certs and not has_tls_proxy:
+            with _LOADING, suppress(OSError):  # urllib3 tries again and reports the error
+                if _LOADED_BUNDLES.get(self.ssl_context) != self.ca_certs:
+                    self.ssl_context.load_verify_locations(self.ca_certs)
+                    _LOADED_BUNDLES[self.ssl_context] = self.ca_certs
+                self.ca_certs = None
+        super().connect()
 
 
 class _HttpPool(AWSHTTPConnectionPool):

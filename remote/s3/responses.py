@@ -52,10 +52,14 @@ def check_response(key: str, operation: str, response: Mapping[str, Any]) -> Non
 
 def reject_html_page(http_response: Any, model: Any, **_: object) -> None:
     """botocore `after-call` handler, for writes whose successful response has no required field."""
-    if http_response.status_code >= 300 or model.has_streaming_output:
-        return
-    if (http_response.content or b"")[:100].lstrip().lower().startswith((b"<html", b"<!doctype html")):
-        raise RemoteUnavailable(f"the response to {model.name} is an HTML page; check the endpoint and any proxy")
+    if http_response.status_code < 300 and not model.has_streaming_output:
+        reject_html(model.name, http_response.content or b"")
+
+
+def reject_html(operation: str, content: bytes) -> None:
+    """Raise RemoteUnavailable if *content*, the body of a successful response, is an HTML page."""
+    if content[:100].lstrip().lower().startswith((b"<html", b"<!doctype html")):
+        raise RemoteUnavailable(f"the response to {operation} is an HTML page; check the endpoint and any proxy")
 
 
 def _missing_fields(operation: str, response: Mapping[str, Any]) -> Iterator[str]:

@@ -8,8 +8,9 @@ from typing import TypeVar
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
-from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable, Throttled
+from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable, SourceChanged, Throttled
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
+from tierd.remote.wrappers.availability import report_queued
 
 T = TypeVar("T")
 
@@ -57,19 +58,21 @@ class Retrier:
     def run(self, request: Callable[[int], T]) -> T:
         """Return the result of *request*, which is called with the number of failed attempts so far.
 
-        Only RemoteUnavailable is retried. AccessRefused and BucketMissing take longer to resolve, so retrying them is
-        left to the caller.
+        Only RemoteUnavailable is retried. AccessRefused and BucketMissing take longer to resolve, and SourceChanged
+        needs a new checksum, so retrying them is left to the caller.
         """
         start_ms: int | None = None
         failures = 0
         while True:
             try:
-                with self._limiter.request(self._require_open):
+                with self._limiter.request(self._on_wait):
                     if start_ms is None:
                         start_ms = self._clock.monotonic_ms()
                     return request(failures)
             except (AccessRefused, BucketMissing) as error:
                 error.at_once = failures == 0
+                raise
+            except SourceChanged:
                 raise
             except RemoteUnavailable as error:
                 failures += 1
@@ -78,7 +81,8 @@ class Retrier:
                 if failures >= self._policy.tries or late or self._wait(pause_ms):
                     raise
 
-    def _require_open(self) -> None:
+    def _on_wait(self) -> None:
+        report_queued()
         if self._closing.is_set():
             raise RemoteUnavailable("the store is closed")
 

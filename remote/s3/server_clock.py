@@ -1,5 +1,6 @@
 """Estimates the S3 server's time from the `Date` headers of its responses."""
 
+import functools
 from email.utils import parsedate_to_datetime
 
 from tierd.base.clock import Clock
@@ -19,15 +20,19 @@ class ServerClock:
 
     def saw(self, date: str | None) -> None:
         """Record a response's `Date` header. A missing or invalid one is ignored."""
-        if date is None:
+        if date is None or (date_ms := _parse_date_ms(date)) is None:
             return
-        try:
-            when = parsedate_to_datetime(date)
-        except ValueError:
-            return
-        ahead_ms = int(when.timestamp() * 1000) - self._clock.monotonic_ms()
+        ahead_ms = date_ms - self._clock.monotonic_ms()
         self._offsets_ms = (*(self._offsets_ms[1:] or (ahead_ms, ahead_ms)), ahead_ms)
 
     def now_ms(self) -> int | None:
         """Return the server's time, accurate to one second, or None before the first response."""
         return sorted(self._offsets_ms)[1] + self._clock.monotonic_ms() if self._offsets_ms else None
+
+
+@functools.lru_cache(maxsize=4)
+def _parse_date_ms(date: str) -> int | None:
+    try:
+        return int(parsedate_to_datetime(date).timestamp() * 1000)
+    except ValueError:
+        return None

@@ -1,8 +1,8 @@
 """The S3 implementation of `ObjectStore`, on boto3.
 
-tierd does its own retries, checksums and error mapping, because botocore's use twice the CPU. Writes are sent in the
-form that the capability probe selected (`S3Features`). Reads cannot depend on the probe, which writes, so they stop
-using an optional header once the server has refused it.
+tierd does its own retries, checksums and error mapping, because botocore's use twice the CPU, and sends the frequent
+requests through `DirectClient`. Writes are sent in the form that the capability probe selected (`S3Features`). Reads
+cannot depend on the probe, which writes, so they stop using an optional header once the server has refused it.
 """
 
 import os
@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import groupby, islice
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -29,6 +30,7 @@ from tierd.remote.errors import (
     PreconditionFailed,
     RemoteUnavailable,
     RequestRefused,
+    Throttled,
     TransferCorrupted,
 )
 from tierd.remote.features.bucket_config import BucketConfig
@@ -36,9 +38,11 @@ from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatu
 from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.s3.capabilities import S3Features, Support
 from tierd.remote.s3.checksums import checksum_params
-from tierd.remote.s3.client import S3Options, make_client
+from tierd.remote.s3.client import S3Options
 from tierd.remote.s3.credential_reloader import CredentialReloader, find_credential_files
+from tierd.remote.s3.direct_client import DirectClient
 from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, map_error
+from tierd.remote.s3.hedge_policy import HedgePolicy
 from tierd.remote.s3.request_body import S3Body, body_size, create_upload_body
 from tierd.remote.s3.responses import (
     DeleteTarget,
@@ -147,10 +151,15 @@ class S3Store:
         self._conditional_reads: bool | None = None
         """Whether GET works with If-Match; None until a response has shown it."""
         self.requests: Counter[str] = Counter()
-        """The number of requests sent per operation, including retries."""
+        """The number of requests sent per operation, including retries and hedges."""
         self._options = options
-        self.client: S3Client = make_client(options)
         self.bucket = bucket
+        self._hedging = HedgePolicy(clock, self.limits)
+        self._create_client = partial(
+            DirectClient, bucket, options, clock, self._hedging, partial(self._count, "get_object")
+        )
+        self._direct = self._create_client()
+        self.client: S3Client = self._direct.client
         self._clock = ServerClock(clock)
         policy = policy or RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * options.timeout_ms)
         self.retrier = Retrier(policy, clock, limiter=self._limiter)
@@ -367,6 +376,7 @@ class S3Store:
             return b"".join(self._stream_body(key, stream, length))
         with self._watchdog.reading(length):
             body: bytes = stream.read()
+        self._limiter.record_bytes(len(body))
         return body
 
     def _stream_body(self, key: str, stream: Any, length: int) -> Iterator[bytes]:
@@ -383,6 +393,7 @@ class S3Store:
             if not piece:
                 raise TransferCorrupted(f"{key}: received {length - remaining} of {length} bytes")
             remaining -= len(piece)
+            self._limiter.record_bytes(len(piece))
             yield piece
 
     def head(self, key: str) -> ObjectInfo:
@@ -581,14 +592,16 @@ class S3Store:
 
     def renew(self) -> None:
         """Reload credentials and certificates for later requests. On UsageError, the old client stays in use."""
-        self.client = make_client(self._options)
+        old, self._direct = self._direct, self._create_client()
+        self.client = self._direct.client
+        old.drain()
 
     def close(self) -> None:
         self._credentials.close()
         self.limits.close()
         self.retrier.close()
         self._watchdog.close()
-        self.client.close()
+        self._direct.close()
 
     def retried(self, key: str, method: Callable[..., Any], **params: Any) -> Any:
         """Like `call`, with retries. The request must be safe to repeat."""
@@ -614,16 +627,19 @@ class S3Store:
         self.limits.request()
         if isinstance(small_body := params.get("Body"), bytearray):
             self.limits.upload(len(small_body))
-        with self._requests_lock:
-            self.requests[operation] += 1
-        sent_bytes = body_size(params.get("Body"))
-        self._meter.sent(operation, key, sent_bytes)
+        sent_bytes, direct = body_size(params.get("Body")), self._direct
+        self._count(operation, key, sent_bytes)
         try:
             with self._watchdog.request(sent_bytes, may_be_quiet=operation == _SLOW_OPERATION):
-                response = getattr(client, operation)(Bucket=self.bucket, **params)
+                if direct.client is client:
+                    response = direct.send(operation, params)
+                else:
+                    response = getattr(client, operation)(Bucket=self.bucket, **params)
         except ClientError as error:
             self._clock.saw(http_headers(error.response).get("date"))
-            raise map_error(key, error) from error
+            if isinstance(mapped := map_error(key, error), Throttled):
+                self._hedging.record_throttling()
+            raise mapped from error
         except TierdError:
             raise
         except Exception as error:  # botocore's parsers and credential providers also raise built-in exceptions
@@ -632,7 +648,14 @@ class S3Store:
         headers = http_headers(response)
         self._clock.saw(headers.get("date"))
         self.is_minio = headers.get("server", "").startswith("MinIO")
+        if sent_bytes:
+            self._limiter.record_bytes(sent_bytes)
         return response
+
+    def _count(self, operation: str, key: str, sent_bytes: int = 0) -> None:
+        with self._requests_lock:
+            self.requests[operation] += 1
+        self._meter.sent(operation, key, sent_bytes)
 
 
 class S3Upload:

@@ -8,12 +8,29 @@ from typing import TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, Throttled
+from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, SourceChanged, Throttled
 from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
 
 Item = TypeVar("Item")
 
 _REFUSALS = (AccessRefused, BucketMissing, BucketFull, Throttled)
+
+
+class _ThreadState(threading.local):
+    call: "tuple[AvailabilityTracker, int] | None" = None
+    """The tracker and the number of this thread's call."""
+
+
+_THREAD = _ThreadState()
+
+
+def report_queued() -> None:
+    """Record that this thread's call is waiting for the concurrency limiter, so that it does not count as stalled.
+
+    This says nothing about the bucket, which may be unresponsive to the requests that hold the slots.
+    """
+    if (call := _THREAD.call) is not None:
+        call[0].restart_call(call[1])
 
 
 class AvailabilityTracker:
@@ -28,23 +45,26 @@ class AvailabilityTracker:
         self.refusal: str | None = None
         """The last call's error if the server responded but refused it (access, missing bucket, quota or
         throttling)."""
-        self._thread_state = threading.local()
 
     def went_on(self, _: int) -> None:
         """Record that this thread's call is waiting for a rate limit, so the time does not count as unavailability."""
-        number, now_ms = getattr(self._thread_state, "number", None), self._clock.monotonic_ms()
+        report_queued()
+        with self._lock:
+            if self._since_ms is not None:
+                self._since_ms = self._clock.monotonic_ms()
+
+    def restart_call(self, number: int) -> None:
+        """Count the age of a call in flight from now."""
         with self._lock:
             if number in self._in_flight:
-                self._in_flight[number] = now_ms
-            if self._since_ms is not None:
-                self._since_ms = now_ms
+                self._in_flight[number] = self._clock.monotonic_ms()
 
     @contextmanager
     def one(self) -> Iterator[None]:
         """Track one call. Any result other than RemoteUnavailable, even NotFound, shows that the bucket is
         available."""
         number, begun_ms = next(self._numbers), self._clock.monotonic_ms()
-        self._thread_state.number = number
+        outer_call, _THREAD.call = _THREAD.call, (self, number)
         with self._lock:
             self._in_flight[number] = begun_ms
             if self._since_ms is None:
@@ -52,11 +72,14 @@ class AvailabilityTracker:
         answered, refusal = True, None
         try:
             yield
+        except SourceChanged:
+            raise  # a local failure, which must not report an outage
         except RemoteUnavailable as error:
             answered = False
             refusal = str(error) if isinstance(error, _REFUSALS) else None
             raise
         finally:
+            _THREAD.call = outer_call
             with self._lock:
                 del self._in_flight[number]
                 self.refusal = refusal

@@ -231,6 +231,11 @@ class RateLimits:
         return self._download is not None
 
     @property
+    def reads_limited(self) -> bool:
+        """Whether a limit applies to GET requests."""
+        return self._download is not None or self._requests is not None
+
+    @property
     def any(self) -> bool:
         """Whether any limit is configured."""
         return any((self._upload, self._download, self._requests))

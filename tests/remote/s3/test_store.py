@@ -24,6 +24,7 @@ from tierd.remote.errors import (
     PreconditionFailed,
     RemoteUnavailable,
     RequestRefused,
+    RequestTimedOut,
     Throttled,
     TransferCorrupted,
 )
@@ -329,7 +330,7 @@ def client_error(status: int, code: str, message: str = "m") -> ClientError:
         (client_error(400, "EntityTooSmall"), RequestRefused),
         (NoCredentialsError(), AccessRefused),
         (ParamValidationError(report="r"), RequestRefused),
-        (ConnectTimeoutError(endpoint_url="u"), RemoteUnavailable),
+        (ConnectTimeoutError(endpoint_url="u"), RequestTimedOut),
         (ResponseStreamingError(error="e"), RemoteUnavailable),
         (ConnectionResetError(104, "reset"), RemoteUnavailable),
     ],

@@ -1,6 +1,8 @@
 """Availability tracking, with a store whose calls can block or fail."""
 
 import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -9,8 +11,10 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound
 from tierd.remote.memory_store import MemoryStore
+from tierd.remote.s3.retry import Retrier, RetryPolicy
 from tierd.remote.store import ObjectInfo
-from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.remote.transfer.concurrency import ConcurrencyLimiter
+from tierd.remote.wrappers.availability import AvailabilityTracker, MonitoredStore
 
 
 class ScriptedStore(MemoryStore):
@@ -77,3 +81,19 @@ def test_stuck_call_is_visible_while_other_calls_succeed() -> None:
     backend.gate.set()
     stuck.join()
     assert (store.calls.silent_ms, store.calls.oldest_ms) == (0, 0)
+
+
+def test_call_waiting_for_the_limiter_is_not_stalled_and_does_not_hide_an_outage() -> None:
+    clock = FakeClock()
+    calls, limiter = AvailabilityTracker(clock), ConcurrencyLimiter(clock)
+
+    @contextmanager
+    def admit_late(on_wait: Callable[[], None]) -> Iterator[None]:
+        clock.advance(9_000)
+        on_wait()
+        yield
+
+    limiter.request = admit_late  # type: ignore[assignment, method-assign]
+    with calls.one():
+        ages_ms = Retrier(RetryPolicy(), clock, limiter=limiter).run(lambda _: (calls.oldest_ms, calls.silent_ms))
+    assert ages_ms == (0, 9_000)

@@ -15,6 +15,7 @@ from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.segment_cache import SegmentCache
 from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tiering.restore.partition_directory import RestoredPartition
 from tierd.tiering.restore.plan import RestorePlan, make_plan
@@ -30,6 +31,8 @@ class RestoreHarness:
     root: Path
     disk: Disk = field(default_factory=PosixDisk)
     seen: list[RestoreProgress] = field(default_factory=list)
+    threads: int | None = 3
+    cache: SegmentCache = field(default_factory=lambda: SegmentCache(1 << 20))
 
     def __post_init__(self) -> None:
         self.bucket = replace(self.bucket, store=ReadOnlyStore(self.bucket.store))
@@ -44,7 +47,7 @@ class RestoreHarness:
     def open_inventory(self) -> Iterator[BucketInventory]:
         catalog = Catalog.open(self.root / "inventory.sqlite")
         try:
-            yield BucketInventory(self.bucket, catalog)
+            yield BucketInventory(self.bucket, catalog, self.cache)
         finally:
             catalog.close()
             (self.root / "inventory.sqlite").unlink()
@@ -60,7 +63,7 @@ class RestoreHarness:
             for one in plan.partitions
             if ends is None or str(one.name) in ends
         }
-        return plan.with_partitions(CutPointFinder(self.bucket, 3).run(plan.partitions, bounds))
+        return plan.with_partitions(CutPointFinder(self.bucket, self.threads).run(plan.partitions, bounds))
 
     def __call__(
         self, *topics: str, until_ms: int | None = None, ends: dict[str, int] | None = None
@@ -74,7 +77,15 @@ class RestoreHarness:
         self.journal = self.journal.with_ids(one.topic.topic_id for one in plan.topics)
         self.seen.clear()
         return Restorer(
-            self.bucket, self.disk, self.target, plan, self.journal, 3, self.seen.append, existing_ends
+            self.bucket,
+            self.disk,
+            self.target,
+            plan,
+            self.journal,
+            self.threads,
+            self.seen.append,
+            existing_ends,
+            self.cache,
         ).run()
 
 

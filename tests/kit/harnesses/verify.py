@@ -35,7 +35,7 @@ class VerifyHarness:
         *,
         budget: Budget | None = None,
         start_over: bool = False,
-        threads: int = 3,
+        threads: int | None = 3,
     ) -> VerifyReport:
         def save(checkpoint: VerifyCheckpoint) -> None:
             self.checkpoint = checkpoint

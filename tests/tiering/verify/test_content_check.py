@@ -1,5 +1,6 @@
 """Segment content checks: Kafka's segments pass, and corruption is reported at the right offsets."""
 
+from array import array
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise
@@ -12,12 +13,16 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import EpochStart
-from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.offset_index import ENTRY_BYTES
+from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 from tierd.storage.format.time_index import ENTRY_BYTES as TIME_BYTES
+from tierd.storage.segment.sparse_index import IndexBuilder
+from tierd.tiering.verify import content_check
+from tierd.tiering.verify.batch_scan import BatchTable, FastScan
 from tierd.tiering.verify.content_check import ExpectedSegment, check_content
 from tierd.tiering.verify.findings import Finding, Verdict
 from tierd.tiering.verify.forward_reader import ForwardReader
@@ -95,6 +100,45 @@ def test_forward_reader_returns_ranges_for_any_piece_size() -> None:
         stream = ForwardReader(pieces(data, size))
         for start, length in ((0, 10), (5, 300), (5, 10), (4000, 50), (10_230, 100), (20_000, 5)):
             assert bytes(stream.read(start, length)) == data[start : start + length]
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 60, 61, 1000, 1 << 20])
+def test_findings_do_not_depend_on_the_piece_size(segment: Segment, piece_bytes: int) -> None:
+    position = segment.batches[1][0]
+    assert check_content(segment.expected, pieces(segment.log, piece_bytes), segment.files) == []
+    for damaged_at in (0, 10, 15, 16, 18, 70):  # offset, length, leader epoch, magic, CRC and records
+        log = bytearray(segment.log)
+        log[position + damaged_at] ^= 0x80 if damaged_at == 0 else 1
+        found = check_content(segment.expected, pieces(bytes(log), piece_bytes), segment.files)
+        assert found[0].verdict is Verdict.FAILURE
+        assert found == segment.check(bytes(log))
+
+
+def test_fast_scan_yields_only_the_batches_that_need_more_checks() -> None:
+    offsets_and_epochs = [(0, 0), (1, 0), (5, 0), (6, 0), (7, 0), (8, 1), (9, 1), (10, 0), (11, 1)]
+    log = b"".join(encode_batch([Record(at, 1, None, b"v")], leader_epoch=epoch) for at, epoch in offsets_and_epochs)
+    scan = FastScan(ForwardReader(iter([log])), len(log), 0, [EpochStart(0, 0), EpochStart(1, 8)], BatchTable())
+    assert [(previous_end, header.base_offset) for _, previous_end, header in scan] == [(2, 5), (8, 8), (10, 10)]
+    assert (scan.good_bytes, scan.next_offset) == (len(log), 12)
+
+
+@pytest.mark.parametrize("wrong", [None, 0, 17, 39])
+def test_indexes_are_compared_while_the_scan_forgets_batches(
+    segment: Segment, monkeypatch: pytest.MonkeyPatch, wrong: int | None
+) -> None:
+    monkeypatch.setattr(content_check, "_MAX_TABLE_ROWS", 3)
+    log, builder = b"", IndexBuilder(0)
+    for offset in range(41):
+        batch = encode_batch([Record(offset, 10 * offset + 100, None, b"v")])
+        builder.note(len(log), len(batch), offset, 10 * offset + 100, 0)
+        log += batch
+    if wrong is not None:
+        builder.offsets.positions[wrong] += 1
+        builder.times.offsets[wrong:] = array("q", [40] * len(builder.times.offsets[wrong:]))
+    files = replace(segment.files, offset=builder.offsets.to_bytes(), timestamp=builder.times.to_bytes())
+    expected = replace(segment.expected, base=0, next_base=41, size_bytes=len(log), largest_timestamp_ms=500, epochs=())
+    found = [item.reason.split(": ")[1] for item in check_content(expected, pieces(log, 300), files)]
+    assert found == {None: [], 39: ["offset index"]}.get(wrong, ["offset index", "time index"])
 
 
 def test_corrupt_batch_is_reported_up_to_the_next_index_entry(segment: Segment) -> None:

@@ -16,6 +16,7 @@ from uuid import UUID
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.offset_ranges import uncovered
 from tierd.remote.metadata.heads import Gap
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
@@ -38,7 +39,6 @@ from tierd.storage.segment.aborted_transactions import abort_open_transactions
 from tierd.storage.segment.log_reader import iter_batch_positions
 from tierd.storage.segment.sparse_index import OFFSET_ENTRY_BYTES, OffsetEntries, TimeEntries
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
-from tierd.tiering.integrity.gap_manager import find_holes
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.segment_prefix import SegmentPrefix
 from tierd.tiering.verify.findings import Finding, Verdict
@@ -166,7 +166,7 @@ class PartitionDirectory:
         """Describe the finished directory. *missing* has the offsets without a record inside its segments."""
         spans = [(gap.start, gap.stop) for gap in accepted]
         inside = [
-            LostRange(finding.start, finding.stop, finding.reason, not find_holes(spans, finding.start, finding.stop))
+            LostRange(finding.start, finding.stop, finding.reason, not uncovered(spans, finding.start, finding.stop))
             for finding in missing
             if finding.verdict is Verdict.FAILURE
         ]
@@ -191,10 +191,10 @@ class PartitionDirectory:
         for base, next_base in [*((prefix.base, prefix.stop) for prefix in restored), (end, end)]:
             if at < base:
                 reasons = [error for where, error in sorted(self.failed.items()) if at <= where < base]
-                is_accepted = not find_holes(spans, at, base)
+                is_accepted = not uncovered(spans, at, base)
                 found.append(LostRange(at, base, "; ".join(reasons) or "no segment has these offsets", is_accepted))
             at = max(at, next_base)
-        return found + [LostRange(*span, LOST_IN_SOURCE, not find_holes(spans, *span)) for span in self.plan.lost_end]
+        return found + [LostRange(*span, LOST_IN_SOURCE, not uncovered(spans, *span)) for span in self.plan.lost_end]
 
 
 def _log_sizes(folder: Path) -> dict[int, int]:

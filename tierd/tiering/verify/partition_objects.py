@@ -5,9 +5,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from tierd.base.ids import PartitionId
-from tierd.remote.object_keys import Keys, SegmentName, SegmentObject
+from tierd.remote.object_keys import Keys, SegmentObject
 from tierd.remote.store import ObjectInfo
-from tierd.tiering.catalog.segment_loader import ListedSegment
+from tierd.tiering.catalog.segment_loader import ListedSegment, group_segments
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,11 +24,7 @@ class PartitionObjects:
 
     def segments(self, keys: Keys) -> list[ListedSegment]:
         """Return the segments in offset order, including incomplete ones."""
-        found: dict[SegmentName, ListedSegment] = {}
-        for info in self.objects:
-            if isinstance(key := keys.parse(info.key), SegmentObject):
-                found.setdefault(key.name, ListedSegment(key.name)).objects[key.kind] = info
-        return [found[name] for name in sorted(found)]
+        return group_segments(keys, self.objects)
 
 
 def group_by_partition(keys: Keys, objects: Iterable[ObjectInfo]) -> list[tuple[PartitionId, PartitionObjects]]:

@@ -10,8 +10,6 @@ from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
-from tierd.broker.groups.offset_backup import to_commit
-from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key
 from tierd.broker.partitions.registry import TopicRow
 from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.model import Settings
@@ -40,6 +38,9 @@ def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffse
 
     Only partitions that hold a group are written. Raise DiskFull or OSError.
     """
+    from tierd.broker.groups.offset_backup import to_commit  # slow to import
+    from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key
+
     records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
     times = {commit.commit_ms for group in clamped.groups for commit in group.offsets}
     for group in clamped.groups:

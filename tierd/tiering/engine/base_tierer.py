@@ -192,7 +192,7 @@ class BaseTierer:
             after = before if before is not None and pause is not None else pause
             if not dry and after != before:
                 path = context.options.state_dir / PAUSED
-                await context.blocking(lambda: save_pause(path, after, self._disk))
+                await asyncio.to_thread(save_pause, path, after, self._disk)
                 context.paused = after
                 self.scheduler.wake_all()
         return PauseResult(before=before, after=after, segments=len(waiting), bytes=size_bytes, in_progress=in_progress)

@@ -1,5 +1,6 @@
 """The tierer's handlers for status requests and admin commands in the modes that upload: own mode and watch mode."""
 
+import asyncio
 from dataclasses import replace
 
 from tierd.base.errors import UsageError
@@ -26,10 +27,10 @@ def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> No
         return tuple(await tierer.status())
 
     async def get_conditions(request: m.GetConditions, _: Call) -> m.Conditions:
-        return m.Conditions(tuple(tierer.notes()), tuple(await context.blocking(context.refusals.current)))
+        return m.Conditions(tuple(tierer.notes()), tuple(await asyncio.to_thread(context.refusals.current)))
 
     async def get_stored(request: m.GetStored, _: Call) -> tuple[StoredRow, ...]:
-        return tuple(StoredRow(*row) for row in await context.blocking(context.catalog.stored_by_topic))
+        return tuple(StoredRow(*row) for row in await asyncio.to_thread(context.catalog.stored_by_topic))
 
     async def check_name(request: m.CheckTopicName, _: Call) -> str | None:
         return await context.blocking(

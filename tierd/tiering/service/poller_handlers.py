@@ -1,7 +1,5 @@
 """The tierer's handlers for the bucket poller, which runs in archive mode and watch mode."""
 
-import asyncio
-
 from tierd.ipc.rpc import Call
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.views import ArchivedTopic
@@ -15,7 +13,8 @@ def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> No
         return m.TopicChanges(*await poller.wait_for_changes())
 
     async def get_fleet(request: m.GetFleet, _: Call) -> m.Fleet:
-        nodes = await asyncio.to_thread(lambda: tuple(read_nodes(poller.bucket.store, poller.bucket.keys)))
+        bucket = poller.bucket
+        nodes = await bucket.transfers.run(lambda: tuple(read_nodes(bucket.store, bucket.keys)))
         return m.Fleet(nodes, poller.owners)
 
     process.rpc.register(m.PollTopics.handled_by(poll_topics), m.GetFleet.handled_by(get_fleet))

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from dataclasses import replace
+from functools import partial
 
 from tierd.base.backoff import Backoff
 from tierd.ipc.rpc import Call
@@ -56,11 +57,12 @@ class WatchModeHandlers:
     async def _open_bucket(self) -> None:
         """Retry until the bucket and the cluster are reachable, then start the poller. Raises StartRefused."""
         tierer, poller = self._tierer, self._poller
+        catalog = tierer.leadership.inventory.catalog
         for delay_s in Backoff(tierer.context.options.retry_ms, _MAX_RETRY_MS).delays_s():
             try:
                 await tierer.join_archive()
                 await poller.initial_scan()
-                await asyncio.to_thread(require_keys_decrypt, tierer.leadership.inventory.catalog, poller.bucket)
+                await tierer.context.blocking(partial(require_keys_decrypt, catalog, poller.bucket))
             except (*BUCKET_ERRORS, ClusterUnavailable) as error:
                 log.warning("cannot open the archive; retrying", extra={"why": str(error)})
                 tierer.context.claim_status.record_failure(tierer.context.bucket.url, error)

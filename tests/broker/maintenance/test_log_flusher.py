@@ -1,0 +1,53 @@
+"""Logs are flushed concurrently, each by one job at a time."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from kit.fakes.clock import FakeClock
+from tierd.broker.maintenance.log_flusher import FLUSH_THREADS, LogFlusher
+
+WAIT_S = 30
+
+
+def unflushed_partition(fsync: Callable[[], object]) -> Mock:
+    partition = Mock(deleted=False, offline=False, needs_notification=False)
+    log = partition.log
+    log.settings.flush_ms = None
+    log.unflushed.side_effect = lambda active: None if log.flushed.called else SimpleNamespace(run=fsync)
+    return partition
+
+
+def test_logs_are_flushed_concurrently_and_once_despite_two_callers() -> None:
+    barrier = threading.Barrier(FLUSH_THREADS, timeout=WAIT_S)
+    partitions = [unflushed_partition(barrier.wait) for _ in range(2 * FLUSH_THREADS)]
+    flusher = LogFlusher(None, FakeClock(), lambda _: None)
+
+    async def flush_twice() -> None:
+        await asyncio.gather(flusher.flush(partitions), flusher.flush(partitions))
+
+    asyncio.run(flush_twice())
+    flusher.close()
+    assert {(partition.log.flushed.call_count, partition.notify_tierer.call_count) for partition in partitions} == {
+        (1, 1)
+    }
+
+
+def test_outcome_of_an_fsync_is_recorded_although_the_caller_is_cancelled() -> None:
+    started, release = threading.Event(), threading.Event()
+    fsync = Mock(side_effect=lambda: (started.set(), release.wait(WAIT_S)))
+    partition, flusher = unflushed_partition(fsync), LogFlusher(None, FakeClock(), lambda _: None)
+
+    async def cancel_and_repeat() -> None:
+        caller = asyncio.create_task(flusher.flush([partition]))
+        await asyncio.to_thread(started.wait, WAIT_S)
+        caller.cancel()
+        await asyncio.wait([caller])
+        release.set()
+        await flusher.flush([partition])
+
+    asyncio.run(cancel_and_repeat())
+    flusher.close()
+    assert (fsync.call_count, partition.log.flushed.call_count) == (1, 1)

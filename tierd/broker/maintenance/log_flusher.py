@@ -1,0 +1,76 @@
+"""Flushes local logs, several at a time, because a file system commits concurrent fsync calls together."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
+
+from tierd.base.clock import Clock
+from tierd.broker.common.ports import RemoteTier
+from tierd.broker.partitions.partition import Partition
+from tierd.storage.errors import FlushDeferred, StorageFailed
+from tierd.storage.log.flush import FlushJob
+
+log = logging.getLogger(__name__)
+
+FLUSH_THREADS = 8
+
+
+class LogFlusher:
+    """Runs flush jobs in threads, never two of one log at once. Event loop thread only.
+
+    *on_unflushed* receives each partition that needs another flush later.
+    """
+
+    def __init__(self, tier: RemoteTier | None, clock: Clock, on_unflushed: Callable[[Partition], None]) -> None:
+        self._tier = tier
+        self._clock = clock
+        self._on_unflushed = on_unflushed
+        self._threads = ThreadPoolExecutor(FLUSH_THREADS, "flush-log")
+        self._running: dict[Partition, asyncio.Task[None]] = {}
+
+    async def flush(self, partitions: Collection[Partition]) -> None:
+        """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
+        remaining = iter(partitions)
+
+        async def work() -> None:
+            for partition in remaining:
+                await self._flush(partition)
+
+        await asyncio.gather(*(work() for _ in range(min(FLUSH_THREADS, len(partitions)))))
+
+    def close(self) -> None:
+        """Wait for the fsync calls in progress."""
+        self._threads.shutdown(wait=True)
+
+    async def _flush(self, partition: Partition) -> None:
+        while (running := self._running.get(partition)) is not None:
+            await asyncio.wait([running])
+        if partition.deleted or partition.offline:
+            return
+        local_log = partition.log
+        job = local_log.unflushed(active=local_log.flush_due(self._clock.monotonic_ms()))
+        if job is not None:
+            task = self._running[partition] = asyncio.create_task(self._run(partition, job))
+            await asyncio.shield(task)  # a cancelled caller must not lose the outcome of an fsync
+        elif partition.needs_notification:
+            partition.notify_tierer(self._tier)
+        if local_log.settings.flush_ms is not None and local_log.recovery_point < local_log.log_end:
+            self._on_unflushed(partition)  # flush.ms can expire without another append.
+
+    async def _run(self, partition: Partition, job: FlushJob) -> None:
+        local_log = partition.log
+        try:
+            await asyncio.get_running_loop().run_in_executor(self._threads, job.run)
+        except FlushDeferred as error:
+            log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
+            self._on_unflushed(partition)
+        except StorageFailed as error:
+            log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
+        finally:
+            del self._running[partition]
+        old_watermark = local_log.high_watermark
+        local_log.flushed(job)
+        if local_log.high_watermark != old_watermark:
+            partition.wake()
+        partition.notify_tierer(self._tier)

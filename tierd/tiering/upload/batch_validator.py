@@ -1,7 +1,7 @@
 """Validates a segment's batches as it is streamed in pieces of any size, so that a corrupt one is never committed.
 
 It checks headers, CRCs, and that offsets increase within [base, next_base). It buffers at most one header or one
-compressed v0 or v1 message. A batch within one piece takes about 2 us, because no object is created for it.
+compressed v0 or v1 message. A batch within one piece is checked without creating a header object.
 """
 
 import os
@@ -28,6 +28,8 @@ from tierd.storage.format.batch_stream import BatchStream
 _FIELDS = struct.Struct(">qiibIhi8xq14xi")
 """Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, largest timestamp, count."""
 assert _FIELDS.size == HEADER_BYTES
+_MIN_LENGTH = HEADER_BYTES - LENGTH_END
+_BELOW_ANY_MS = -(2**63) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,45 +86,58 @@ class BatchValidator:
 
     def _complete_batches(self, part: memoryview, at: int) -> int:
         """Fast path: check the complete v2 batches in *part* from *at* on, and return where they end."""
-        unpack, end = _FIELDS.unpack_from, len(part)
+        unpack, end, start = _FIELDS.unpack_from, len(part), self._position - at
+        next_offset, end_offset, on_batch = self._next, self._end, self._on_batch
+        known_epoch = self.epochs[-1].epoch if self.epochs else -1
+        known_ms = _BELOW_ANY_MS if self.largest_ms is None else self.largest_ms
+        largest_at, records, batches = self.largest_at, 0, 0
         while end - at >= HEADER_BYTES:
             base, length, epoch, magic, crc, attributes, delta, largest_ms, count = unpack(part, at)
             stop = at + length + LENGTH_END
-            if stop > end or magic != MAGIC or length + LENGTH_END < HEADER_BYTES:
+            if stop > end or magic != MAGIC or length < _MIN_LENGTH:
                 break
             if crc32c(part[at + CRC_START : stop]) != crc:
-                raise CorruptFile(self._where, self._position, f"CRC mismatch in the batch at offset {base}")
-            self._count(base, delta, epoch, largest_ms, count)
+                raise CorruptFile(self._where, start + at, f"CRC mismatch in the batch at offset {base}")
+            if not next_offset <= base <= base + delta < end_offset:
+                raise self._offset_error(start + at, base, delta, next_offset)
+            next_offset = base + delta + 1
+            if epoch > known_epoch:
+                self.epochs.append(EpochStart(known_epoch := epoch, base))
+            if largest_ms > known_ms:
+                known_ms, largest_at = largest_ms, start + at
             if attributes & CONTROL:
-                self.controls.extend((base, self._position))
-            if self._on_batch is not None:
-                self._on_batch(PositionedBatch(self._position, parse_header(part, at, self._where)))
-            self._position += stop - at
+                self.controls.extend((base, start + at))
+            if on_batch is not None:
+                on_batch(PositionedBatch(start + at, parse_header(part, at, self._where)))
+            records += count
+            batches += 1
             at = stop
+        if batches:
+            self._next, self._position, self.largest_ms, self.largest_at = next_offset, start + at, known_ms, largest_at
+            self.records += records
+            self.batches += batches
         return at
 
     def _add(self, header: BatchHeader) -> None:
-        self._count(
-            header.base_offset, header.last_offset_delta, header.leader_epoch, header.max_timestamp_ms, header.count
-        )
+        base, delta = header.base_offset, header.last_offset_delta
+        if not self._next <= base <= base + delta < self._end:
+            raise self._offset_error(self._position, base, delta, self._next)
+        self._next = base + delta + 1
+        if header.leader_epoch > (self.epochs[-1].epoch if self.epochs else -1):
+            self.epochs.append(EpochStart(header.leader_epoch, base))
+        if self.largest_ms is None or header.max_timestamp_ms > self.largest_ms:
+            self.largest_ms, self.largest_at = header.max_timestamp_ms, self._position
+        self.records += header.count
+        self.batches += 1
         if header.control:
             self.controls.extend((header.base_offset, self._position))
         if self._on_batch is not None:
             self._on_batch(PositionedBatch(self._position, header))
         self._position += header.size_bytes
 
-    def _count(self, base: int, delta: int, epoch: int, largest_ms: int, count: int) -> None:
-        after = base + delta + 1
-        if base < self._next or after > self._end or delta < 0:
-            reason = f"batch offsets [{base}, {after}) are outside the expected range [{self._next}, {self._end})"
-            raise CorruptFile(self._where, self._position, reason)
-        if epoch > (self.epochs[-1].epoch if self.epochs else -1):
-            self.epochs.append(EpochStart(epoch, base))
-        if self.largest_ms is None or largest_ms > self.largest_ms:
-            self.largest_ms, self.largest_at = largest_ms, self._position
-        self.records += count
-        self.batches += 1
-        self._next = after
+    def _offset_error(self, position: int, base: int, delta: int, next_offset: int) -> CorruptFile:
+        found, expected = f"[{base}, {base + delta + 1})", f"[{next_offset}, {self._end})"
+        return CorruptFile(self._where, position, f"batch offsets {found} are outside the expected range {expected}")
 
 
 STEP_BYTES = 4 * 1024 * 1024

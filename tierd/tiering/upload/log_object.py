@@ -23,7 +23,7 @@ from tierd.storage.segment.sparse_index import OffsetEntries
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator
 from tierd.tiering.upload.encoded_parts import ChunkEncoder
-from tierd.tiering.upload.multipart import ObjectUpload, Part, is_single_put
+from tierd.tiering.upload.multipart import ObjectUpload, Part, even_part_bytes
 
 SAMPLES = 256
 """The number of batches to sample, spread evenly over the segment's bytes."""
@@ -127,7 +127,7 @@ def send_log(
 
 def _send_plain(reader: ValidatingLogReader, upload: ObjectUpload) -> None:
     size_bytes = reader.size_bytes
-    part_bytes = size_bytes if is_single_put(size_bytes, upload.part_bytes) else upload.part_bytes
+    part_bytes = upload.part_bytes = even_part_bytes(size_bytes, upload.part_bytes)
     for start in range(0, size_bytes, part_bytes):
         upload.wait_for_window()
         stop = min(start + part_bytes, size_bytes)

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.config.topic_settings import MIB
 from tierd.remote.crc import combine
 from tierd.remote.errors import AccessRefused, BucketMissing, TransferCorrupted
 from tierd.remote.store import ObjectInfo, ObjectStore, Upload, UploadData
@@ -17,11 +18,21 @@ from tierd.tiering.upload.upload_window import UploadWindow
 Result = TypeVar("Result")
 
 _MIN_PARTS_IN_FLIGHT = 2
+_MIN_PART_BYTES = 5 * MIB
+"""The minimum of S3 for all parts but the last."""
 
 
 def is_single_put(size_bytes: int, part_bytes: int) -> bool:
     """Return whether a segment is sent with one PUT. A short second part is not worth two more round trips."""
     return size_bytes <= part_bytes + part_bytes // 4
+
+
+def even_part_bytes(size_bytes: int, part_bytes: int) -> int:
+    """Return the smallest part size that needs no more parts than *part_bytes*, so that they finish together."""
+    if is_single_put(size_bytes, part_bytes):
+        return size_bytes
+    count = -(-size_bytes // part_bytes)
+    return min(part_bytes, max(_MIN_PART_BYTES, -(-size_bytes // count)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +56,7 @@ class ObjectUpload:
     window: UploadWindow
     clock: Clock
     part_bytes: int
+    """It may be changed until the first part is added."""
     key: str
     metadata: Mapping[str, str]
     check_cancelled: Callable[[], None]
@@ -59,7 +71,8 @@ class ObjectUpload:
 
     def wait_for_window(self) -> None:
         """Block until another part may be prepared. Raise the error of any part that has failed."""
-        self._wait(max(_MIN_PARTS_IN_FLIGHT, self.window.size_bytes // self.part_bytes) - 1)
+        if self._in_flight:
+            self._wait(max(_MIN_PARTS_IN_FLIGHT, self.window.size_bytes // self.part_bytes) - 1)
         self.check_cancelled()
 
     def add_part(self, part: Part, *, last: bool) -> None:

@@ -15,10 +15,10 @@ from tierd.base.ids import PartitionId
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.due_partitions import DuePartitions, retention_deadline_ms, roll_deadline_ms
+from tierd.broker.maintenance.log_flusher import LogFlusher
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.logdir.log_directory import FREQUENT_CHECKPOINTS, RARE_CHECKPOINTS
 
 log = logging.getLogger(__name__)
@@ -56,6 +56,7 @@ class Housekeeping:
         self._retention_check_ms = retention_check_ms
         self._producer_expiry_ms = producer_expiry_ms
         self._thread = ThreadPoolExecutor(1, "flush")
+        self._flusher = LogFlusher(tier, clock, lambda partition: self._dirty.setdefault(partition))
         self._dirty: dict[Partition, None] = {}
         self._stopped = asyncio.Event()
         self._wakeup = asyncio.Event()
@@ -99,6 +100,7 @@ class Housekeeping:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
             await self._partitions.log_starts.drain()
+            self._flusher.close()
             self._thread.shutdown(wait=True)
         if self._fatal is not None:
             raise self._fatal
@@ -137,8 +139,9 @@ class Housekeeping:
         Return the number of segments closed. Raise DiskFull or OSError.
         """
         rolled = []
-        for partition in self._partitions:
-            if (partition.tiered if parts is None else partition.id in parts) and partition.log.roll():
+        async for partition in iter_yielding(list(self._partitions), _PARTITIONS_PER_YIELD):
+            is_selected = partition.tiered if parts is None else partition.id in parts
+            if is_selected and not partition.deleted and partition.log.roll():
                 self._dirty[partition] = None
                 rolled.append(partition)
         await self.flush(rolled)
@@ -156,27 +159,7 @@ class Housekeeping:
 
     async def flush(self, partitions: Iterable[Partition]) -> None:
         """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
-        for partition in partitions:
-            if partition.deleted or partition.offline:
-                continue
-            local_log = partition.log
-            job = local_log.unflushed(active=local_log.flush_due(self._clock.monotonic_ms()))
-            if job is not None:
-                try:
-                    await asyncio.get_running_loop().run_in_executor(self._thread, job.run)
-                except FlushDeferred as error:
-                    log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
-                    self._dirty[partition] = None
-                except StorageFailed as error:
-                    log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
-                old_watermark = local_log.high_watermark
-                local_log.flushed(job)
-                if local_log.high_watermark != old_watermark:
-                    partition.wake()
-            if job is not None or partition.needs_notification:
-                partition.notify_tierer(self._tier)
-            if local_log.settings.flush_ms is not None and local_log.recovery_point < local_log.log_end:
-                self._dirty[partition] = None  # flush.ms can expire without another append.
+        await self._flusher.flush(list(partitions))
 
     async def _roll_old(self, partitions: Iterable[Partition]) -> None:
         now_ms = self._clock.now_ms()

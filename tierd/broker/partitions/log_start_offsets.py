@@ -109,12 +109,13 @@ class LogStartUpdater:
             for job in (*snapshot_jobs, move.run):
                 await asyncio.to_thread(job)
             durable = True
+            # The update ends only afterwards, so that a checkpoint in the meantime cannot have the old offsets.
+            jobs = await self._drop(directory, updates, failed)
         except (DiskFull, OSError) as error:
             failed |= dict.fromkeys(updates, error)
             return
         finally:
             move.ended(durable=durable)
-        jobs = await self._drop(directory, updates, failed)
         for partition, job_error in zip(jobs, await _run_concurrently(jobs.values()), strict=True):
             if job_error is not None and not partition.deleted:
                 failed[partition] = job_error

@@ -3,6 +3,7 @@
 Corrupt ranges are passed to the `IntegrityChecker`, which confirms them and has them uploaded again if possible.
 """
 
+import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -13,6 +14,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.text import counted
 from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.config.verify_schedule import DayWindow, VerifySchedule, parse_window
+from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.verify.checkpoint import VerifyCheckpoint, load_checkpoint, save_checkpoint, starting_checkpoint
 from tierd.tiering.verify.findings import Verdict
@@ -23,13 +25,12 @@ from tierd.tiering.verify.verifier import Verifier, VerifyReport
 log = logging.getLogger(__name__)
 
 _DONE_MS, _FOUND = "verified_ms", "verified_found"
-_THREADS = 1  # verification is not urgent
 
 
 class ScheduledVerifier:
     """Verifies the bucket in a daily time window, within a request budget.
 
-    Runs on the event loop. The verification runs in a thread and never writes to the bucket.
+    Runs on the event loop. The verification runs at background priority and never writes to the bucket.
     """
 
     def __init__(self, context: TiererContext, disk: Disk, suspect: Callable[[PartitionId, int, int], int]) -> None:
@@ -47,10 +48,10 @@ class ScheduledVerifier:
         if not window.left_ms(context.clock.now_ms()):
             return
         try:
-            report = await context.blocking(lambda: self._verify(settings, window))
+            report = await context.blocking(lambda: self._verify(settings, window), Priority.BACKGROUND)
         except CorruptFile as error:
             log.warning("cannot read the verification checkpoint; the next run starts over: %s", error)
-            await context.blocking(lambda: self._disk.replace(self._file, self._file.with_suffix(".corrupt")))
+            await asyncio.to_thread(self._disk.replace, self._file, self._file.with_suffix(".corrupt"))
             return
         except (TierdError, OSError) as error:  # bucket unreachable or disk full; the checkpoint is kept
             log.warning("scheduled verification failed and will be retried: %s", error)
@@ -75,7 +76,7 @@ class ScheduledVerifier:
             context.clock,
             checkpoint,
             budget=budget,
-            threads=_THREADS,
+            threads=None,
             save=partial(save_checkpoint, self._disk, self._file),
             report=lambda progress: None,
             local=read_local_state(context.catalog, is_owner=context.node is None),

@@ -18,6 +18,10 @@ class Reservation:
         self.priority = priority
         self._budget = budget
 
+    def shrink(self, size_bytes: int) -> None:
+        """Release all but *size_bytes*."""
+        self._budget.shrink(self, size_bytes)
+
     def release(self) -> None:
         self._budget.release(self)
 
@@ -76,11 +80,21 @@ class MemoryBudget:
             if reservation in self._granted[reservation.priority]:
                 self._granted[reservation.priority].remove(reservation)
                 self.used_bytes -= reservation.size_bytes
-            for queue in self._waiting.values():
-                while queue and self._fits(queue[0][0]):
-                    waiter, granted = queue.popleft()
-                    self._grant(waiter)
-                    granted.set()
+            self._grant_waiting()
+
+    def shrink(self, reservation: Reservation, size_bytes: int) -> None:
+        with self._lock:
+            if reservation in self._granted[reservation.priority] and size_bytes < reservation.size_bytes:
+                self.used_bytes -= reservation.size_bytes - size_bytes
+                reservation.size_bytes = size_bytes
+                self._grant_waiting()
+
+    def _grant_waiting(self) -> None:
+        for queue in self._waiting.values():
+            while queue and self._fits(queue[0][0]):
+                waiter, granted = queue.popleft()
+                self._grant(waiter)
+                granted.set()
 
     def _create(self, size_bytes: int, priority: Priority | None) -> Reservation:
         return Reservation(self, size_bytes, current_priority() if priority is None else priority)

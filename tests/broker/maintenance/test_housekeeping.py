@@ -12,7 +12,7 @@ from broker.running import RunningBroker, running
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.broker.maintenance import housekeeping
+from tierd.broker.maintenance import housekeeping, tierer_callbacks
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import RemotePartition
@@ -430,3 +430,23 @@ def test_concurrent_log_start_moves_share_checkpoint_writes(
     assert len(updates) <= 3
     checkpoint = read_checkpoint(tiered.log("t0").directory.parent / LOG_START_CHECKPOINT)
     assert checkpoint == {TopicPartition(topic, 0): 1 for topic in topics}
+
+
+def test_large_eviction_lets_other_tasks_run(tiered: RunningBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tierer_callbacks, "_SEGMENTS_PER_YIELD", 1)
+    fill(tiered, batches=40)
+    step(tiered)
+    log = tiered.log("t")
+    ends = [segment.next_base for segment in tiered.call(log.closed)]
+
+    async def observe() -> set[int]:
+        eviction = asyncio.ensure_future(tiered.local.evict(PartitionId(log.topic_id, 0), ends[-2]))
+        seen = set()
+        while not eviction.done():
+            await asyncio.sleep(0)
+            seen.add(log.local_start)
+        assert eviction.result() == ends[-2]
+        return seen - {0}
+
+    assert len(ends) > 2
+    assert tiered.run(observe()) == set(ends[:-1])

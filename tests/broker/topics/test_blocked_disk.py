@@ -120,7 +120,7 @@ def test_others_are_served_during_retention(broker: RunningBroker, disk: SlowDis
         broker.run(broker.broker.housekeeping.flush([partition]))
         target = broker.call(partition.view).active_base
         works = {
-            RETENTION_KINDS[0]: broker.broker.housekeeping._apply_retention,
+            RETENTION_KINDS[0]: lambda: broker.broker.housekeeping._apply_retention([partition]),
             RETENTION_KINDS[1]: lambda: broker.local.move_log_start(partition.id, target),
             RETENTION_KINDS[2]: lambda: broker.local.evict(partition.id, target),
         }

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
-from tierd.base.errors import TierdError
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks
@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 BACKOFF = Backoff(1_000, 10_000)
 """Between attempts to initialize the partitions that wait for the bucket."""
+_SEGMENTS_PER_YIELD = 32
+"""Eviction renames the files of this many segments before it lets the event loop serve clients."""
 
 
 class TiererCallbacks:
@@ -57,11 +59,17 @@ class TiererCallbacks:
         if partition is None:
             return local_start
         await self._move(partition, partition.log.log_start)  # The log start offset must be durable before eviction.
-        if partition.deleted:
-            return local_start
-        new_start = partition.evict(local_start)
-        partition.notify_tierer(self.tier)
-        return new_start
+        try:
+            for stop in _eviction_steps(partition, local_start):
+                if partition.deleted:
+                    return local_start
+                partition.evict(stop)
+                if stop < local_start:
+                    await asyncio.sleep(0)
+                    self._check_online(part)
+        finally:
+            partition.notify_tierer(self.tier)
+        return partition.log.local_start
 
     async def move_log_start(self, part: PartitionId, log_start: int) -> int:
         self._check_online(part)
@@ -176,3 +184,13 @@ class TiererCallbacks:
             await in_thread(registry.unplace, await in_thread(partitions.withdraw(topic).run))
             if self.tier is not None:  # The tierer responds by reporting the tombstone again.
                 self.tier.topic_deleted(topic.name, topic_id, topic.row.partitions, deleted_ms)
+
+
+def _eviction_steps(partition: Partition, local_start: int) -> list[int]:
+    """Return ascending offsets up to *local_start*, at most `_SEGMENTS_PER_YIELD` segments apart."""
+    try:
+        closed = () if partition.deleted else partition.log.closed()
+    except (CorruptFile, OSError):
+        return [local_start]  # An unreadable segment must not prevent the eviction of others.
+    ends = [segment.next_base for segment in closed[_SEGMENTS_PER_YIELD - 1 :: _SEGMENTS_PER_YIELD]]
+    return [*(end for end in ends if end < local_start), local_start]

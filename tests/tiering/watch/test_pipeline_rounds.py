@@ -92,6 +92,36 @@ def test_idle_round_examines_no_partition(tmp_path: Path, monkeypatch: pytest.Mo
     asyncio.run(run())
 
 
+def test_checkpoint_round_looks_for_writes_only_if_a_high_watermark_has_moved(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            checkpoint = watched.log_dir / "replication-offset-checkpoint"
+            checkpoint.write_text("0\n1\norders 0 5\n")
+            await watched.pipeline.run_once()
+            watched.cluster.queried = []
+            write_segment(watched.log_dir / str(FIRST), 4, range(4, 7))
+            await watched.run_round(Round(Depth.ENDS))
+            assert watched.cluster.queried == []
+            checkpoint.write_text("0\n1\norders 0 7\n")
+            await watched.run_round(Round(Depth.ENDS))
+            assert watched.cluster.queried == [FIRST]
+
+    asyncio.run(run())
+
+
+def test_periodic_check_pins_again_what_the_bucket_has_lost(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            manager, first = watched.pipeline.pin_manager, watched.part(FIRST)
+            durable = manager.durable_ranges
+            manager.durable_ranges = lambda part: (durable(part)[0], ()) if part == first else durable(part)
+            manager._full_check_at_ms = 0
+            await watched.pipeline.update_pins()
+            assert manager.pins.parts == (first,)
+
+    asyncio.run(run())
+
+
 def test_roll_examines_only_its_partition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with watching(tmp_path) as watched:

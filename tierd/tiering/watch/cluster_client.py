@@ -30,8 +30,8 @@ _DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
 class ClusterUnavailable(TierdError): ...
 
 
-_Assignment = list[tuple[int, int, list[int]]]
-"""The number, leader and in-sync replicas of each partition of a topic."""
+_Assignment = list[int]
+"""The number, leader, number of in-sync replicas and in-sync replicas of each partition of a topic, concatenated."""
 
 
 class _Details(NamedTuple):
@@ -91,13 +91,7 @@ class ClusterClient:
 
     def _update_placements(self, metadata: Mapping[str, TopicMetadata]) -> None:
         """Discard what was derived from the topics that have changed. Keeping the rest makes it cheap to compare."""
-        before, self._assignments = (
-            self._assignments,
-            {
-                name: [(number, partition.leader, partition.isrs) for number, partition in topic.partitions.items()]
-                for name, topic in metadata.items()
-            },
-        )
+        before, self._assignments = self._assignments, {name: _assignment(topic) for name, topic in metadata.items()}
         if self._assignments != before:
             self.led_by = _group_by_leader(metadata)
             self._placements = {
@@ -203,6 +197,13 @@ def _group_by_leader(topics: Mapping[str, TopicMetadata]) -> dict[int | None, fr
         for number, partition in topic.partitions.items():
             led[partition.leader].append(TopicPartition(name, number))
     return {leader: frozenset(partitions) for leader, partitions in led.items()}
+
+
+def _assignment(topic: TopicMetadata) -> _Assignment:
+    values: _Assignment = []
+    for number, partition in topic.partitions.items():
+        values += (number, partition.leader, len(partition.isrs), *partition.isrs)
+    return values
 
 
 def _placements(topic: TopicMetadata) -> dict[int, Placement]:

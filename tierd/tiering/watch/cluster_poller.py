@@ -14,7 +14,7 @@ from tierd.storage.format import file_names
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.cluster_client import ClusterClient, ClusterUnavailable
-from tierd.tiering.watch.kafka_checkpoints import applicable_ends, ends_from_checkpoints
+from tierd.tiering.watch.kafka_checkpoints import applicable_ends, ends_from_checkpoints, read_high_watermark_files
 from tierd.tiering.watch.replicas import EndOffsets, Replica
 
 log = logging.getLogger(__name__)
@@ -116,6 +116,7 @@ class ClusterPoller:
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     _changes: Subscription = field(init=False)
     _active: dict[PartitionId, _ActiveSegment] = field(default_factory=dict)
+    _checkpoints: list[bytes] | None = None
     _doubtful: dict[PartitionId, str] = field(default_factory=dict)
     """The topic of each replica that suggests that the cached topic settings are out of date."""
 
@@ -141,14 +142,23 @@ class ClusterPoller:
         self._log_throttle.well("cluster")
         self.end_offsets.new_epochs -= {part for part, epoch in epochs.items() if known[part].leader_epoch == epoch}
 
-    async def poll_written(self, extra_partitions: set[PartitionId]) -> None:
-        """Query the end offsets of the replicas that are being written, and of *extra_partitions*."""
+    async def poll_written(self, extra_partitions: set[PartitionId], *, trust_checkpoints: bool = False) -> None:
+        """Query the end offsets of the replicas that are being written, and of *extra_partitions*.
+
+        With *trust_checkpoints*, no replica counts as written unless Kafka has checkpointed a new high watermark.
+        """
         self._apply_changes()
-        stats = await self.run_in_thread(lambda: stat_active_segments(self._active))
+        stats = await self.run_in_thread(lambda: self._find_written(trust_checkpoints))
         ends = await self._ends(self.end_offsets.due(stats) | extra_partitions)
         self.end_offsets.record_response(stats, ends)
         for part in stats.keys() - self.end_offsets.due(stats):
             self._active[part] = self._active[part]._replace(settled=stats[part])
+
+    def _find_written(self, trust_checkpoints: bool) -> dict[PartitionId, ActiveSegmentStat]:
+        """Blocking."""
+        before, self._checkpoints = self._checkpoints, read_high_watermark_files(self.broker.last_scan.seen)
+        is_idle = trust_checkpoints and before is not None and before == self._checkpoints
+        return {} if is_idle else stat_active_segments(self._active)
 
     def _apply_changes(self) -> None:
         with self._changes.take() as parts:

@@ -48,6 +48,14 @@ def read_epochs(directory: Path) -> list[EpochStart]:
         return []
 
 
+def read_high_watermark_files(log_dirs: Iterable[Path]) -> list[bytes] | None:
+    """Return the unparsed high watermark checkpoints, or None if one cannot be read."""
+    try:
+        return [(log_dir / file_names.REPLICATION_CHECKPOINT).read_bytes() for log_dir in log_dirs]
+    except OSError:
+        return None
+
+
 def ends_from_checkpoints(replicas: Iterable[Replica]) -> dict[PartitionId, EndOffsets]:
     """Return the end offsets according to local files. Replicas without readable checkpoints are omitted."""
     checkpointed = cache(_checkpointed)

@@ -9,7 +9,7 @@ from itertools import chain
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, covers
 from tierd.base.text import counted
 from tierd.remote.metadata.heads import Gap, Head
 from tierd.remote.status.failures import Failure, Operation
@@ -165,8 +165,19 @@ class PinManager:
                 self._rescue(replica, ends.get(replica.id))
         self._due |= self.needing_update(ends)
         if clock.monotonic_ms() >= self._full_check_at_ms:
-            self._due.update(broker.replicas)
+            self._due.update(
+                part for part, replica in broker.replicas.items() if not self._is_archived(replica, ends.get(part))
+            )
             self._full_check_at_ms = clock.monotonic_ms() + _FULL_CHECK_INTERVAL_MS
+
+    def _is_archived(self, replica: Replica, ends: EndOffsets | None) -> bool:
+        """Return whether pinning the replica would certainly change nothing. This reads no file."""
+        if self.pins.segments(replica.id) is not None or not self.broker.is_wanted(replica):
+            return False
+        start, stop = (replica.expired or replica.bases)[0], replica.bases[-1]
+        head, spans = self.durable_ranges(replica.id)
+        is_same_epoch = head is not None and ends is not None and ends.leader_epoch == head.epoch
+        return start == stop or (is_same_epoch and covers(spans, start, stop))
 
     def _release_pins(self, failures: _Failures) -> None:
         """Unpin the segments that the bucket has, and mark those that the operator vouches for as stable."""

@@ -136,7 +136,8 @@ class WatchPipeline:
             if is_partial:
                 await poller.poll_changed_ends(unconfirmed)
             elif poller.error is None:
-                await poller.poll_written(self.leadership.partitions_to_poll() | unconfirmed)
+                extra = self.leadership.partitions_to_poll() | unconfirmed
+                await poller.poll_written(extra, trust_checkpoints=depth is Depth.ENDS)
             # Without a head, only the cluster can tell whether the topic should be archived.
             await poller.read_local_ends(part for part in unconfirmed if part in self.leadership.inventory.heads)
             if ends.new_epochs and poller.error is None:

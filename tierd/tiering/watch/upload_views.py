@@ -102,7 +102,9 @@ class UploadViewBuilder:
             context, replica = self.context, self.replica
             row = context.catalog.partition(replica.id)
             pinned = self.pins.segments(replica.id) or PinnedSegments(replica.directory, ())
-            if row is None or self._last_inputs == (row, pinned, ends, kafka_start):
+            if row is None or self._last_inputs == (
+                inputs := (row.log_start, row.copied_to, pinned, ends, kafka_start)
+            ):
                 return None
             log_start = row.log_start or 0
             end = max(row.copied_to or 0, log_start)
@@ -112,7 +114,7 @@ class UploadViewBuilder:
             held_from = min((start for start, stop in held if stop > end), default=end)
             if held_from > end:
                 self._skip_gap(end, held_from)
-            self._last_inputs = (row, pinned, ends, kafka_start)
+            self._last_inputs = inputs
             settings = context.options.topics.resolve(replica.name.topic, adopted=True)
             view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start)
             # The cleaner replaces a log and its indexes one by one, so a mismatch proves nothing in a compacted topic.

@@ -11,7 +11,7 @@ import pytest
 from kit.builders.kafka_log_dirs import ImportHarness, expected, write_partition
 from tierd.remote.errors import RequestRefused
 from tierd.remote.file.store import FileStore
-from tierd.tiering.importing import object_check
+from tierd.tiering.integrity import listing_plan
 from tierd.tiering.upload import index_files
 
 
@@ -51,7 +51,7 @@ def test_partitions_are_uploaded_together_and_share_a_listing(
 def test_shared_listings_find_the_missing_object_of_every_partition(
     importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(object_check, "_SEGMENTS_PER_LISTING", 5)
+    monkeypatch.setattr(listing_plan, "PAGE_SEGMENTS", 5)
     write_partitions(importer, 12)
 
     def lose_indexes(key: str) -> None:

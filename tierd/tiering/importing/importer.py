@@ -50,6 +50,7 @@ from tierd.tiering.importing.source_logs import (
     read_log,
 )
 from tierd.tiering.importing.staging import Upload, Workspace
+from tierd.tiering.integrity.listing_plan import ListingGroup
 from tierd.tiering.model.command_results import (
     CommandProgress,
     Outcome,
@@ -318,14 +319,14 @@ class _Importer:
         """
         damaged: list[CatalogSegment] = []
 
-        async def check(group: Sequence[PartitionId]) -> None:
+        async def check(group: ListingGroup) -> None:
             find = partial(self._retried, partial(find_damaged, self._context.bucket, self._catalog, group))
-            if (found := await self._guarded([partitions[part] for part in group], find)) is not None:
+            if (found := await self._guarded([partitions[part] for part in group.parts], find)) is not None:
                 damaged.extend(found)
-            for part in group if found is None else ():
+            for part in group.parts if found is None else ():
                 del partitions[part]
 
-        await self._transfers.for_each(list(group_for_listing(self._catalog, partitions)), check)
+        await self._transfers.for_each(group_for_listing(self._catalog, partitions), check)
         return damaged
 
     async def _report_missing_objects(self, partitions: dict[PartitionId, SourcePartition]) -> None:

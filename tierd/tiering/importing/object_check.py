@@ -1,7 +1,6 @@
 """Finds the archived segments whose objects are missing, with one listing for many small partitions. Blocking."""
 
-from collections.abc import Collection, Iterator, Sequence
-from itertools import groupby, takewhile
+from collections.abc import Collection
 
 from tierd.base.ids import PartitionId
 from tierd.remote.store_factory import Bucket
@@ -9,45 +8,29 @@ from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.lost_segments import find_faults
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
-
-_SEGMENTS_PER_LISTING = 333
-"""Their objects fit into one response."""
-
-
-def group_for_listing(catalog: Catalog, parts: Collection[PartitionId]) -> Iterator[list[PartitionId]]:
-    """Divide those of *parts* that have segments into groups whose objects are adjacent, in key order.
-
-    A group has one large partition, or as many small ones as one response lists, including the partitions in between.
-    """
-    known = sorted((row.part for row in catalog.partitions()), key=lambda part: (part.topic_id, f"{part.partition}/"))
-    for _, topic in groupby(known, lambda part: part.topic_id):
-        group: list[PartitionId] = []
-        total = 0
-        for part in topic:
-            segments = len(catalog.views(part)) if group or part in parts else 0
-            if group and total + segments > _SEGMENTS_PER_LISTING:
-                yield group
-                group, total = [], 0
-            if segments and part in parts:
-                group.append(part)
-            total += segments if group else 0
-        if group:
-            yield group
+from tierd.tiering.catalog.segment_memory import count_segments
+from tierd.tiering.integrity.listing_plan import ListingGroup, plan_listings
+from tierd.tiering.integrity.listings import list_pages
 
 
-def find_damaged(bucket: Bucket, catalog: Catalog, group: Sequence[PartitionId]) -> list[CatalogSegment]:
-    """Return the committed segments of one group that lack an object or have one of the wrong size.
+def group_for_listing(catalog: Catalog, parts: Collection[PartitionId]) -> list[ListingGroup]:
+    """Group those of *parts* that have archived segments."""
+    others = [row.part for row in catalog.partitions() if row.part not in parts]
+    groups = plan_listings({part: count_segments(catalog, part) for part in parts}, others)
+    return [group for group in groups if group.segments]
+
+
+def find_damaged(bucket: Bucket, catalog: Catalog, group: ListingGroup) -> list[CatalogSegment]:
+    """Return the group's committed segments that lack an object or have one of the wrong size.
 
     Raises RemoteUnavailable.
     """
-    rows = [row for part in group for row in catalog.segments(part, CopyState.COPY_FINISHED) if row.remote.size_bytes]
+    rows = [row for part in group.parts for row in catalog.segments(part, CopyState.COPY_FINISHED)]
     if not rows:
         return []
-    keys, first, last = bucket.keys, rows[0].remote, rows[-1].remote
-    begin, end = (keys.at_base(at.topic, at.part.topic_id, at.part.partition, at.base) for at in (first, last))
-    if first.part == last.part:
-        folder = keys.partition_folder(first.topic, first.part.topic_id, first.part.partition)
+    if group.digits is None:
+        faults = find_faults(rows, list_pages(bucket, rows))
     else:
-        folder = keys.topic_folder(first.topic, first.part.topic_id)
-    faults = find_faults(rows, takewhile(lambda info: info.key[: len(end)] <= end, bucket.store.list(folder, begin)))
+        folder = bucket.keys.topic_folder(rows[0].remote.topic, rows[0].remote.part.topic_id)
+        faults = find_faults(rows, bucket.store.list(folder + group.digits))
     return [row for row in rows if row.remote.segment_id in faults]

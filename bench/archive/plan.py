@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from bench.archive import first_record_rows, scale_rows, transfer_rows
+from bench.archive import first_record_rows, scale_rows, transfer_rows, watch_row
 from bench.archive.results import Result
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.testbed import Testbed
@@ -24,6 +24,7 @@ class Row:
 
 STANDALONE_TRANSFER_ROWS = {
     "import": Row(transfer_rows.measure_import),
+    "watch": Row(watch_row.measure_watch),
 }
 FIGURE_ROWS = {
     "stalls": Row(first_record_rows.measure_stalls, ("50x16MiB",)),

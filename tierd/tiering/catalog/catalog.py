@@ -356,8 +356,11 @@ class Catalog:
         self.ensure_partitions([(part, topic, delete_delay_ms)])
 
     def ensure_partitions(self, parts: Iterable[tuple[PartitionId, str, int | None]]) -> None:
-        """Like `ensure_partition`, in one transaction, because startup may register thousands of partitions."""
-        with self._commit() as db:
+        """Like `ensure_partition`, in one transaction, because startup may register thousands of partitions.
+
+        It needs no fsync, because every startup registers the partitions again.
+        """
+        with self._commit(durable=False) as db:
             db.executemany(
                 "INSERT INTO partitions (topic_id, partition, topic, delete_delay_ms) VALUES (?, ?, ?, ?)"
                 " ON CONFLICT DO UPDATE SET topic = excluded.topic,"
@@ -403,27 +406,17 @@ class Catalog:
         with self._commit() as db:
             _mark_head_dirty(db, part)
 
-    def mark_all_heads_dirty(self) -> None:
+    def drop_partition(self, *parts: PartitionId) -> None:
+        for part in parts:
+            self.gaps.drop(part)
+            if self.dropped.of(part):
+                text = self.dropped.json_without(part)
+                self.put(_DROPPED, text)
+                self.dropped.load(text)
         with self._commit() as db:
-            db.execute("UPDATE partitions SET head_dirty = 1")
-
-    def mark_head_clean(self, part: PartitionId) -> None:
-        """Clear the flag that says that the partition's head (its metadata object) must be rewritten.
-
-        Call this before reading the rows for a head, so that later changes mark it dirty again.
-        """
-        with self._commit() as db:
-            db.execute(f"UPDATE partitions SET head_dirty = 0 {_OF}", _key(part))  # noqa: S608
-
-    def drop_partition(self, part: PartitionId) -> None:
-        self.gaps.drop(part)
-        if self.dropped.of(part):
-            text = self.dropped.json_without(part)
-            self.put(_DROPPED, text)
-            self.dropped.load(text)
-        with self._commit() as db:
-            db.execute(f"DELETE FROM partitions {_OF}", _key(part))  # noqa: S608
-            forget_written_head(db, part)
+            for part in parts:
+                db.execute(f"DELETE FROM partitions {_OF}", _key(part))  # noqa: S608
+                forget_written_head(db, part)
 
     def reset_partition(self, part: PartitionId) -> None:
         """Remove the partition so that it can be reloaded. The rows of unresolved uploads are kept."""

@@ -16,7 +16,8 @@ from tierd.tiering.catalog.lost_segments import LostSegment
 from tierd.tiering.catalog.schema import CatalogPartition
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.metadata.publisher import MetadataPublisher, merge_gaps
+from tierd.tiering.metadata.head_writer import merge_gaps
+from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.catalog.gap_records import subtract_committed
-from tierd.tiering.metadata.publisher import merge_gaps
+from tierd.tiering.metadata.head_writer import merge_gaps
 from tierd.tiering.startup.log_divergence import epoch_at
 
 

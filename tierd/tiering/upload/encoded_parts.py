@@ -47,6 +47,8 @@ class _PartBuffer:
         return data[len(fits) :] or memoryview(b"")
 
     def to_part(self) -> Part:
+        """Return the filled part, and release the memory that it does not use."""
+        self._reservation.shrink(self._size_bytes)
         return Part(memoryview(self._mapping)[: self._size_bytes], self._size_bytes, self._crc, self.release)
 
     def release(self) -> None:

@@ -16,6 +16,7 @@ from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.memory_store import MemoryStore
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.watch import broker_state
 from tierd.tiering.watch.rounds import Depth, Round
 
@@ -210,6 +211,19 @@ def test_new_partitions_are_taken_over_in_parallel_with_one_request_each(tmp_pat
     asyncio.run(run())
     assert requests["put"] == PARTITIONS
     assert requests.total() <= PARTITIONS + 3, requests
+
+
+def test_fsyncs_of_different_partitions_overlap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    syncing = threading.Barrier(PARTITIONS, timeout=30)
+
+    async def run() -> None:
+        async with watching(tmp_path, archived=False) as watched:
+            monkeypatch.setattr(PosixDisk, "fsync_file", lambda self, path: syncing.wait())
+            await watched.pin()
+            assert len(watched.pipeline.pin_manager.pins.parts) == PARTITIONS
+            assert not watched.pipeline.pin_manager.pins.unconfirmed_ends
+
+    asyncio.run(run())
 
 
 def test_archived_partitions_are_not_taken_for_vacant(tmp_path: Path) -> None:

@@ -6,8 +6,9 @@ A PinHolder preserves a file that Kafka is about to delete, with a hard link or 
 import errno
 import os
 import re
+import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -22,6 +23,8 @@ from tierd.storage.view import SegmentView
 from tierd.tiering.watch.replicas import Replica
 
 _PROBE_NAME = "link-try"
+_TOPIC_FOLDERS = threading.Lock()
+"""Prevents the removal of an empty topic folder while a partition folder is being created in it."""
 
 
 class PinHolder(Protocol):
@@ -154,6 +157,17 @@ def partition_folder(pin_dir: Path, replica: Replica) -> Path:
     return pin_dir / replica.name.topic / str(replica.id)
 
 
+def create_partition_folder(disk: Disk, folder: Path) -> None:
+    """Durably create *folder* unless it exists. Raises DiskFull, OSError."""
+    if folder.exists():
+        return
+    with _TOPIC_FOLDERS:
+        if not folder.parent.exists():
+            make_directory(disk, folder.parent)
+        disk.mkdir(folder)
+    disk.fsync_dir(folder.parent)
+
+
 def list_topic_folders(pin_dir: Path) -> list[Path]:
     return sorted(path for path in pin_dir.iterdir() if path.is_dir()) if pin_dir.is_dir() else []
 
@@ -196,7 +210,7 @@ def transfer_segments(
     disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int], *, link: bool
 ) -> None:
     """Copy the segments to *target*, or with *link*, hard-link them where possible. Raises DiskFull, OSError."""
-    make_directory(disk, target)
+    create_partition_folder(disk, target)
     for path in sorted(source.iterdir(), key=lambda path: path.suffix == Suffix.LOG):
         if path.name != _STABLE and _belongs(path.name, bases, ends) and not (target / path.name).exists():
             if link and _try_link(disk, path, target / path.name):
@@ -243,8 +257,11 @@ def remove_unused_files(
 
 
 def remove_if_empty(disk: Disk, topic: Path) -> None:
-    if not any(topic.iterdir()):
-        disk.rmdir(topic)
+    with _TOPIC_FOLDERS, suppress(FileNotFoundError):
+        with os.scandir(topic) as entries:
+            is_empty = next(entries, None) is None
+        if is_empty:
+            disk.rmdir(topic)
 
 
 def _belongs(name: str, bases: Collection[int], ends: Collection[int]) -> bool:

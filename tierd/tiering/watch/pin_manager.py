@@ -3,6 +3,7 @@
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain
@@ -58,6 +59,8 @@ class DroppedPins:
 
 
 _FULL_CHECK_INTERVAL_MS = 300_000
+_PIN_THREADS = 8
+"""Pinning a segment waits for four fsyncs, which the file system combines if they overlap."""
 _MAX_NAMED_TOPICS = 5
 _CANNOT_PIN = "cannot pin closed segments"
 _Failures = dict[tuple[str, TopicPartition | None], str]
@@ -119,9 +122,10 @@ class PinManager:
                 scope = FULL_ROUND
             changed = self.broker.last_scan.replicas.changed
             self._due.update(replica.id for replica in changed)
-            for part in self._to_pin():
-                with self._recording_errors(_CANNOT_PIN, failures, self.broker.replicas[part].name):
-                    self._pin(part, ends.get(part))
+            with ThreadPoolExecutor(_PIN_THREADS, "pin") as threads:
+                for part, result in [(p, threads.submit(self._pin, p, ends.get(p))) for p in self._to_pin()]:
+                    with self._recording_errors(_CANNOT_PIN, failures, self.broker.replicas[part].name):
+                        result.result()
             if scope.depth >= Depth.ENDS:
                 self._release_pins(failures)
             if scope.depth >= Depth.RETRY:

@@ -4,7 +4,8 @@ Each partition has a folder in the pin directory with its segments under Kafka's
 snapshots at both ends of each, and the leader epochs. Kafka's own directory is only read. A hard link shares the file
 with Kafka, so truncation and rewriting affect the pin too; each call of `pin` checks for that.
 
-Blocking. `segments` and the properties are thread-safe. Other calls must not overlap.
+Blocking. `segments` and the properties are thread-safe. Other calls must not overlap, except those of `pin` for
+different partitions.
 """
 
 import os

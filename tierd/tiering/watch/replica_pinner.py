@@ -18,13 +18,19 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.metadata_files import parse_partition_metadata
-from tierd.storage.fs.posix_disk import make_directory
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import SegmentView
 from tierd.tiering.watch.head_coverage import is_divergent
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
 from tierd.tiering.watch.partial_segments import truncate_pinned_segment
-from tierd.tiering.watch.pin_directory import PinHolder, describe_segment, get_last_record, log_bases, read_stable
+from tierd.tiering.watch.pin_directory import (
+    PinHolder,
+    create_partition_folder,
+    describe_segment,
+    get_last_record,
+    log_bases,
+    read_stable,
+)
 from tierd.tiering.watch.replicas import Replica, contiguous_start
 
 log = logging.getLogger(__name__)
@@ -108,7 +114,7 @@ class ReplicaPinner:
             self._forget(self._find_invalid(epochs))
             missing = self._find_unpinned(durable)
             if missing:
-                make_directory(self.disk, self.folder)
+                create_partition_folder(self.disk, self.folder)
             for base, next_base in missing:
                 if self._pin_segment(base, next_base):
                     added.append(base)

@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable
@@ -31,6 +31,10 @@ class FileTier:
     error: type[Exception] | None = None
     broken: PartitionId | None = None
     """Reads of this partition fail with an unexpected error."""
+    gated: PartitionId | None = None
+    """If set, `gate` delays only the reads of this partition."""
+    following: int = 0
+    """The number of further responses that a read prepares."""
     reads: int = 0
     lookups: int = 0
     """The number of timestamp lookups."""
@@ -66,15 +70,26 @@ class FileTier:
 
     async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
         self.reads += 1
-        if self.gate is not None:
+        if self.gate is not None and self.gated in (None, part):
             await self.gate.wait()
         if self.error is not None:
             raise self.error("the bucket is unavailable")
         if part == self.broken:
             raise CallFailed("PermissionError: the cache")
+        fd = os.open(self.path, os.O_RDONLY)
+        found: list[LogSlice] = []
+        while len(found) <= self.following and (records := self._select(fd, part, offset, max_bytes, stop)).length:
+            found.append(records)
+            offset = records.stop or stop
+        if not found:
+            os.close(fd)
+            return EMPTY_SLICE
+        self.open_slices += 1
+        return replace(found[0], following=tuple(found[1:]), on_release=lambda: self._release(fd))
+
+    def _select(self, fd: int, part: PartitionId, offset: int, max_bytes: int, stop: int) -> LogSlice:
         spans: list[FileSpan] = []
         length, end = 0, offset
-        fd = os.open(self.path, os.O_RDONLY)
         for base, next_base, position, size, _ in self.partitions.get(part, []):
             if next_base <= offset or base >= stop:
                 continue
@@ -82,11 +97,7 @@ class FileTier:
                 break
             spans.append(FileSpan(fd, position, size))
             length, end = length + size, next_base
-        if not spans:
-            os.close(fd)
-            return EMPTY_SLICE
-        self.open_slices += 1
-        return LogSlice(tuple(spans), length, (), end, lambda: self._release(fd))
+        return LogSlice(tuple(spans), length, (), end)
 
     def _release(self, fd: int) -> None:
         os.close(fd)

@@ -33,7 +33,7 @@ class FailingTier:
     "error", [RemoteUnavailable("unavailable"), CorruptFile("object", 0, "gone"), Archived("frozen")]
 )
 def test_repeated_failures_are_logged_at_powers_of_two(error: TierdError, caplog: pytest.LogCaptureFixture) -> None:
-    partition: Any = SimpleNamespace(id=PART, remote_pending_since_ms=None, remote_attempt_ms=0, unreadable=None)
+    partition: Any = FakePartition()
     counters, tier = Counters(), FailingTier(error, good_from=100)
 
     async def run() -> None:
@@ -63,6 +63,7 @@ class FakePartition:
     """The partition attributes that a remote read uses."""
 
     id = PART
+    log = SimpleNamespace(local_start=700)
     remote_pending_since_ms: int | None = None
     unreadable: tuple[int, str] | None = None
     remote_attempt_ms = 0

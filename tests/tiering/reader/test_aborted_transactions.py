@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.builders.remote_log import FAR, PART, RemoteLog, content, indexed, reader_of, recorded, run
+from kit.builders.remote_log import FAR, PART, RemoteLog, content, indexed, read_all, reader_of, recorded, run
 from kit.golden import golden, partitions
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
@@ -39,6 +39,32 @@ def test_aborted_transactions_match_kafkas_indexes(directory: Path, max_bytes: i
                     if entry.marker_offset >= offset and entry.first_offset < stop
                 }
                 assert named == touched, offset
+
+    run(work)
+
+
+@pytest.mark.parametrize("directory", TRANSACTIONAL_PARTITIONS, ids=lambda path: path.name)
+def test_each_following_response_lists_only_its_own_aborted_transactions(directory: Path, tmp_path: Path) -> None:
+    """After a transaction whose marker it has already passed, a client would discard the producer's later records."""
+    log, all_aborted = recorded(directory), entries(directory)
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path) as reader:
+            await read_all(reader, log.start, 1 << 20)
+            offset, following = log.start, 0
+            while offset < log.batches[-1][0].next_offset:
+                slice = await reader.read(PART, offset, max_bytes=1, stop=FAR, committed=True, following=True)
+                following += len(slice.following)
+                for response in (slice, *slice.following):
+                    assert response.stop is not None
+                    assert {(txn.producer_id, txn.first_offset) for txn in response.aborted} == {
+                        (entry.producer_id, entry.first_offset)
+                        for entry in all_aborted
+                        if entry.marker_offset >= offset and entry.first_offset < response.stop
+                    }
+                    offset = response.stop
+                slice.release()
+            assert following
 
     run(work)
 

@@ -48,7 +48,8 @@ class RemoteTier(Protocol):
 
         The first batch is always returned; more follow, across segments, up to *max_bytes* in total. The result is
         empty if compaction has removed the whole range, and the caller then continues at *stop*. If the call is
-        cancelled, the download continues into the cache.
+        cancelled, the download continues into the cache. For a sequential consumer, `following` has the cached
+        results of its next reads.
         """
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:

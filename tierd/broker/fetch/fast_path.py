@@ -1,11 +1,12 @@
-"""Fast path for a Fetch that repeats the previous one on its connection: one partition, with local data available.
+"""Fast path for a Fetch that repeats the previous one on its connection: one partition, with data available.
 
-Every other case (no data, remote data, an error) falls back to the normal handler, which detects it again.
+Every other case (no data, a call to the tierer, an error) falls back to the normal handler, which detects it again.
 """
 
 from tierd.base.errors import TierdError
 from tierd.base.session import Session
 from tierd.broker.common.counters import Counters
+from tierd.broker.fetch.remote_reads import RemoteReadManager
 from tierd.broker.fetch.sessions import FetchSessionCache
 from tierd.broker.network.sender import Reply
 from tierd.broker.partitions.partition import Partition
@@ -30,6 +31,7 @@ class FetchFastPath:
         "_max_bytes",
         "_min_bytes",
         "_partition",
+        "_reads",
         "_sessions",
         "_template",
     )
@@ -41,6 +43,7 @@ class FetchFastPath:
         sessions: FetchSessionCache,
         counters: Counters,
         authorizer: Authorizer | None,
+        reads: RemoteReadManager | None,
     ) -> None:
         request, want = template.request, template.want
         self._template = template
@@ -48,6 +51,7 @@ class FetchFastPath:
         self._sessions = sessions
         self._partition = partition
         self._counters = counters
+        self._reads = reads
         self._authorizer = authorizer
         self._epoch = want.current_leader_epoch
         self._min_bytes = max(request.min_bytes, 1)
@@ -89,9 +93,9 @@ class FetchFastPath:
         return self._epoch is None or self._epoch == partition.log.leader_epoch
 
     def _read(self, local_log: Log, offset: int) -> LogSlice | None:
-        """Return the records, or None if they are not local or are fewer than min bytes."""
+        """Return the records, or None if they are not available or are fewer than min bytes."""
         if not local_log.local_start <= offset < local_log.high_watermark:
-            return None
+            return self._read_remote(local_log, offset)
         try:
             records = local_log.read(offset, self._max_bytes, committed=self._committed)
         except (TierdError, OSError):
@@ -100,3 +104,11 @@ class FetchFastPath:
             return records
         records.release()
         return None
+
+    def _read_remote(self, local_log: Log, offset: int) -> LogSlice | None:
+        if self._reads is None or not local_log.log_start <= offset < local_log.local_start:
+            return None
+        records = self._reads.read_prepared(self._partition, offset, self._max_bytes, self._committed)
+        if records is not None:
+            self._counters.fetched_remote_bytes += records.length
+        return records

@@ -53,7 +53,7 @@ class FetchHandler:
         self._reads = reads
         self._counters = counters
         self._sessions = sessions
-        self._reader = PartitionReader(partitions, reads, counters)
+        self._reader = PartitionReader(partitions, reads)
         self.limiter = LargeFetchLimiter()
         self._stopping = False
 
@@ -74,7 +74,7 @@ class FetchHandler:
         partition = None if name is None else self._partitions.get(name, template.want.partition)
         if partition is None:
             return None
-        return FetchFastPath(template, partition, self._sessions, self._counters, self._authorizer)
+        return FetchFastPath(template, partition, self._sessions, self._counters, self._authorizer, self._reads)
 
     def handle(self, header: RequestHeader, request: FetchRequest) -> HandlerResult:
         context = self._sessions.open(header.version, request)
@@ -110,7 +110,9 @@ class FetchHandler:
 
     def _is_complete(self, read_pass: ReadPass, context: FetchContext) -> bool:
         request = context.request
-        return read_pass.failed or read_pass.read_bytes >= request.min_bytes or self._stopping or not request.topics
+        # Waiting for an append would not add to remote records.
+        has_enough = read_pass.read_bytes >= request.min_bytes or read_pass.remote_bytes > 0
+        return read_pass.failed or has_enough or self._stopping or not request.topics
 
     async def _handle_async(self, header: RequestHeader, context: FetchContext) -> Reply:
         rows = context.request.rows
@@ -232,6 +234,7 @@ class FetchHandler:
         if not read_pass.slices:
             return chunks[0]
         self._counters.fetched_bytes += read_pass.read_bytes
+        self._counters.fetched_remote_bytes += read_pass.remote_bytes
         reply: list[bytes | LogSlice] = []
         for chunk, slot in zip(chunks, sorted(read_pass.slices), strict=False):
             reply.append(chunk)

@@ -9,8 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.broker.common.counters import Counters
-from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest
+from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest, add_local_aborts
 from tierd.broker.fetch.sessions import FetchContext
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -38,6 +37,8 @@ class ReadPass:
     probes: int = 0
     """Reads started although the bucket is unavailable, to detect its recovery."""
     read_bytes: int = 0
+    remote_bytes: int = 0
+    """The part of `read_bytes` that is from the bucket."""
     failed: bool = False
 
     def put(self, slot: tuple[int, int], row: PartitionFetched, records: LogSlice) -> None:
@@ -56,10 +57,9 @@ class ReadPass:
 class PartitionReader:
     """Builds the response entries of a Fetch request. Event loop thread only."""
 
-    def __init__(self, partitions: PartitionManager, reads: RemoteReadManager | None, counters: Counters) -> None:
+    def __init__(self, partitions: PartitionManager, reads: RemoteReadManager | None) -> None:
         self._partitions = partitions
         self._reads = reads
-        self._counters = counters
 
     def read_all(self, context: FetchContext) -> ReadPass:
         request = context.request
@@ -189,6 +189,20 @@ class PartitionReader:
         state.put(slot, row, records)
         return row
 
+    def _include_remote(
+        self,
+        state: ReadPass,
+        slot: tuple[int, int],
+        partition: Partition,
+        want: FetchPartition,
+        committed: bool,
+        records: LogSlice,
+    ) -> PartitionFetched:
+        row = self._include(state, slot, partition, want, committed, records)
+        if slot in state.slices:
+            state.remote_bytes += records.length
+        return row
+
     def _plan_remote(
         self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
@@ -205,7 +219,13 @@ class PartitionReader:
                 self._probe(RemoteReadRequest(partition, want.offset, want.max_bytes, stop, committed))
             return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
         limit = max(min(want.max_bytes, state.remaining_bytes), 0)
-        if len(state.remote) < MAX_REMOTE_READS and (limit > 0 or not (state.remote or state.read_bytes)):
+        is_first = not (state.remote or state.read_bytes)
+        records = self._reads.read_prepared(partition, want.offset, limit if is_first else want.max_bytes, committed)
+        if records is not None:
+            if is_first or records.length <= limit:
+                return self._include_remote(state, slot, partition, want, committed, records)
+            records.release()  # It is still there for the next fetch.
+        elif len(state.remote) < MAX_REMOTE_READS and (limit > 0 or is_first):
             state.remote.append((*slot, RemoteReadRequest(partition, want.offset, limit, stop, committed)))
             state.remaining_bytes -= limit
         return _row(partition, want, committed, None)
@@ -237,19 +257,16 @@ class PartitionReader:
             records.release()
             beyond = FetchPartition(wanted.partition, want.stop, wanted.max_bytes)
             return self._read_after_empty_range(state, slot, partition, beyond, committed)
-        self._counters.fetched_remote_bytes += records.length
-        if committed and records.stop is not None:
-            # The records are remote, but the marker that aborts them may still be only in the local log.
+        if committed:
             try:
-                local = partition.log.aborted(wanted.offset, records.stop)
+                add_local_aborts(records, partition, wanted.offset)
             except RepairInProgress:
                 records.release()
                 return _row(partition, wanted, committed, None)
             except (TierdError, OSError) as error:
                 records.release()
                 return self._read_error(state, partition, wanted, error)
-            records.aborted = tuple(dict.fromkeys((*records.aborted, *local)))
-        return self._include(state, slot, partition, wanted, committed, records)
+        return self._include_remote(state, slot, partition, wanted, committed, records)
 
     def _read_after_empty_range(
         self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool

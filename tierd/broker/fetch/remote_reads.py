@@ -16,6 +16,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.fetch.limits import DESCRIPTORS_PER_READ, DescriptorBudget
+from tierd.broker.fetch.response_buffer import ResponseBuffer
 from tierd.broker.partitions.partition import REMOTE_UNAVAILABLE_MS, Partition
 from tierd.storage.view import LogSlice
 
@@ -46,8 +47,20 @@ class RemoteReadManager:
         self._clock = clock
         self._counters = counters
         self._detached: dict[Key, asyncio.Task[LogSlice]] = {}
+        self._buffer = ResponseBuffer()
         self._failure_log = FailureLogThrottle()
         self.descriptor_budget = DescriptorBudget(fd_limits.max_remote_read_files(), self._release_oldest)
+
+    def read_prepared(self, partition: Partition, offset: int, max_bytes: int, committed: bool) -> LogSlice | None:
+        """Return the response that an earlier read has prepared for this fetch, or None if a read is needed."""
+        records = self._buffer.get(partition, offset, max_bytes, committed)
+        if records is not None and committed:
+            try:
+                add_local_aborts(records, partition, offset)
+            except (TierdError, OSError):  # The read meets the error again, and reports it.
+                records.release()
+                return None
+        return records
 
     def begin(self, want: RemoteReadRequest) -> "asyncio.Task[LogSlice]":
         """Return a task that reads *want* from the bucket, reusing one that an earlier fetch left behind if possible.
@@ -79,7 +92,9 @@ class RemoteReadManager:
         return partition.is_remote_unavailable(self._clock.monotonic_ms())
 
     async def close(self) -> None:
-        """Cancel and release the detached reads."""
+        """Cancel and release the detached reads and the prepared responses."""
+        while self._buffer.drop_oldest():
+            pass
         detached, self._detached = self._detached, {}
         for task in detached.values():
             task.cancel()
@@ -89,17 +104,28 @@ class RemoteReadManager:
     async def _read(self, want: RemoteReadRequest) -> LogSlice:
         self._record_attempt(want.partition)
         await self.descriptor_budget.acquire()
+        local_start = want.partition.log.local_start
         try:
             slice_ = await self._read_from_tier(want)
         except BaseException:
             self.descriptor_budget.release(DESCRIPTORS_PER_READ)
             raise
         self._account_descriptors(slice_)
-        return slice_
+        if not slice_.following or self.descriptor_budget.has_waiters:
+            return slice_
+        return self._buffer.add(
+            want.partition,
+            slice_,
+            max_bytes=want.max_bytes,
+            committed=want.committed,
+            local_start=local_start,
+            keep_s=KEEP_S,
+        )
 
     def _account_descriptors(self, slice_: LogSlice) -> None:
         """Release the reserved file descriptors that *slice_* does not use now, and the rest when it is released."""
-        held, on_release = len({span.fd for span in slice_.spans}), slice_.on_release
+        held = len({span.fd for records in (slice_, *slice_.following) for span in records.spans})
+        on_release = slice_.on_release
         self.descriptor_budget.release(DESCRIPTORS_PER_READ - held)
         if on_release is None:
             return
@@ -160,7 +186,7 @@ class RemoteReadManager:
             if task.done():
                 self._expire(key, task)
                 return True
-        return False
+        return self._buffer.drop_oldest()
 
     def _expire_later(self, key: Key, task: "asyncio.Task[LogSlice]") -> None:
         if self.descriptor_budget.has_waiters:
@@ -172,6 +198,15 @@ class RemoteReadManager:
         if self._detached.get(key) is task:
             del self._detached[key]
             _release(task)
+
+
+def add_local_aborts(records: LogSlice, partition: Partition, offset: int) -> None:
+    """Add to the remote *records* at *offset* the transactions whose abort marker is only in the local log.
+
+    Raise RepairInProgress, CorruptFile or OSError.
+    """
+    if records.stop is not None and (local := partition.log.aborted(offset, records.stop)):
+        records.aborted = tuple(dict.fromkeys((*records.aborted, *local)))
 
 
 async def wait_for_bytes(tasks: "Iterable[asyncio.Task[LogSlice]]", size_bytes: int, deadline: float) -> None:

@@ -98,7 +98,9 @@ class RemoteReads(Protocol):
     A returned LogSlice refers to cache files, which stay open until the broker has sent and released it.
     """
 
-    async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice: ...
+    async def read(
+        self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool, following: bool = False
+    ) -> LogSlice: ...
 
     async def by_time(
         self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int

@@ -32,7 +32,9 @@ class ReaderOptions:
     open_files: int = 512
     """The maximum number of open cache files. Further reads wait."""
     spans: int = 16
-    """The maximum number of files in one response."""
+    """The maximum number of files in the result of one read."""
+    following: int = 16
+    """The maximum number of responses that a read prepares for the next fetches of a sequential reader."""
     streams: int = 4096
     """The maximum number of readers that are tracked between requests."""
     skip_gaps: bool = False

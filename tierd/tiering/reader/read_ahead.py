@@ -101,6 +101,8 @@ class ReadStream:
     history: ReadHistory = field(default_factory=ReadHistory)
     next_plan_bytes: int = 0
     """The next plan is due when `history.run_bytes` reaches this."""
+    following_bytes: int = 0
+    """How much a read may add for the next fetches. That data cannot be evicted until the reader has taken it."""
 
 
 class ReadStreams:

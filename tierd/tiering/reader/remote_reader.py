@@ -54,12 +54,17 @@ class _ReadStart:
 class _Response:
     """The batches collected for a response, in acquired cache files, and the position after them."""
 
+    start: _ReadStart
     segment: RemoteSegment
     position: int = 0
     next_offset: int = 0
     length: int = 0
     spans: list[FileSpan] = field(default_factory=list)
     files: list[CacheFile] = field(default_factory=list)
+    aborted: tuple[AbortedTxn, ...] = ()
+
+    def to_slice(self) -> LogSlice:
+        return LogSlice(tuple(self.spans), self.length, self.aborted, self.next_offset)
 
 
 class RemoteReader:
@@ -100,12 +105,16 @@ class RemoteReader:
         self._index_loads: dict[Uuid, asyncio.Task[None]] = {}
         self._load_existing_files()
 
-    async def read(self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool) -> LogSlice:
+    async def read(
+        self, part: PartitionId, offset: int, *, max_bytes: int, stop: int, committed: bool, following: bool = False
+    ) -> LogSlice:
         """Return remote batches from *offset* on, as ranges of cache files. See `RemoteTier.read`.
 
         `aborted` covers only the remote indexes; the local log adds the transactions whose marker is local. The call
         waits for the first extent only, and includes further extents if they are already cached. Also raises DiskFull
         if the cache's disk is full.
+
+        With *following*, the result may include the next responses, and the next read is expected after the last one.
         """
         requested_ms = self._clock.monotonic_ms()
         stream = self._streams.at(part, offset)
@@ -117,23 +126,23 @@ class RemoteReader:
             found = await self._find_and_read_ahead(part, offset, stop, stream)
             if found is None:
                 return EMPTY_SLICE
-            response = self._gather(found, max_bytes, stop)
+            response = self._gather(found, max_bytes, stop, self._options.spans)
             if response.spans:
                 break
             if found.slot.file is not None:
                 return EMPTY_SLICE  # otherwise the cache file was deleted externally: download it again
+        responses = [response]
         try:
-            self._advance_stream(part, offset, stop, stream, response, requested_ms)
-            aborted: tuple[AbortedTxn, ...] = ()
-            if committed:
-                aborted = await collect_aborted(
-                    found.segment, offset, response.next_offset, self._txn_segments, self._source, self._indexes
-                )
+            if following and stream is not None:
+                self._add_following(responses, stream.following_bytes, max_bytes, stop)
+            self._advance_stream(part, offset, stop, stream, responses, requested_ms)
+            usable = await self._add_aborted(responses, offset) if committed else responses
         except BaseException:
-            self._release(response.files)
+            self._release(responses)
             raise
-        spans, files = tuple(response.spans), response.files
-        return LogSlice(spans, response.length, aborted, response.next_offset, lambda: self._release(files))
+        records, *others = (response.to_slice() for response in usable)
+        records.following, records.on_release = tuple(others), lambda: self._release(responses)
+        return records
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
@@ -208,9 +217,52 @@ class RemoteReader:
             raise CorruptFile(segment.log_key, 0, reason)
         return segment
 
-    def _gather(self, found: _ReadStart, max_bytes: int, stop: int) -> _Response:
+    def _add_following(self, responses: list[_Response], size_bytes: int, max_bytes: int, stop: int) -> None:
+        """Append about *size_bytes* of further responses from the cache, unless file descriptors are scarce."""
+        options, files = self._options, set(responses[0].files)
+        while size_bytes > 0 and len(responses) <= options.following and len(files) < options.spans:
+            found = self._cached_after(responses[-1])
+            if found is None or self._cache.free_descriptors() < options.open_files // 2:
+                return
+            response = self._gather(found, max_bytes, stop, options.spans - len(files))
+            if not response.spans:
+                return
+            responses.append(response)
+            files.update(response.files)
+            size_bytes -= response.length
+
+    def _cached_after(self, response: _Response) -> _ReadStart | None:
+        slot = self._slot_after(response)
+        table = None if slot is None else self._pool.cached_table(slot)
+        number = None if table is None else table.find(response.next_offset)
+        if slot is None or table is None or number is None:
+            return None
+        return _ReadStart(response.segment, slot, table, number)
+
+    async def _add_aborted(self, responses: list[_Response], offset: int) -> list[_Response]:
+        """Set the aborted transactions of the consecutive *responses* from *offset* on, and return the usable ones.
+
+        An error that affects only the later responses does not fail the first.
+        """
+
+        async def collect(first: _Response, start: int, stop: int) -> tuple[AbortedTxn, ...]:
+            segment = first.start.segment
+            return await collect_aborted(segment, start, stop, self._txn_segments, self._source, self._indexes)
+
+        if len(responses) > 1:
+            try:
+                if not await collect(responses[0], offset, responses[-1].next_offset):
+                    return responses
+            except TierdError:
+                responses = responses[:1]
+        for response in responses:
+            response.aborted = await collect(response, offset, response.next_offset)
+            offset = response.next_offset
+        return responses
+
+    def _gather(self, found: _ReadStart, max_bytes: int, stop: int, max_spans: int) -> _Response:
         """Collect cached batches from *found* on. This never awaits, so nothing is evicted meanwhile."""
-        response = _Response(found.segment)
+        response = _Response(found, found.segment)
         slot: Slot | None = found.slot
         table: BatchTable | None = found.table
         number = found.number
@@ -228,7 +280,7 @@ class RemoteReader:
             response.length += batches.length
             response.position = slot.start + batches.position + batches.length
             response.next_offset = batches.next_offset
-            if response.position < slot.stop or len(response.spans) == self._options.spans:
+            if response.position < slot.stop or len(response.spans) == max_spans:
                 break
             slot, number = self._slot_after(response), 0
             table = None if slot is None else self._pool.cached_table(slot)
@@ -261,11 +313,12 @@ class RemoteReader:
         offset: int,
         stop: int,
         stream: ReadStream | None,
-        response: _Response,
+        responses: list[_Response],
         requested_ms: int,
     ) -> None:
         """Record the reader's next position, and read ahead if it is sequential. A reader that has reached *stop*
         continues in the local log, so its share of the cache is released."""
+        response = responses[-1]
         if response.next_offset >= stop:
             self._streams.remove(part, offset)
             return
@@ -273,7 +326,7 @@ class RemoteReader:
         is_sequential = stream is not None
         stream = stream or ReadStream(response.segment, response.position, used_ms=now_ms)
         stream.segment, stream.position, stream.used_ms = response.segment, response.position, now_ms
-        stream.history = stream.history.after_response(response.length, now_ms - requested_ms)
+        stream.history = stream.history.after_response(sum(each.length for each in responses), now_ms - requested_ms)
         self._streams.advance(part, offset, response.next_offset, stream)
         if is_sequential and stream.history.run_bytes >= stream.next_plan_bytes:
             self._read_ahead(stream, stop)
@@ -287,6 +340,7 @@ class RemoteReader:
         plan = plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes)
         step_bytes = min(size.step_bytes, plan.covered_bytes // MIN_RANGE_DIVISOR)
         stream.next_plan_bytes = stream.history.run_bytes + step_bytes
+        stream.following_bytes = min(size.window_bytes // 2, options.range_bytes)
         for step in plan.steps:
             if isinstance(step, FetchExtent):
                 self._pool.start(step.segment, step.extent, urgent=False)
@@ -310,9 +364,10 @@ class RemoteReader:
             yield SegmentState(segment, self._indexes.cached_boundaries(segment), slots.map)
             segment = self._next_nonempty(segment)
 
-    def _release(self, files: list[CacheFile]) -> None:
-        for file in files:
-            self._cache.release(file)
+    def _release(self, responses: list[_Response]) -> None:
+        for response in responses:
+            for file in response.files:
+                self._cache.release(file)
 
     def _load_existing_files(self) -> None:
         """Register the cache files of an earlier run, and delete the unusable ones."""

@@ -207,12 +207,18 @@ class TiererClient:
             if self._child.channel is channel:  # a restarted tierer does not know this read
                 self.rpc.notify(m.ReleaseRead(reply.read_id))
 
+        def to_slice(result: m.ReadResult | m.FollowingRead) -> LogSlice:
+            spans = tuple(FileSpan(fds[span.fd_index], span.position, span.length) for span in result.spans)
+            return LogSlice(spans, sum(span.length for span in spans), result.aborted, result.stop)
+
+        results: list[m.ReadResult | m.FollowingRead] = [reply, *reply.following]
         # The kernel discards passed file descriptors that would exceed this process's open file limit.
-        if any(span.fd_index >= len(fds) for span in reply.spans):
+        if any(span.fd_index >= len(fds) for result in results for span in result.spans):
             release()
             raise RemoteUnavailable("remote read failed: the broker reached its open file limit (RLIMIT_NOFILE)")
-        spans = tuple(FileSpan(fds[span.fd_index], span.position, span.length) for span in reply.spans)
-        return LogSlice(spans, sum(span.length for span in spans), reply.aborted, reply.stop, release)
+        records, *following = map(to_slice, results)
+        records.following, records.on_release = tuple(following), release
+        return records
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         return await self.call_if_responsive(m.FindTimestamp(part, timestamp_ms, start, stop))

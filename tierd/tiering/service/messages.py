@@ -91,11 +91,21 @@ class ReadSpan:
 
 
 @dataclass(frozen=True)
+class FollowingRead:
+    """The result of a sequential consumer's next read. See `LogSlice.following`."""
+
+    spans: tuple[ReadSpan, ...]
+    aborted: tuple[AbortedTxn, ...]
+    stop: int | None
+
+
+@dataclass(frozen=True)
 class ReadResult:
     read_id: int
     spans: tuple[ReadSpan, ...]
     aborted: tuple[AbortedTxn, ...]
     stop: int | None
+    following: tuple[FollowingRead, ...] = ()
 
 
 @dataclass(frozen=True)

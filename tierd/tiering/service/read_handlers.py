@@ -40,16 +40,21 @@ class ReadHandlers:
                 max_bytes=request.max_bytes,
                 stop=request.stop,
                 committed=request.committed,
+                following=True,
             )
         except CorruptFile as error:
             if self._on_corrupt is not None:
                 self._on_corrupt(request.part, error.where)
             raise
-        call.reply_fds = list(dict.fromkeys(span.fd for span in data.spans))
+        call.reply_fds = list(dict.fromkeys(span.fd for result in (data, *data.following) for span in result.spans))
         fd_indexes = {fd: index for index, fd in enumerate(call.reply_fds)}
-        spans = tuple(m.ReadSpan(fd_indexes[span.fd], span.position, span.length) for span in data.spans)
+
+        def spans_of(result: LogSlice) -> tuple[m.ReadSpan, ...]:
+            return tuple(m.ReadSpan(fd_indexes[span.fd], span.position, span.length) for span in result.spans)
+
         self._unreleased[call.id] = data
-        return m.ReadResult(call.id, spans, data.aborted, data.stop)
+        following = tuple(m.FollowingRead(spans_of(result), result.aborted, result.stop) for result in data.following)
+        return m.ReadResult(call.id, spans_of(data), data.aborted, data.stop, following)
 
     async def _find_timestamp(self, request: m.FindTimestamp, _: Call) -> TimestampOffset | None:
         return await self._reader.by_time(request.part, request.timestamp_ms, start=request.start, stop=request.stop)

@@ -1,7 +1,8 @@
 """Scheduling of log compaction, with a worker that runs in a thread."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import itertools
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -89,6 +90,7 @@ class Harness:
             self.partitions.append(Partition(log, PartitionId(TOPIC, number), internal=False))
             self.histories.append(history)
         self.worker, self.counters, self.tier = ThreadWorker(), Counters(), tier
+        self.generations: Iterator[int] = itertools.count()
         self.changed: list[Partition] = []
         self._until: Callable[[], bool] = lambda: False
         self.cleaning = LogCleaner(
@@ -100,6 +102,11 @@ class Harness:
             CleanerLimits(memory_bytes=1 << 20, reserve_bytes=0, backoff_ms=10),
             changed=self.changed.append,
         )
+
+    @property
+    def generation(self) -> int:
+        """Changes at every read, so that the cleaner lists the partitions for each scan."""
+        return next(self.generations)
 
     def __iter__(self) -> Any:
         """The cleaner iterates over this whenever it looks for work."""
@@ -127,6 +134,19 @@ class Harness:
 
 def cleaned(partition: Partition) -> bool:
     return partition.log.compaction.cleaned_to == partition.log.view().active_base
+
+
+def test_idle_scans_do_not_list_the_partitions_again(tmp_path: Path) -> None:
+    harness, listings = Harness(tmp_path, TopicSettings()), itertools.count()
+
+    def unchanged() -> Iterator[int]:
+        yield from [0] * 5
+        harness.cleaning.stop()
+        yield from itertools.repeat(0)
+
+    harness.generations = unchanged()
+    harness.drive(lambda: next(listings) < 0)
+    assert next(listings) == 1
 
 
 def test_missing_transaction_index_does_not_block_compaction(tmp_path: Path) -> None:

@@ -71,6 +71,9 @@ class LogCleaner:
         self._stop_task: asyncio.Future[Any] | None = None
         self._skip_until_ms: dict[PartitionId, int] = {}
         """The monotonic time until which each partition is skipped."""
+        self._compacted: list[Partition] = []
+        self._generation: int | None = None
+        """The partition manager's generation for which `_compacted` was listed."""
 
     def stop(self) -> None:
         """Make `run` return, aborting the cleaning in progress."""
@@ -93,8 +96,11 @@ class LogCleaner:
 
     async def _dirtiest(self) -> Partition | None:
         """Return the partition with the highest dirty ratio among those that are due for cleaning."""
+        if self._generation != self._partitions.generation:
+            self._generation = self._partitions.generation
+            self._compacted = [partition for partition in self._partitions if partition.log.settings.compacted]
         best: tuple[float, Partition] | None = None
-        async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
+        async for partition in iter_yielding(self._compacted, _PARTITIONS_PER_YIELD):
             plan = self._plan(partition)
             if plan is not None and (best is None or plan.ratio > best[0]):
                 best = plan.ratio, partition

@@ -6,6 +6,7 @@ Both processes run the same build of tierd, so there is no versioning: an unknow
 import base64
 import dataclasses
 import functools
+import json
 import types
 import typing
 from collections.abc import Callable, Mapping
@@ -17,9 +18,12 @@ from pydantic import BaseModel, SecretStr
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
+from tierd.config.topic_settings import TopicSettings
 
 _Codec = Callable[[Any], Any]
 _PLAIN = (int, str, bool, float, types.NoneType)
+_CACHED_VALUES = 256
+_DEFAULT_SETTINGS = TopicSettings()
 
 
 class BadMessage(TierdError):
@@ -55,9 +59,28 @@ def _encoder(hint: Any) -> _Codec:
     if hint is bytes:
         return lambda value: base64.b64encode(value).decode("ascii")
     if dataclasses.is_dataclass(hint):
-        fields = [(name, _encoder(kind)) for name, kind in _field_types(hint).items()]
-        return lambda value: {name: code(getattr(value, name)) for name, code in fields}
+        return _encode_settings if hint is TopicSettings else _dataclass_encoder(hint)
     return _encode_simple(hint, origin)
+
+
+@functools.cache
+def _dataclass_encoder(cls: Any) -> _Codec:
+    fields = [(name, _encoder(kind)) for name, kind in _field_types(cls).items()]
+    return lambda value: {name: code(getattr(value, name)) for name, code in fields}
+
+
+@functools.lru_cache(_CACHED_VALUES)
+def _encode_settings(settings: TopicSettings) -> str:
+    """Encode the fields that differ from the defaults as one string. Every partition's view repeats its settings."""
+    fields, defaults = map(_dataclass_encoder(TopicSettings), (settings, _DEFAULT_SETTINGS))
+    return json.dumps({name: raw for name, raw in fields.items() if raw != defaults[name]})
+
+
+@functools.lru_cache(_CACHED_VALUES)
+def _decode_settings(text: str) -> Any:
+    """Reverse `_encode_settings`. The partitions of a topic share the result."""
+    defaults = _dataclass_encoder(TopicSettings)(_DEFAULT_SETTINGS)
+    return _dataclass_decoder(TopicSettings)({**defaults, **json.loads(text)})
 
 
 def _encode_simple(hint: Any, origin: Any) -> _Codec:
@@ -85,11 +108,11 @@ def _decoder(hint: Any) -> _Codec:
     if origin is frozenset:
         return frozenset
     if hint is Uuid:
-        return Uuid.parse
+        return functools.lru_cache(_CACHED_VALUES)(Uuid.parse)  # the partitions of a topic share its id
     if hint is bytes:
         return lambda raw: base64.b64decode(raw, validate=True)
     if dataclasses.is_dataclass(hint):
-        return _dataclass_decoder(hint)
+        return _decode_settings if hint is TopicSettings else _dataclass_decoder(hint)
     return _decode_simple(hint, origin)
 
 
@@ -97,7 +120,7 @@ def _decode_simple(hint: Any, origin: Any) -> _Codec:
     if isinstance(hint, type) and issubclass(hint, BaseModel):
         return hint.model_validate
     if hint in _PLAIN:
-        return lambda raw: _check_type(raw, hint)
+        return lambda raw: raw if type(raw) is hint else _check_type(raw, hint)
     if origin in (dict, Mapping):
         key_code, value_code = map(_decoder, typing.get_args(hint))
         return lambda raw: {key_code(key): value_code(element) for key, element in raw}
@@ -106,6 +129,7 @@ def _decode_simple(hint: Any, origin: Any) -> _Codec:
     raise TypeError(f"no codec for {hint!r}")
 
 
+@functools.cache
 def _dataclass_decoder(cls: Any) -> _Codec:
     fields = [(name, _decoder(kind)) for name, kind in _field_types(cls).items()]
 

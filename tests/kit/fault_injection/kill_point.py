@@ -30,10 +30,11 @@ _STORE, _UPLOAD = ("put", "begin_upload", "delete", "abort_upload"), ("put_part"
 _REGISTRY = ("add", "mark_deleted", "forget", "put")
 _CATALOG = (
     "put", "mark_copy_started", "mark_copy_finished", "mark_delete_started", "mark_delete_finished", "release",
-    "ensure_partition", "ensure_partitions", "set_log_start", "set_copied_to", "mark_head_clean", "mark_head_dirty",
-    "mark_all_heads_dirty", "drop_partition", "reset_partition", "set_topic", "load_topic_file", "mark_topic_clean",
+    "ensure_partition", "ensure_partitions", "set_log_start", "set_copied_to", "mark_head_dirty",
+    "drop_partition", "reset_partition", "set_topic", "load_topic_file", "mark_topic_clean",
     "mark_topic_dirty", "record_rewrap", "discard_unsent",
 )  # fmt: skip
+_HEAD_STATES = ("mark_dirty", "begin_write", "finish_write")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,6 +173,7 @@ def instrument_durable_steps(interceptor: StepInterceptor) -> None:
     from tierd.remote.s3.store import S3Store, S3Upload
     from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
     from tierd.tiering.catalog.catalog import Catalog
+    from tierd.tiering.catalog.head_states import HeadStates
 
     for name in _DISK:
         _instrument(interceptor, PosixDisk, name, _paths(name))
@@ -181,6 +183,8 @@ def instrument_durable_steps(interceptor: StepInterceptor) -> None:
         _instrument(interceptor, Registry, name, _named(f"registry.{name}"))
     for name in _CATALOG:
         _instrument(interceptor, Catalog, name, _named(f"catalog.{name}"))
+    for name in _HEAD_STATES:
+        _instrument(interceptor, HeadStates, name, _named(f"catalog.heads.{name}"))
     for store in (FileStore, S3Store):
         for name in _STORE:
             _instrument(interceptor, store, name, _key(name))

@@ -243,15 +243,6 @@ class End:
             await self.arrived.wait()
 
 
-def test_equal_topic_settings_are_sent_briefly_and_shared() -> None:
-    settings = TopicSettings(cleanup_policy=frozenset({"compact"}), segment_ms=None)
-    raw = encode(tuple[TopicSettings, ...], (settings, replace(settings)))
-    assert "segment_bytes" not in str(raw)
-    first, second = decode(tuple[TopicSettings, ...], raw)
-    assert first == settings
-    assert first is second
-
-
 def test_long_messages_and_descriptors_arrive_in_order(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"content")
 

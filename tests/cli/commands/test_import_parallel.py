@@ -40,12 +40,14 @@ def test_partitions_are_uploaded_together_and_share_a_listing(
     importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_partitions(importer, 6)
-    sending, listed = threading.Barrier(6, timeout=30), []
+    sending, listed, read = threading.Barrier(6, timeout=30), [], []
     before(monkeypatch, FileStore, "put", lambda key: key.endswith(".log") and sending.wait())
     before(monkeypatch, FileStore, "list", listed.append)
+    before(monkeypatch, FileStore, "get_with_info", read.append)
     code, report = importer.run()
     assert (code, report["segments"]) == (0, 6)
     assert sum(prefix.startswith("orders-") for prefix in listed) == 1
+    assert not [key for key in read if key.startswith(("tierd/partitions/", "tierd/ids/"))]
 
 
 def test_shared_listings_find_the_missing_object_of_every_partition(

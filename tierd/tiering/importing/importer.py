@@ -243,6 +243,8 @@ class _Importer:
             if (topic_id := ids[at]) is not None
             for partition in topic.partitions
         }
+        for part in partitions.keys() - {row.part for row in self._catalog.partitions()}:
+            self._tierer.publisher.remember(part, None)  # the claim has created a row for every head in the bucket
         rows = [(part, p.name.topic, p.settings.tierd_delete_delay_ms) for part, p in partitions.items()]
         await self._guarded(
             partitions.values(), partial(self._blocking, partial(self._catalog.ensure_partitions, rows))

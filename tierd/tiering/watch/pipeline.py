@@ -7,7 +7,7 @@ says how much is read from the disk and the cluster; the stages then process the
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -93,8 +93,10 @@ class WatchPipeline:
         await self.update_pins()
         pinned.set()
         async with asyncio.TaskGroup() as stages:
-            for steps in ([pin], [poll], [lead], [to_fill.wait, self.gap_filler.run_once], [to_report.wait, report]):
-                stages.create_task(_run_stage(steps))
+            for step in (pin, poll, lead):
+                stages.create_task(_run_stage(step))
+            stages.create_task(_run_stage(to_fill.wait, self.gap_filler.run_once))
+            stages.create_task(_run_stage(to_report.wait, report))
 
     async def run_once(self) -> None:
         """Run the stages up to leadership once, in order, so that the uploader sees every segment closed so far."""
@@ -200,7 +202,7 @@ def _tolerating_full_disk() -> Iterator[None]:
         log.warning("archiving is suspended until the state directory has free space: %s", error)
 
 
-async def _run_stage(steps: Sequence[Step]) -> None:
+async def _run_stage(*steps: Step) -> None:
     while True:
         with _tolerating_full_disk():
             for step in steps:

@@ -25,6 +25,7 @@ from tierd.tiering.catalog import segment_lifecycle
 from tierd.tiering.catalog.gap_records import AcceptedGaps, DroppedOffsets
 from tierd.tiering.catalog.group_commit import GroupCommitter
 from tierd.tiering.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
+from tierd.tiering.catalog.partition_cache import PartitionCache
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import (
     ADOPTED,
@@ -34,6 +35,7 @@ from tierd.tiering.catalog.schema import (
     CatalogPartition,
     CatalogSegment,
     from_row,
+    parse_epochs,
     to_row,
 )
 from tierd.tiering.catalog.segment_lifecycle import CopyState
@@ -78,7 +80,9 @@ class Catalog:
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._db = connection
         self._path = path
-        self._committer = GroupCommitter(connection, path)
+        with translate_errors(path, opening=True):
+            self._partition_cache = PartitionCache(connection)
+        self._committer = GroupCommitter(connection, path, self._partition_cache.on_transaction_end)
         self._reader = None if path == _IN_MEMORY else _open_reader(path)
         self._read_lock = threading.Lock()
         self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
@@ -348,7 +352,10 @@ class Catalog:
         return [_partition(row) for row in self._rows(_PARTITIONS + "ORDER BY topic, partition")]
 
     def partition(self, part: PartitionId) -> CatalogPartition | None:
-        rows = self._rows(_PARTITIONS + _OF, _key(part))
+        return self._partition_cache.get(_key(part), self._query_partition)
+
+    def _query_partition(self, key: tuple[bytes, int]) -> CatalogPartition | None:
+        rows = self._rows(_PARTITIONS + _OF, key)
         return _partition(rows[0]) if rows else None
 
     def ensure_partition(self, part: PartitionId, topic: str, delete_delay_ms: int | None = None) -> None:
@@ -437,11 +444,11 @@ class Catalog:
         query = (
             f"SELECT min(CASE WHEN {live} THEN base END), coalesce(sum(CASE WHEN {live} THEN size_bytes END), 0),"  # noqa: S608
             f" coalesce(sum(CASE WHEN state = {deleting} OR (state = {finished} AND released_ms IS NOT NULL)"
-            f" THEN size_bytes END), 0) FROM segments {_OF}"
+            f" THEN size_bytes END), 0), (SELECT epochs FROM segments {_OF} {_READABLE} ORDER BY base DESC LIMIT 1)"
+            f" FROM segments {_OF}"
         )
-        ((start, size, deleting_bytes),) = self._rows(query, _key(part))
-        last = self.last(part)
-        epochs = last.remote.epochs if last else ()
+        ((start, size, deleting_bytes, last_epochs),) = self._rows(query, 2 * _key(part))
+        epochs = () if last_epochs is None else parse_epochs(last_epochs)
         return RemotePartition(
             id=part,
             start=start,

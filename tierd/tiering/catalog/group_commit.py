@@ -2,7 +2,7 @@
 
 import sqlite3
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,8 +29,10 @@ class GroupCommitter:
     commits. A writer without company therefore commits at once.
     """
 
-    def __init__(self, db: sqlite3.Connection, path: Path) -> None:
+    def __init__(self, db: sqlite3.Connection, path: Path, on_end: Callable[[], None] = lambda: None) -> None:
+        """*on_end* is called after each commit or rollback, before its writers return."""
         self._db = db
+        self._on_end = on_end
         self._path = path
         self._lock = threading.Lock()
         """Guards the connection and `_open`."""
@@ -128,4 +130,5 @@ class GroupCommitter:
             transaction.error = error
             self._db.rollback()
         finally:
+            self._on_end()
             transaction.ended.set()

@@ -153,7 +153,7 @@ def from_row(row: tuple[Any, ...]) -> CatalogSegment:
         largest_timestamp_ms=row[16],
         largest_timestamp_offset=row[17],
         append_ms=row[18],
-        epochs=tuple(EpochStart(epoch, start) for epoch, start in json.loads(row[19])),
+        epochs=parse_epochs(row[19]),
         stored_bytes=row[24],
         key_id=row[25],
     )
@@ -166,6 +166,10 @@ def from_row(row: tuple[Any, ...]) -> CatalogSegment:
         released_ms=row[22],
         due_ms=row[23],
     )
+
+
+def parse_epochs(text: str) -> tuple[EpochStart, ...]:
+    return tuple(EpochStart(epoch, start) for epoch, start in json.loads(text))
 
 
 def dump_layout(layout: IndexLayout) -> str:

@@ -28,6 +28,8 @@ from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator, PositionedBatch, validate_file
 
+_READ_BYTES = 64 * 1024
+
 
 @dataclass(frozen=True, slots=True)
 class SegmentIndexes:
@@ -50,6 +52,18 @@ def load_indexes(view: PartitionView, segment: SegmentView, validator: BatchVali
     return SegmentIndexes(files, _clip(entries, segment))
 
 
+def _read_file(path: Path) -> bytes:
+    """Read a file with few system calls, because each one hands the GIL to another upload. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        pieces = []
+        while piece := os.read(fd, _READ_BYTES):
+            pieces.append(piece)
+        return b"".join(pieces)
+    finally:
+        os.close(fd)
+
+
 def _offset_and_time_indexes(
     view: PartitionView, segment: SegmentView, validator: BatchValidator
 ) -> tuple[bytes, bytes]:
@@ -57,8 +71,8 @@ def _offset_and_time_indexes(
     directory, base = view.directory, segment.base
     index, time_index = (directory / name(base) for name in (file_names.index_file, file_names.time_index_file))
     try:
-        offsets = OffsetEntries.from_bytes(index.read_bytes(), base, str(index), segment.size_bytes)
-        times = TimeEntries.from_bytes(time_index.read_bytes(), base, str(time_index), segment.next_base)
+        offsets = OffsetEntries.from_bytes(_read_file(index), base, str(index), segment.size_bytes)
+        times = TimeEntries.from_bytes(_read_file(time_index), base, str(time_index), segment.next_base)
     except (FileNotFoundError, CorruptFile):
         offset, timestamp = rebuild_indexes(directory, segment, view.settings.index_interval_bytes)
         return offset, timestamp + _entry_after_log(time_index, segment, validator)
@@ -75,7 +89,7 @@ def _entry_after_log(time_index: Path, segment: SegmentView, validator: BatchVal
     It proves that the log was truncated, so a rebuilt index keeps it for `verify`.
     """
     try:
-        last = TimeEntries.from_bytes(time_index.read_bytes(), segment.base, "", segment.next_base).last
+        last = TimeEntries.from_bytes(_read_file(time_index), segment.base, "", segment.next_base).last
     except (FileNotFoundError, CorruptFile):
         return b""
     if last is None or last[1] < validator.next_offset or last[0] <= max(validator.largest_ms or 0, 0):
@@ -142,7 +156,7 @@ def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] |
     """Read the transaction index. Return None if it is corrupt."""
     path = directory / file_names.txn_index_file(segment.base)
     try:
-        entries = AbortedTransactions.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
+        entries = AbortedTransactions.from_bytes(_read_file(path), segment.base, str(path), segment.next_base)
     except FileNotFoundError:
         return []
     except CorruptFile:
@@ -152,6 +166,8 @@ def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] |
 
 def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: BatchValidator, known: set[int]) -> bool:
     """Return whether the segment has an abort marker that is not in *known*, possibly of an empty transaction."""
+    if not validator.controls:
+        return False
     path = directory / file_names.log_file(segment.base)
     with path.open("rb", buffering=0) as file:
         for offset, position in zip(validator.controls[::2], validator.controls[1::2], strict=True):
@@ -174,7 +190,7 @@ def _leader_epochs(
     """Return the checkpoint's epochs that start before the segment ends, completed from the batches if necessary."""
     path = directory / file_names.LEADER_EPOCH_CHECKPOINT
     try:
-        stored = parse_epochs(path.read_bytes(), path.name)
+        stored = parse_epochs(_read_file(path), path.name)
         entries = [entry for entry in stored if entry.start_offset < segment.next_base]
     except (FileNotFoundError, CorruptFile):
         entries = []
@@ -233,7 +249,7 @@ def _read_snapshot(directory: Path, offset: int) -> bytes | None:
     """Return the snapshot file's content, or None if it is missing or corrupt."""
     path = directory / file_names.snapshot_file(offset)
     try:
-        raw = path.read_bytes()
+        raw = _read_file(path)
         parse_snapshot(raw, str(path))
     except (FileNotFoundError, CorruptFile):
         return None

@@ -413,7 +413,8 @@ class UploadScheduler:
         """Upload the segment's data. Only the first upload of a streak can follow an interrupted or an empty one."""
         context, part = self._context, upload.view.id
         try:
-            last = context.catalog.last(part) if is_first else None
+            row = context.catalog.partition(part)
+            last = context.catalog.last(part) if is_first and row is not None and row.copied_to else None
             if last is not None and not last.remote.size_bytes and not await self._ensure_head_current(part):
                 raise RemoteUnavailable(
                     f"cannot record the empty range [{last.remote.base}, {last.remote.next_base}) in the head"

@@ -297,13 +297,15 @@ def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: StorageEncoding
 
 @contextmanager
 def _open_log(path: Path, size_bytes: int) -> Iterator[int]:
-    with path.open("rb", buffering=0) as file:
-        fd = file.fileno()
+    fd = os.open(path, os.O_RDONLY)
+    try:
         actual = os.fstat(fd).st_size
         # Kafka's preallocated files have zeros after the last batch; anything else there means that the file changed.
-        if actual < size_bytes or any(os.pread(fd, HEADER_BYTES, size_bytes)):
+        if actual < size_bytes or (actual > size_bytes and any(os.pread(fd, HEADER_BYTES, size_bytes))):
             raise CorruptFile(str(path), min(actual, size_bytes), f"file has {actual} bytes, expected {size_bytes}")
         yield fd
+    finally:
+        os.close(fd)
 
 
 def _largest_ms(validator: BatchValidator) -> int | None:

@@ -50,7 +50,12 @@ class RemoteSettings(Section):
         int, Setting("remote.copy.threads", Number(1, 64), "Maximum concurrent segment uploads. Adaptive unless set.")
     ] = 2
     part_bytes: Annotated[
-        int, Setting("remote.part.bytes", Number(5 * MIB, GIB, BYTES), "Part size of multipart uploads.")
+        int,
+        Setting(
+            "remote.part.bytes",
+            Number(5 * MIB, GIB, BYTES),
+            "Maximum part size of multipart uploads. A segment up to a quarter larger is sent in one request.",
+        ),
     ] = 16 * MIB
     compression: Annotated[
         str,

@@ -18,10 +18,8 @@ from tierd.tiering.catalog.catalog import HEADS_MS
 from tierd.tiering.catalog.schema import CatalogPartition
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
-from tierd.tiering.metadata.head_writer import HeadWriter, is_obsolete, known_gaps, merge_gaps
+from tierd.tiering.metadata.head_writer import HeadWriter, is_obsolete, known_gaps
 from tierd.tiering.model.options import TopicState
-
-__all__ = ["MetadataPublisher", "merge_gaps"]
 
 log = logging.getLogger(__name__)
 
@@ -136,9 +134,6 @@ class MetadataPublisher:
         async with self._lock(part):
             self._writer.forget(part)
 
-    async def delete_partition(self, partition: CatalogPartition) -> None:
-        await self.delete_partitions([partition])
-
     async def delete_partitions(self, partitions: Sequence[CatalogPartition]) -> None:
         """Delete the heads and then the rows of deleted topics' empty partitions. Raises TierdError."""
         bucket = self._context.bucket
@@ -147,8 +142,7 @@ class MetadataPublisher:
 
         def delete() -> None:
             bucket.store.delete(keys)  # the sweep deletes their pages
-            for part in parts:
-                self._context.catalog.drop_partition(part)
+            self._context.catalog.drop_partition(*parts)
 
         async with AsyncExitStack() as locks:
             for part in parts:

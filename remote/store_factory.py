@@ -1,5 +1,8 @@
 """Creates the `ObjectStore` for a bucket URL."""
 
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -93,17 +96,28 @@ def open_store(
         if meter is not None or limits.any:
             store = MeteredStore(store, meter or UsageMeter(), limits)
     else:
-        from tierd.remote.s3.capability_probe import Prober  # imported lazily, because boto3 takes 0.3 s to load
-        from tierd.remote.s3.store import S3Options, S3Store
-
         if location.bucket.endswith(_DIRECTORY_BUCKET):
             raise UsageError(
                 f"{url} is an S3 directory bucket, whose listings are unsorted and lack StartAfter: use a general"
                 " purpose bucket"
             )
-        options = S3Options.of(settings)
-        store = S3Store(
-            location.bucket, options, clock=clock, meter=meter, limits=limits, limiter=transfers.concurrency
-        )
+        with _garbage_collection_paused():
+            from tierd.remote.s3.capability_probe import Prober  # imported lazily, because boto3 takes 0.3 s to load
+            from tierd.remote.s3.store import S3Options, S3Store
+
+            options, limiter = S3Options.of(settings), transfers.concurrency
+            store = S3Store(location.bucket, options, clock=clock, meter=meter, limits=limits, limiter=limiter)
         store.prober = Prober(store, keys.own_folder, clock, transfers)
     return Bucket(store, keys, url, transfers=transfers)
+
+
+@contextmanager
+def _garbage_collection_paused() -> Iterator[None]:
+    """Pause the cycle collector, which would otherwise take a fifth of the time to load boto3 and free nothing."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()

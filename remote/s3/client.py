@@ -1,5 +1,6 @@
 """Creates the boto3 client, with botocore's own retries and payload checksums turned off."""
 
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -55,7 +56,7 @@ class S3Options:
     customer_key_file: Path | None = None
     classes: Mapping[str, str] = field(default_factory=dict)
     """The storage class for each kind of object: log, indexes, manifest and documents."""
-    connections: int = 32
+    connections: int = 2 * MAX_CONCURRENCY
     """The size of the connection pool. Requests beyond it use a temporary connection."""
     allow_unconditional_writes: bool = False
 
@@ -80,7 +81,6 @@ class S3Options:
             customer_key_file=s3.sse.customer_key_file,
             classes={kind: name for kind, name in s3.storage_class if name is not None},
             timeout_ms=remote.request_timeout_ms,
-            connections=2 * MAX_CONCURRENCY,
             allow_unconditional_writes=s3.allow_unconditional_writes,
         )
 
@@ -104,6 +104,8 @@ def make_client(options: S3Options) -> "S3Client":
     )
     core = botocore.session.get_session()
     core.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
+    loader = core.get_component("data_loader")  # it would scan the folders of 400 services twice to check one name
+    loader.list_available_services = lambda type_name: os.listdir(loader.BUILTIN_DATA_PATH)
     try:
         session = boto3.session.Session(
             botocore_session=core,

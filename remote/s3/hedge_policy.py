@@ -10,7 +10,7 @@ from tierd.remote.wrappers.rate_limits import RateLimits
 INITIAL_DELAY_MS = 300
 """The delay until there are enough samples."""
 LOCAL_DELAY_MS = 1_000
-"""The minimum delay for a server that usually responds at once. If it is slow it is busy, and a hedge adds load."""
+"""The minimum delay for a server that can respond at once. If it is slow it is busy, and a hedge adds load."""
 HEDGES_PER_GET = 0.06
 INITIAL_HEDGES = 2
 THROTTLED_PAUSE_MS = 10_000
@@ -53,7 +53,7 @@ class HedgePolicy:
         if count < _MIN_SAMPLES:
             delay_ms: float = INITIAL_DELAY_MS
         else:
-            floor_ms = LOCAL_DELAY_MS if latencies_ms[count // 4] < _LOCAL_LATENCY_MS else _MIN_DELAY_MS
+            floor_ms = LOCAL_DELAY_MS if latencies_ms[count // 16] < _LOCAL_LATENCY_MS else _MIN_DELAY_MS
             delay_ms = max(floor_ms, 2 * latencies_ms[count // 2], 1.5 * latencies_ms[(count - 1) * 9 // 10])
         if priority not in _URGENT:
             return _PATIENCE_FACTOR * delay_ms

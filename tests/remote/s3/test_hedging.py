@@ -37,7 +37,7 @@ def test_delay_follows_recent_latencies():
     assert policy_after([30] * 100 + [100] * 100).delay_ms(Priority.CONSUMER) == 200
     assert policy_after([30, 30, 30, 200] * 10).delay_ms(Priority.CONSUMER) == 300
     assert policy_after([30] * 40).delay_ms(Priority.BULK) == 180
-    assert policy_after([1, 40, 80] * 10).delay_ms(Priority.CONSUMER) == LOCAL_DELAY_MS
+    assert policy_after([1, 40, 80, 40, 80, 40, 80, 40] * 6).delay_ms(Priority.CONSUMER) == LOCAL_DELAY_MS
 
 
 def test_budget_limits_hedges_to_a_fraction_of_the_gets():

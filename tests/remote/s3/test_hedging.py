@@ -1,13 +1,14 @@
 """Hedged GETs: when they are sent, which response is used, and their budget."""
 
 import threading
+import time
 
 import pytest
 
 from kit.fakes.clock import FakeClock
 from kit.fakes.scripted_http import WAIT_S, Exchange
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import RequestTimedOut, Throttled
+from tierd.remote.errors import Throttled
 from tierd.remote.s3 import hedge_policy, hedged_get
 from tierd.remote.s3.hedge_policy import LOCAL_DELAY_MS, THROTTLED_PAUSE_MS, HedgePolicy
 from tierd.remote.transfer.priority import Priority
@@ -79,14 +80,17 @@ def test_one_failed_connection_does_not_fail_the_get(scripted, connect, failing)
 
 
 def test_writes_and_throttled_reads_are_not_hedged(scripted, connect):
-    store = connect({"timeout_ms": 400})
-    scripted.script = [Exchange.stall, lambda exchange: exchange.refuse(503, "SlowDown"), Exchange.stall]
-    with pytest.raises(RequestTimedOut):
+    def refuse_late(exchange):
+        exchange.read_body()
+        time.sleep(2 * hedge_policy.INITIAL_DELAY_MS / 1000)
+        exchange.refuse(503, "SlowDown")
+
+    scripted.default, store = refuse_late, connect()
+    with pytest.raises(Throttled):
         store.put("k", b"x", crc32c=crc32c(b"x"))
-    for error in (Throttled, RequestTimedOut):
-        with pytest.raises(error):
-            store.get("k")
-    assert store.requests == {"put_object": 1, "get_object": 2}
+    with pytest.raises(Throttled):
+        store.get("k")
+    assert store.requests == {"put_object": 1, "get_object": 1}
 
 
 def test_stalled_body_continues_on_another_connection(scripted, connect):

@@ -139,7 +139,8 @@ def test_released_segments_count_as_deleting(catalog: Catalog) -> None:
     assert catalog.release(PART, 15, now_ms=2000) == 0
     remote = catalog.remote_partition(PART)
     assert (remote.start, remote.size_bytes, remote.deleting_bytes, remote.log_start) == (10, 200, 100, 15)
-    assert catalog.released_partitions() == [PART]
+    assert catalog.partitions_due_for_deletion(1499, default_delay_ms=500) == []
+    assert catalog.partitions_due_for_deletion(1500, default_delay_ms=500) == [PART]
     assert catalog.released_before(PART, 999) == []
     assert [row.remote.base for row in catalog.released_before(PART, 1000)] == [0]
 

@@ -235,11 +235,6 @@ class Catalog:
     def segments_with_key(self, key_id: str, limit: int) -> list[CatalogSegment]:
         return self._segments(f"WHERE key_id = ? {_READABLE}LIMIT ?", (key_id, limit))
 
-    def segments_with_other_keys(self, key_id: str) -> list[CatalogSegment]:
-        """Return the committed segments that are encrypted with a key other than *key_id*, by partition."""
-        where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}ORDER BY topic_id, partition, base"
-        return self._segments(where, (key_id,))
-
     def partitions_with_other_keys(self, key_id: str) -> list[PartitionId]:
         """Return the partitions that have a committed segment that is encrypted with a key other than *key_id*."""
         where = f"WHERE key_id IS NOT NULL AND key_id <> ? {_READABLE}"
@@ -312,11 +307,6 @@ class Catalog:
         """Mark the segments below *log_start* as released, which starts their delete delay. Return how many."""
         where = _OF + _READABLE + "AND base <= ? AND next_base <= ? AND released_ms IS NULL"
         return self._update("segments", "released_ms = ?", (now_ms,), where, (*_key(part), log_start, log_start))
-
-    def released_partitions(self) -> list[PartitionId]:
-        """Return the partitions that have released segments whose deletion has not started."""
-        query = "SELECT DISTINCT topic_id, partition FROM segments WHERE released_ms IS NOT NULL " + _READABLE  # noqa: S608
-        return [PartitionId(Uuid(raw), number) for raw, number in self._rows(query)]
 
     def partitions_due_for_deletion(self, now_ms: int, default_delay_ms: int) -> list[PartitionId]:
         """Return the partitions that have a released segment whose delete delay has elapsed."""

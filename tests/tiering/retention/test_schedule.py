@@ -95,3 +95,15 @@ def test_after_upload_reads_no_segments_while_none_is_due(tmp_path: Path, monkey
         assert requests == []
 
     run_with_tierer(tmp_path, work)
+
+
+def test_change_that_makes_nothing_due_sends_no_request(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        (view,) = await upload_partitions(harness, 1)
+        await harness.tierer.retention.tick()
+        harness.local.set(view.id, active_bytes=view.active_bytes + 1)
+        requests = record_requests(harness)
+        await harness.tierer.retention.tick()
+        assert requests == []
+
+    run_with_tierer(tmp_path, work)

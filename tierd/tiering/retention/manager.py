@@ -32,6 +32,8 @@ from tierd.tiering.retention.schedule import RetentionSchedule, local_deadline_m
 
 log = logging.getLogger(__name__)
 
+_PARTITIONS_PER_YIELD = 100
+
 
 class RetentionManager:
     """Applies retention: evicts uploaded segments from the local disk, and advances the log start offset.
@@ -73,7 +75,15 @@ class RetentionManager:
 
     async def tick(self) -> None:
         """Apply retention to the partitions that are due. Without any, no request is sent."""
-        await self._apply_all([*self._schedule.due(), *self._schedule.with_closed_segments(self._is_low_on_space)])
+        due = []
+        for number, part in enumerate(self._schedule.due() if self._context.held else (), 1):
+            if not self._defer_if_idle(part):
+                due.append(part)
+            if number % _PARTITIONS_PER_YIELD == 0:
+                await asyncio.sleep(0)
+                if self._context.stopping:
+                    return
+        await self._apply_all([*due, *self._schedule.with_closed_segments(self._is_low_on_space)])
 
     async def tick_if_low_on_space(self) -> None:
         """Apply retention to the partitions that could free space in a data directory that is low on it."""
@@ -124,21 +134,25 @@ class RetentionManager:
         await self.evictor.evict(view, everything=self._is_disk_low(view), checked=listing)
         self._integrity.schedule_repairs(part)
         context.failures.succeeded(Operation.RETENTION, part)
-        self._schedule_next_visit(part)
+        if not self._defer_if_idle(part):
+            self._schedule.mark(part)
 
-    def _schedule_next_visit(self, part: PartitionId) -> None:
-        """Set the deadlines of a visited partition. It stays due if it has work left."""
+    def _defer_if_idle(self, part: PartitionId) -> bool:
+        """If the partition has no work now, skip it until its next deadline and return True."""
         context, view, now_ms = self._context, self._context.views.get(part), self._context.clock.now_ms()
+        if view is None or not view.settings.remote_storage_enable:
+            self._schedule.defer(part, retention_ms=None, check_ms=None)
+            return True
         check_ms = self._integrity.next_check_ms(part)
-        if view is None:
-            return
+        if check_ms is None or context.losses.ids(part):
+            return False
         total_ms = total_deadline_ms(view, self._remote_segments(view, now_ms), now_ms=now_ms)
         deadlines_ms = [at_ms for at_ms in (local_deadline_ms(view, now_ms=now_ms), total_ms) if at_ms is not None]
-        is_overdue = check_ms is None or any(at_ms <= now_ms for at_ms in deadlines_ms)
-        if is_overdue or context.losses.ids(part) or self.evictor.has_truncated_segments(view):
-            self._schedule.mark(part)
-        else:
-            self._schedule.defer(part, retention_ms=min(deadlines_ms, default=None), check_ms=check_ms)
+        if any(at_ms <= now_ms for at_ms in deadlines_ms) or self.evictor.has_truncated_segments(view):
+            return False
+        self._schedule.defer(part, retention_ms=min(deadlines_ms, default=None), check_ms=check_ms)
+        context.failures.succeeded(Operation.RETENTION, part)
+        return True
 
     async def after_upload(self, part: PartitionId) -> None:
         """Evict a segment that only waited for its upload, or release one that expired during the upload.

@@ -5,7 +5,10 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from kit.builders.remote_log import FAR, PART, SMALL, RemoteLog, content, reader_of, run, synthetic
+from tierd.base.errors import RemoteUnavailable
 from tierd.tiering.reader.remote_reader import RemoteReader
 
 
@@ -47,6 +50,44 @@ def test_read_ahead_crosses_segments_and_stops_at_the_local_log(tmp_path: Path) 
 
     run(work)
     assert [was_read(log, number) for number in range(4)] == [True, True, False, False]
+
+
+def test_tables_of_consumed_extents_are_discarded_before_those_read_ahead(tmp_path: Path) -> None:
+    log = synthetic(1, 100)
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path, replace(SMALL, table_bytes=4000)) as reader:
+            offset = 0
+            while offset < log.end:
+                slice = await reader.read(PART, offset, max_bytes=1, stop=log.end, committed=False)
+                content(slice)
+                offset = slice.stop or FAR
+                await wait_until_idle(reader)
+                slots = reader._pool.slots(log.rows.segments[0].segment_id).all()
+                assert all(slot.table is not None for slot in slots if slot.next_offset > offset)
+            assert any(slot.table is None for slot in slots)
+
+    run(work)
+
+
+def test_retries_of_a_failing_read_do_not_repeat_the_read_ahead(tmp_path: Path) -> None:
+    log, failed = synthetic(6, 1), Counter[str]()
+
+    def fail(operation: str, key: str) -> None:
+        failed[key] += 1
+        raise RemoteUnavailable("unavailable")
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path) as reader:
+            content(await reader.read(PART, 0, max_bytes=1, stop=FAR, committed=False))
+            log.store.before = fail
+            for _ in range(3):
+                with pytest.raises(RemoteUnavailable):
+                    await reader.read(PART, 3, max_bytes=1, stop=FAR, committed=False)
+                await wait_until_idle(reader)
+
+    run(work)
+    assert [failed[segment.log_key] for segment in log.rows.segments] == [0, 3, 1, 1, 1, 1]
 
 
 def was_read(log: RemoteLog, number: int) -> bool:

@@ -12,7 +12,7 @@ from crc32c import crc32c
 from tierd.storage.format.batch_header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader
 from tierd.storage.format.batch_stream import BatchStream
 
-_FRONT = struct.Struct(">qiibIhi")
+_FRONT = struct.Struct(">qi4xbI2xi")
 """The batch header from base offset to last offset delta (storage/FORMAT.md). Unpacking dominates a scan of small
 batches, and `parse_header` would be five times slower."""
 
@@ -124,10 +124,11 @@ class BatchTableBuilder:
         including errors, is left to the stream."""
         size, floor, ceiling, here = len(piece), self._floor, self._ceiling, self._stop - at
         bases, nexts, stops = self._bases, self._nexts, self._stops
-        while at + HEADER_BYTES <= size:
-            base, length, _, magic, crc, _, delta = _FRONT.unpack_from(piece, at)
+        unpack, last_start, min_length = _FRONT.unpack_from, size - HEADER_BYTES, HEADER_BYTES - LENGTH_END
+        while at <= last_start:
+            base, length, magic, crc, delta = unpack(piece, at)
             stop, after = at + LENGTH_END + length, base + delta + 1
-            if magic != MAGIC or not floor <= base < after <= ceiling or length < HEADER_BYTES - LENGTH_END:
+            if magic != MAGIC or not floor <= base < after <= ceiling or length < min_length:
                 break
             if stop > size or crc32c(piece[at + CRC_START : stop]) != crc:
                 break

@@ -149,6 +149,10 @@ class ExtentPool:
         """Return the slot's batch table if the extent is cached and the table is in memory."""
         return slot.table if slot.loading is None and slot.file is not None else None
 
+    def mark_consumed(self, slot: Slot) -> None:
+        """Discard the table of an extent that was read to its end before those of extents that were read ahead."""
+        self._tables.move_to_end(slot, last=False)
+
     def forget(self, segment_id: Uuid) -> None:
         for slot in self.slots(segment_id).all():
             if slot.file is not None:

@@ -146,10 +146,9 @@ class RangeFetcher:
         stored = part if decoder is None else decoder.stored_range(part)
 
         def use(pieces: Iterator[bytes]) -> FetchedExtent | Extent:
-            plain = (
-                map(memoryview, pieces) if decoder is None else decode_pieces(decoder, pieces, part, segment.log_key)
-            )
-            return self._write_extent(segment, extent, plain)
+            if decoder is None:
+                return self._write_extent(segment, extent, (memoryview(piece) for piece in pieces))
+            return self._write_extent(segment, extent, decode_pieces(decoder, pieces, part, segment.log_key))
 
         def request(etag: str | None) -> FetchedExtent | Extent:
             return self._store.pieces(segment.log_key, stored.start, stored.stop, use, if_match=etag)

@@ -100,9 +100,13 @@ class ReadStream:
     """The time of the last response."""
     history: ReadHistory = field(default_factory=ReadHistory)
     next_plan_bytes: int = 0
-    """The next plan is due when `history.run_bytes` reaches this."""
+    """The next plan is due when `history.run_bytes` reaches this, so retries of a failed read cause none."""
     following_bytes: int = 0
     """How much a read may add for the next fetches. That data cannot be evicted until the reader has taken it."""
+
+    @property
+    def is_plan_due(self) -> bool:
+        return self.history.run_bytes >= self.next_plan_bytes
 
 
 class ReadStreams:

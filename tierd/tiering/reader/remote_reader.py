@@ -176,7 +176,7 @@ class RemoteReader:
         self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None
     ) -> _ReadStart | None:
         """Call `_find`. If a sequential reader has to wait, read ahead meanwhile, after its own range has started."""
-        if stream is None:
+        if stream is None or not stream.is_plan_due:
             return await self._find(part, offset, stop, stream)
         planning = asyncio.get_running_loop().call_soon(self._read_ahead, stream, stop)
         try:
@@ -280,7 +280,10 @@ class RemoteReader:
             response.length += batches.length
             response.position = slot.start + batches.position + batches.length
             response.next_offset = batches.next_offset
-            if response.position < slot.stop or len(response.spans) == max_spans:
+            if response.position < slot.stop:
+                break
+            self._pool.mark_consumed(slot)
+            if len(response.spans) == max_spans:
                 break
             slot, number = self._slot_after(response), 0
             table = None if slot is None else self._pool.cached_table(slot)
@@ -328,7 +331,7 @@ class RemoteReader:
         stream.segment, stream.position, stream.used_ms = response.segment, response.position, now_ms
         stream.history = stream.history.after_response(sum(each.length for each in responses), now_ms - requested_ms)
         self._streams.advance(part, offset, response.next_offset, stream)
-        if is_sequential and stream.history.run_bytes >= stream.next_plan_bytes:
+        if is_sequential and stream.is_plan_due:
             self._read_ahead(stream, stop)
 
     def _read_ahead(self, stream: ReadStream, stop: int, *, load_indexes: bool = True) -> None:
@@ -337,9 +340,13 @@ class RemoteReader:
         share_bytes = window_bytes(options.read_ahead * options.range_bytes, options.cache_bytes, active)
         size = size_read_ahead(stream.history, share_bytes, options.range_bytes, active)
         chain = islice(self._chain(stream.segment, stop), MAX_PLANNED_SEGMENTS)
-        plan = plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes)
+        try:
+            plan = plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes)
+        except (TierdError, OSError) as error:  # from the catalog; the read that needs the segment reports it
+            log.debug("read-ahead skipped", extra={"object": stream.segment.log_key, "error": str(error)})
+            return
         step_bytes = min(size.step_bytes, plan.covered_bytes // MIN_RANGE_DIVISOR)
-        stream.next_plan_bytes = stream.history.run_bytes + step_bytes
+        stream.next_plan_bytes = stream.history.run_bytes + max(step_bytes, 1)
         stream.following_bytes = min(size.window_bytes // 2, options.range_bytes)
         for step in plan.steps:
             if isinstance(step, FetchExtent):

@@ -33,9 +33,6 @@ class LoadedPartition:
     faulty: tuple[FaultySegment, ...]
 
 
-NOTHING_NEW = LoadedPartition((), (), ())
-
-
 @dataclass(frozen=True, slots=True)
 class PartitionLoader:
     """Loads partitions from the bucket into the catalog. Thread-safe. *now_ms* returns the bucket's time."""

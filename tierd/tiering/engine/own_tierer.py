@@ -69,6 +69,8 @@ class OwnTierer(BaseTierer):
             result = await self._claim_acquirer.acquire()
         except (CorruptFile, RequestRefused) as error:
             raise StartRefused(f"cannot read the archive metadata in {context.bucket.url}: {error}") from error
+        if result.claim.state is ClaimState.HELD:
+            self._claim_acquirer = None  # it has nothing left to do, and holds the first view of every partition
         if result.reconciliation is not None:
             require_key_ids(context.catalog, context.bucket.ring)  # again, for the segments just loaded from the bucket
         context.claim_status.claim = result.claim  # without a notification, because the report contains the claim

@@ -6,6 +6,8 @@ closes. That is safe during an upload, because the catalog records the objects t
 """
 
 import asyncio
+import gc
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -24,6 +26,9 @@ from tierd.tiering.service import messages as m
 from tierd.tiering.service.resources import Resources, open_resources
 
 Mode = Callable[["TiererProcess", TiererOptions], Awaitable[None]]
+
+_SWITCH_INTERVAL_S = 0.001
+"""A consumer's read takes the GIL dozens of times, and each time may wait this long for a thread that validates."""
 
 
 class TiererProcess:
@@ -97,4 +102,6 @@ class TiererProcess:
 
 
 def main(fd: int, mode: Mode) -> None:
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    gc.freeze()  # a full collection stops every thread, so keep the imported modules out of it
     run_child("the tierer", fd, lambda rpc, fatal: TiererProcess(rpc, mode, SystemClock(), PosixDisk(), fatal))

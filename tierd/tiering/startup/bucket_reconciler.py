@@ -23,14 +23,14 @@ from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_claimed_ep
 from tierd.remote.metadata.heads import Head, StoredHead, read_head
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
-from tierd.remote.object_keys import HeadKey, TopicFileKey
+from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, Catalog
 from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
 from tierd.tiering.catalog.lost_segments import LostSegments
 from tierd.tiering.catalog.overlap_resolution import RunStart
-from tierd.tiering.catalog.partition_loader import NOTHING_NEW, FaultySegment, LoadedPartition, PartitionLoader
+from tierd.tiering.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import ListedSegment, group_segments
@@ -302,24 +302,31 @@ class BucketReconciler:
         segments = {topic: count for topic, count, _ in catalog.stored_by_topic()}
         sizes = Counter((topic, part.topic_id) for part, topic in parts.items())
         small = {topic for topic, count in sizes.items() if count > 1 and _is_small(segments.get(topic[0], 0), count)}
-        listings = self._map_parallel(lambda topic: self._list_segments(keys.topic_folder(*topic)), small)
-        by_part = _by_partition(listings)
+        lasts = {part: (row.remote.base, row.remote.segment_id) for part in parts if (row := catalog.last(part))}
+
+        def is_new(info: ObjectInfo) -> bool:
+            if not isinstance(key := keys.parse(info.key), SegmentObject):
+                return False
+            last = lasts.get(PartitionId(key.name.topic_id, key.name.partition))
+            return last is None or (key.name.base >= last[0] and key.name.segment_id != last[1])
+
+        def list_new(place: tuple[str, str | None]) -> list[ListedSegment]:
+            return group_segments(keys, filter(is_new, self._list(*place)))
+
+        places: list[tuple[str, str | None]] = [(keys.topic_folder(*topic), None) for topic in small]
+        for part, topic in parts.items():
+            if (topic, part.topic_id) not in small:
+                name, last = (topic, part.topic_id, part.partition), lasts.get(part)
+                places.append((keys.partition_folder(*name), None if last is None else keys.at_base(*name, last[0])))
+        by_part = _by_partition(self._map_parallel(list_new, places))
 
         def load(part: PartitionId) -> LoadedPartition:
-            topic, last = parts[part], catalog.last(part)
-            if (topic, part.topic_id) in small:
-                listed = [found for found in by_part.get(part, ()) if not last or found.name.base >= last.remote.base]
-            else:
-                name = topic, part.topic_id, part.partition
-                start_after = None if last is None else keys.at_base(*name, last.remote.base)
-                listed = self._list_segments(keys.partition_folder(*name), start_after)
             faults = {loss.segment_id: loss.why for loss in lost.of(part)}
-            known = None if last is None else last.remote.segment_id
-            if not faults and part not in interrupted and all(found.name.segment_id == known for found in listed):
-                return NOTHING_NEW  # the common case, which avoids reading all rows
-            return self._loader.load(part, listed, None, _run_starts(claims, part), faults=faults)
+            return self._loader.load(part, by_part.get(part, ()), None, _run_starts(claims, part), faults=faults)
 
-        return self._map_parallel(load, parts)
+        return self._map_parallel(
+            load, [part for part in parts if part in by_part or part in interrupted or lost.of(part)]
+        )
 
     def _load_all_segments(self, claims: list[OwnerClaim], listing: HeadListing) -> list[LoadedPartition]:
         """Load every partition folder and head, because another run has written since or the catalog is new."""
@@ -373,8 +380,8 @@ class BucketReconciler:
         resolve = partial(resolve_interrupted_upload, self.bucket, self.catalog, self.clock, settle_ms=self.settle_ms)
         self._map_parallel(resolve, unresolved)
 
-    def _list_segments(self, folder: str, start_after: str | None = None) -> list[ListedSegment]:
-        return group_segments(self.bucket.keys, self._list(folder, start_after))
+    def _list_segments(self, folder: str) -> list[ListedSegment]:
+        return group_segments(self.bucket.keys, self._list(folder))
 
     def _list(self, folder: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
         """List *folder*, and reset the timer as its pages arrive."""

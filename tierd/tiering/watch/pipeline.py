@@ -138,7 +138,7 @@ class WatchPipeline:
             if is_partial:
                 await poller.poll_changed_ends(unconfirmed)
             elif poller.error is None:
-                extra = self.leadership.partitions_to_poll() | unconfirmed
+                extra = unconfirmed | self.leadership.partitions_to_poll() if depth is Depth.ALL else unconfirmed
                 await poller.poll_written(extra, trust_checkpoints=depth is Depth.ENDS)
             # Without a head, only the cluster can tell whether the topic should be archived.
             await poller.read_local_ends(part for part in unconfirmed if part in self.leadership.inventory.heads)

@@ -198,7 +198,7 @@ def test_compression_decision_samples_the_whole_segment(tmp_path: Path, indexed:
         view, segment = create_partition(tmp_path / str(number), list(sizes), indexed=indexed)
         assert is_worth_compressing(view.directory, segment) is worth
     index = view.directory / file_names.index_file(0)
-    index.write_bytes(b"\0\0\0\1\0\0\0\3")  # points to no batch
+    index.write_bytes(encode_index([IndexEntry(1, segment.size_bytes - 1)], 0))  # points to no batch
     assert is_worth_compressing(view.directory, segment)
 
 

@@ -23,7 +23,7 @@ from tierd.base.clock import Clock
 from tierd.remote.s3.client import CONNECT_TIMEOUT_S, S3Options, make_client
 from tierd.remote.s3.hedge_policy import HedgePolicy
 from tierd.remote.s3.hedged_get import HedgedGet
-from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, wait_for
+from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, poll_ready
 from tierd.remote.s3.operation_codec import OperationCodec
 from tierd.remote.s3.request_body import S3Body, body_size
 from tierd.remote.s3.request_defaults import RequestDefaults
@@ -280,7 +280,7 @@ def _send_stream(connection: Connection, message: bytes, body: S3Body, *, expect
     """Send a request with a large body. Stop early if the server refuses it."""
     connection.send(message)
     while expects_continue and not connection.may_continue and connection.head is None:
-        if not wait_for([connection], _CONTINUE_TIMEOUT_S):
+        if not poll_ready([connection], _CONTINUE_TIMEOUT_S):
             break  # the server ignores Expect
         connection.receive_head()
     while piece := body.read():

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from typing_extensions import Buffer
 
-from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, wait_for
+from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, poll_ready
 from tierd.remote.s3.watchdog import register_socket
 
 SendHedge = Callable[[str | None], Connection | None]
@@ -50,7 +50,7 @@ class HedgedGet(io.RawIOBase):
 
     def _race(self, timeout_s: float) -> ResponseHead | None:
         """Return the first complete headers, or None if nothing arrives for *timeout_s*."""
-        while ready := wait_for(self._connections, timeout_s):
+        while ready := poll_ready(self._connections, timeout_s):
             connection = ready[0]
             try:
                 head = connection.receive_head()
@@ -109,7 +109,7 @@ class HedgedGet(io.RawIOBase):
         first = self._connections[0]
         stall_s = max(self._delay_s, _MIN_BODY_STALL_S)
         if self._etag is not None and stall_s < first.timeout_s:
-            if wait_for([first], stall_s):
+            if poll_ready([first], stall_s):
                 return
             hedge = self._send_hedge(f"bytes={self._position}-{self._position + self._remaining - 1}")
             if hedge is not None:
@@ -123,7 +123,7 @@ class HedgedGet(io.RawIOBase):
 
     def _race_for_rest(self, first: Connection, hedge: Connection) -> bool:
         """Return whether *hedge* responds with the rest of the same object before *first* continues."""
-        while ready := wait_for([first, hedge], first.timeout_s):
+        while ready := poll_ready([first, hedge], first.timeout_s):
             head = None
             with suppress(OSError):
                 if first not in ready and (head := hedge.receive_head()) is None:

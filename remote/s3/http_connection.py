@@ -92,7 +92,7 @@ class Connection:
             try:
                 view = view[self.sock.send(view) :]
             except _WOULD_BLOCK:
-                if not wait_for([self], self.timeout_s, select.POLLIN | select.POLLOUT):
+                if not poll_ready([self], self.timeout_s, select.POLLIN | select.POLLOUT):
                     raise TimeoutError("timed out while sending the request") from None
                 self.receive_head()
             except OSError:
@@ -130,7 +130,7 @@ class Connection:
         return self.head
 
     def wait_for_data(self) -> None:
-        if not wait_for([self], self.timeout_s):
+        if not poll_ready([self], self.timeout_s):
             raise TimeoutError("timed out while waiting for the response")
 
     def receive_into(self, view: memoryview) -> int:
@@ -215,7 +215,7 @@ class _ClosedError(ConnectionError):
         super().__init__("the connection closed before the end of the response")
 
 
-def wait_for(connections: Sequence[Connection], timeout_s: float, events: int = select.POLLIN) -> list[Connection]:
+def poll_ready(connections: Sequence[Connection], timeout_s: float, events: int = select.POLLIN) -> list[Connection]:
     """Return those of *connections* that are ready or have failed, waiting up to *timeout_s* for the first."""
     poller = select.poll()
     for connection in connections:
@@ -250,7 +250,7 @@ class ConnectionPool:
             while True:
                 connection = self._idle.pop()
                 is_recent = self._clock.monotonic_ms() - connection.idle_since_ms < _MAX_IDLE_MS
-                if is_recent and not wait_for([connection], 0):  # it is readable if the server has closed it
+                if is_recent and not poll_ready([connection], 0):  # it is readable if the server has closed it
                     return connection
                 connection.sock.close()
         return None

@@ -74,6 +74,16 @@ def test_read_ahead_is_limited_and_released_by_an_early_exit(limit: dict[str, in
     assert (bucket.transfers.memory.used_bytes, stream.ended) == (0, False)
 
 
+def test_stream_finishes_while_no_thread_is_free() -> None:
+    bucket, _ = bucket_with(DATA, memory_bytes=4 * RANGE_BYTES)
+    finished = threading.Event()
+    with bucket.transfers.group() as group:
+        waits = [group.submit(finished.wait, 20) for _ in range(group.width)]
+        assert read(bucket) == (DATA, crc32c(DATA))
+        finished.set()
+    assert all(wait.result() for wait in waits)
+
+
 def test_short_object_is_corrupt() -> None:
     bucket, _ = bucket_with(DATA[:-1])
     with pytest.raises(CorruptFile, match="shorter than 7500 bytes"):

@@ -98,7 +98,9 @@ class LogStream:
         if self._ahead and (reservation := self._ahead[0][1]) is not None:
             reservation.release()  # the stream's own reservation covers the range that is being delivered
         self._read_ahead()
-        return self._ahead.popleft()[0].result()
+        future, _ = self._ahead.popleft()
+        # The scheduler's threads may all be waiting for the memory of this stream, so never wait for a free one.
+        return self._download(self._ranges[self._delivered]) if future.cancel() else future.result()
 
     def _read_ahead(self) -> None:
         """Start the next range to deliver, and as many later ones as the memory and the concurrency limit allow."""

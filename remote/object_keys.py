@@ -7,6 +7,7 @@ prepended unchanged, and should therefore end in "/".
 import re
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import lru_cache
 
 from tierd.base.ids import ID_CHARS, Uuid
 
@@ -229,6 +230,7 @@ def _parse_id(text: str) -> Uuid | None:
     return parsed if str(parsed) == text else None
 
 
+@lru_cache(maxsize=256)  # consecutive keys of a listing share their topic folder
 def _parse_topic(text: str) -> tuple[str, Uuid] | None:
     topic, dash, raw_id = text[: -ID_CHARS - 1], text[-ID_CHARS - 1 : -ID_CHARS], text[-ID_CHARS:]
     topic_id = _parse_id(raw_id)

@@ -1,5 +1,6 @@
 """Retention visits only the partitions that have changed, are due or have failed."""
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
@@ -105,5 +106,17 @@ def test_change_that_makes_nothing_due_sends_no_request(tmp_path: Path) -> None:
         requests = record_requests(harness)
         await harness.tierer.retention.tick()
         assert requests == []
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_concurrent_visits_evict_a_segment_once(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        (view,) = await upload_partitions(harness, 1)
+        await harness.tierer.retention.tick()
+        harness.local.set(view.id, settings=replace(SETTINGS, local_retention_bytes=0))
+        requests = record_requests(harness)
+        await asyncio.gather(*(harness.tierer.retention.apply(view.id) for _ in range(3)))
+        assert (len(segment_listings(requests)), len(harness.local.steps)) == (1, 1)
 
     run_with_tierer(tmp_path, work)

@@ -1,9 +1,11 @@
 """Evicts local segments once a listing has confirmed their remote copies."""
 
+import asyncio
 import logging
 from collections.abc import Collection, Sequence
+from weakref import WeakValueDictionary
 
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.core.bucket_probe import require_ranged_reads
@@ -31,15 +33,22 @@ class Evictor:
         self._context = context
         self._publisher = publisher
         self._integrity = integrity
+        self._locks: WeakValueDictionary[PartitionId, asyncio.Lock] = WeakValueDictionary()
+        """A partition has one eviction at a time, so that concurrent callers do not confirm the same segments."""
 
-    async def evict(self, view: PartitionView, *, everything: bool, checked: Listing | None) -> list[SegmentView]:
+    async def evict(self, part: PartitionId, *, everything: bool, checked: Listing | None) -> list[SegmentView]:
         """Evict the segments that are due and confirmed, and return them. Raises TierdError.
 
         *checked* is a listing of all live segments that the caller has just checked. Without one, a LIST is sent.
         """
+        async with self._locks.setdefault(part, asyncio.Lock()):
+            view = self._context.views.get(part)
+            if view is None or not view.closed:
+                return []
+            return await self._evict(view, everything=everything, checked=checked)
+
+    async def _evict(self, view: PartitionView, *, everything: bool, checked: Listing | None) -> list[SegmentView]:
         context = self._context
-        if not view.closed:
-            return []
         if checked is None or context.clock.monotonic_ms() - checked.started_ms > _MAX_LISTING_AGE_MS:
             if (target := self.target(view, everything=everything)) <= view.local_start:
                 return []

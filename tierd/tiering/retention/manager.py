@@ -130,8 +130,7 @@ class RetentionManager:
         if listing is not None:
             await self._integrity.check_fully(view, listing)
         await self.move_log_start(context.views.get(part, view), verify=True)
-        view = context.views.get(part, view)
-        await self.evictor.evict(view, everything=self._is_disk_low(view), checked=listing)
+        await self.evictor.evict(part, everything=self._is_disk_low(view), checked=listing)
         self._integrity.schedule_repairs(part)
         context.failures.succeeded(Operation.RETENTION, part)
         if not self._defer_if_idle(part):
@@ -196,7 +195,7 @@ class RetentionManager:
             return ()
         listing = listing or await list_segments(context, live_segments(context, part))
         await self._integrity.check(view, listing)
-        evicted = await self.evictor.evict(view, everything=True, checked=listing)
+        evicted = await self.evictor.evict(part, everything=True, checked=listing)
         self._integrity.schedule_repairs(part)
         return evicted
 

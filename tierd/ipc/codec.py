@@ -59,7 +59,7 @@ def _encoder(hint: Any) -> _Codec:
     if hint is bytes:
         return lambda value: base64.b64encode(value).decode("ascii")
     if dataclasses.is_dataclass(hint):
-        return _encode_settings if hint is TopicSettings else _dataclass_encoder(hint)
+        return _encode_settings if hint is TopicSettings else _dataclass_encoder(typing.cast(Any, hint))
     return _encode_simple(hint, origin)
 
 
@@ -112,7 +112,7 @@ def _decoder(hint: Any) -> _Codec:
     if hint is bytes:
         return lambda raw: base64.b64decode(raw, validate=True)
     if dataclasses.is_dataclass(hint):
-        return _decode_settings if hint is TopicSettings else _dataclass_decoder(hint)
+        return _decode_settings if hint is TopicSettings else _dataclass_decoder(typing.cast(Any, hint))
     return _decode_simple(hint, origin)
 
 

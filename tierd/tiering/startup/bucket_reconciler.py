@@ -251,10 +251,10 @@ class BucketReconciler:
     ) -> tuple[TopicState, ...]:
         """Load all topic files. Return those of *topics* whose settings are newer in the bucket."""
         registered = {topic.topic_id: topic for topic in topics}
-        newer = []
-        for file in self._map_parallel(self._read_topic_file, list_topic_keys(self.bucket.store, self.bucket.keys)):
-            if file is None:
-                continue
+
+        def load(key: TopicFileKey) -> TopicState | None:
+            if (file := self._read_topic_file(key)) is None:
+                return None
             topic = TopicState(
                 topic=file.topic,
                 topic_id=file.topic_id,
@@ -266,10 +266,13 @@ class BucketReconciler:
             )
             self.catalog.load_topic_file(topic)
             local = registered.get(topic.topic_id)
-            if local is not None and self._is_newer(topic, file.epoch, local, registry_epoch):
-                adopted = local.adopted if topic.adopted is None else topic.adopted
-                newer.append(replace(local, config=topic.config, adopted=adopted))
-        return tuple(newer)
+            if local is None or not self._is_newer(topic, file.epoch, local, registry_epoch):
+                return None
+            return replace(
+                local, config=topic.config, adopted=local.adopted if topic.adopted is None else topic.adopted
+            )
+
+        return tuple(filter(None, self._map_parallel(load, list_topic_keys(self.bucket.store, self.bucket.keys))))
 
     def _read_topic_file(self, key: TopicFileKey) -> TopicFile | None:
         """Return None if the file was deleted meanwhile or is corrupt. One bad file must not prevent startup."""
@@ -342,7 +345,8 @@ class BucketReconciler:
             return [folder] if is_small else list(self.bucket.store.list_folders(folder))
 
         folders = chain.from_iterable(self._map_parallel(split, topic_folders(self.bucket)))
-        by_part = {part: [] for part in heads} | _by_partition(self._map_parallel(self._list_segments, folders))
+        by_part = _by_partition(self._map_parallel(self._list_segments, folders))
+        by_part.update((part, []) for part in heads.keys() - by_part.keys())
 
         def load(part: PartitionId) -> LoadedPartition:
             runs, is_corrupt = _run_starts(claims, part), part in self._corrupt_heads

@@ -29,7 +29,8 @@ def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
     """Raise StartRefused if a key decrypts none of a sample of its segments. Blocking. Raises RemoteUnavailable."""
     for key_id in sorted(bucket.ring.ids):
         rows = catalog.segments_with_key(key_id, _SAMPLE_SEGMENTS)
-        tried = [_can_decrypt(bucket, row.remote.manifest_key) for row in rows]
+        with bucket.transfers.group() as group:
+            tried = list(group.imap(lambda row: _can_decrypt(bucket, row.remote.manifest_key), rows))
         if False in tried and True not in tried:
             raise StartRefused(
                 f"remote.encryption.key.files: key {key_id!r} does not decrypt the segments that were written with "

@@ -44,12 +44,10 @@ def _stop_daemon(archive: tuple[Daemon, list[traffic.Message]]) -> Iterator[None
 
 
 def _assert_log_intact(tierd: Daemon, place: Path, sent: list[traffic.Message]) -> None:
-    """Wait for this run's head to be published, then check that no records were deleted."""
+    """Have any change to the head published, then check that no records were deleted."""
     bases = daemon_ops.bases(place / "bucket", "t")
-    epoch = tierd.status()["epoch"]
-    head = daemon_ops.until(
-        "the head", lambda: (found := daemon_ops.head(place / "bucket", "t")).get("epoch") == epoch and found
-    )
+    daemon_ops.copy(tierd)
+    head = daemon_ops.head(place / "bucket", "t")
     assert head["log_start"] == 0
     assert tierd.partition("t")["log_start"] == 0
     assert bases[0] == 0

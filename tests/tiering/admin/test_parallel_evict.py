@@ -37,6 +37,7 @@ def test_small_partitions_share_one_listing_and_one_ownership_check(tmp_path: Pa
         assert requests == [
             ("list", KEYS.owner_folder),
             ("list", KEYS.topic_folder("codec-none", damaged.part.topic_id)),
+            ("list", KEYS.partition_folder("codec-none", damaged.part.topic_id, 10)),  # confirms the loss
         ]
         assert (result.outcome, result.segments) == (Outcome.PINNED, planned.segments)
         assert with_local_segments(harness) == [10]

@@ -12,7 +12,7 @@ from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.catalog.lost_segments import list_objects
+from tierd.tiering.catalog.lost_segments import find_faults, list_objects
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_memory import count_segments
@@ -21,7 +21,7 @@ from tierd.tiering.core.fan_out import FanOut
 from tierd.tiering.integrity.listing_plan import PAGE_SEGMENTS, ListingGroup, plan_listings, split_into_rounds
 
 _MAX_SHARED_KEYS = 2_000
-"""A shared listing is abandoned after this many keys. Its folders then hold many objects that the catalog lacks."""
+"""A shared listing is cut short after this many keys. Its folders then hold many objects that the catalog lacks."""
 _PARTITIONS_PER_YIELD = 100
 
 
@@ -111,7 +111,11 @@ class ListingPass:
         await self._visit(part, listing)
 
     async def _list_shared(self, group: ListingGroup, listings: dict[PartitionId, Listing]) -> None:
-        """List the group's folders together, and add each partition's share to *listings*."""
+        """List the group's folders together, and add the share of each intact partition to *listings*.
+
+        Only a listing of its own folder proves that an object is missing. This one may be cut short, and it relies on
+        the server matching a prefix that ends inside a folder name.
+        """
         context, keys = self._context, self._context.bucket.keys
         rows = {part: live_segments(context, part) for part in group.parts}
         first = next((row.remote for part_rows in rows.values() for row in part_rows), None)
@@ -121,10 +125,10 @@ class ListingPass:
         listed = await context.blocking(
             lambda: list(islice(context.bucket.store.list(f"{folder}{group.digits}"), _MAX_SHARED_KEYS)), self._priority
         )
-        if len(listed) == _MAX_SHARED_KEYS:
-            return
         by_number: dict[str, list[ObjectInfo]] = {}
         for info in listed:
             by_number.setdefault(info.key[len(folder) :].partition("/")[0], []).append(info)
         for part, part_rows in rows.items():
-            listings[part] = Listing(part_rows, by_number.get(str(part.partition), ()), started_ms)
+            objects = by_number.get(str(part.partition), ())
+            if not find_faults(part_rows, objects):
+                listings[part] = Listing(part_rows, objects, started_ms)

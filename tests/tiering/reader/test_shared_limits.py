@@ -56,7 +56,7 @@ def test_tables_of_consumed_extents_are_discarded_before_those_read_ahead(tmp_pa
     log = synthetic(1, 100)
 
     async def work() -> None:
-        async with reader_of(log, tmp_path, replace(SMALL, table_bytes=4000)) as reader:
+        async with reader_of(log, tmp_path, replace(SMALL, table_bytes=2200)) as reader:
             offset = 0
             while offset < log.end:
                 slice = await reader.read(PART, offset, max_bytes=1, stop=log.end, committed=False)

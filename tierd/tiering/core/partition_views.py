@@ -32,8 +32,9 @@ class PartitionViews(Mapping[PartitionId, PartitionView]):
         self._listeners.append(listener)
 
     def put(self, view: PartitionView) -> None:
-        before, self._views[view.id] = self._views.get(view.id), view
-        if view != before:
+        before = self._views.get(view.id)
+        if view != before:  # an equal view is not stored, because listeners may hold the first one
+            self._views[view.id] = view
             for listener in self._listeners:
                 listener(before, view)
 

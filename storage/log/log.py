@@ -55,6 +55,15 @@ class Log:
     `settings` takes effect immediately.
     """
 
+    # CPython shares the keys of at most 30 attributes. Without slots, each log would have a dictionary of 1.5 KB.
+    __slots__ = (
+        "__dict__", "__weakref__", "_begun", "_context", "_epoch_cache", "_flush_state", "_gaps", "_producers",
+        "_reader", "_segments", "_settings", "_snapshots", "_stable", "_time_lookup", "_txn_inventory",
+        "_wait_for_flush", "_where", "commits", "compaction", "cuts", "directory", "failed", "forgetful",
+        "high_watermark", "last_stable", "leader_epoch", "local_start", "log_end", "log_start", "name", "on_loss",
+        "read_only", "start_known", "topic_id",
+    )  # fmt: skip
+
     def __init__(
         self, context: LogContext, name: TopicPartition, topic_id: Uuid, directory: Path, settings: TopicSettings,
         loaded: LoadedLog,

@@ -47,7 +47,12 @@ class RemoteSettings(Section):
         ),
     ] = None
     copy_threads: Annotated[
-        int, Setting("remote.copy.threads", Number(1, 64), "Maximum concurrent segment uploads. Adaptive unless set.")
+        int,
+        Setting(
+            "remote.copy.threads",
+            Number(1, 64),
+            "Maximum concurrent segment uploads. It applies only if set explicitly; otherwise concurrency is adaptive.",
+        ),
     ] = 2
     part_bytes: Annotated[
         int,
@@ -74,7 +79,12 @@ class RemoteSettings(Section):
         ),
     ] = MIB
     read_threads: Annotated[
-        int, Setting("remote.read.threads", Number(1, 256), "Maximum concurrent read requests. Adaptive unless set.")
+        int,
+        Setting(
+            "remote.read.threads",
+            Number(1, 256),
+            "Maximum concurrent read requests. It applies only if set explicitly; otherwise concurrency is adaptive.",
+        ),
     ] = 16
     range_bytes: Annotated[
         int,

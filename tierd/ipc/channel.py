@@ -20,8 +20,6 @@ _LAST, _MORE = b"\0", b"\1"
 
 OnMessage = Callable[[bytes, list[int]], None]
 """Receives the body of a message and its file descriptors, which the receiver must close."""
-_PACKETS_PER_TURN = 32
-"""Other callbacks run after this many, so that a burst of messages does not delay replies and timers."""
 
 
 class ChannelClosed(TierdError):
@@ -86,9 +84,7 @@ class Channel:
         self._loop.remove_writer(self._sock.fileno())
 
     def _on_readable(self) -> None:
-        for _ in range(_PACKETS_PER_TURN):
-            if self._closed:
-                return
+        while not self._closed:
             try:
                 packet, fds = self._receive()
             except BlockingIOError:

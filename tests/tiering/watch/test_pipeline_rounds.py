@@ -106,6 +106,8 @@ def test_checkpoint_round_looks_for_writes_only_if_a_high_watermark_has_moved(tm
             checkpoint.write_text("0\n1\norders 0 7\n")
             await watched.run_round(Round(Depth.ENDS))
             assert watched.cluster.queried == [FIRST]
+            await watched.run_round(Round(Depth.ENDS))
+            assert watched.cluster.queried == [FIRST, FIRST]  # once more after the last write
 
     asyncio.run(run())
 
@@ -175,12 +177,14 @@ def test_changes_of_placement_and_ownership_are_noticed(tmp_path: Path) -> None:
     async def run() -> None:
         async with watching(tmp_path) as watched:
             watched.pipeline.leadership.ownership.mark_fenced(watched.part(FIRST), "another head")
-            await watched.pipeline.run_once()
+            for _ in range(3):
+                await watched.pipeline.run_once()
             assert len(watched.terms) == PARTITIONS
             watched.cluster.leaders[FIRST] = 2
-            watched.cluster.lead(elsewhere := TopicPartition("orders", PARTITIONS), 0)
             await watched.pipeline.run_once()
             assert watched.part(FIRST) not in watched.terms
+            watched.cluster.lead(elsewhere := TopicPartition("orders", PARTITIONS), 0)
+            await watched.pipeline.run_once()
             assert [finding.name for finding in watched.pipeline.unarchived.refresh()] == [elsewhere]
             write_partition(watched.log_dir, str(elsewhere), (0, 0))
             await watched.pipeline.run_once()

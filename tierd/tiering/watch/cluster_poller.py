@@ -145,20 +145,22 @@ class ClusterPoller:
     async def poll_written(self, extra_partitions: set[PartitionId], *, trust_checkpoints: bool = False) -> None:
         """Query the end offsets of the replicas that are being written, and of *extra_partitions*.
 
-        With *trust_checkpoints*, no replica counts as written unless Kafka has checkpointed a new high watermark.
+        With *trust_checkpoints*, new writes are looked for only if Kafka has checkpointed a new high watermark.
         """
         self._apply_changes()
         stats = await self.run_in_thread(lambda: self._find_written(trust_checkpoints))
         ends = await self._ends(self.end_offsets.due(stats) | extra_partitions)
         self.end_offsets.record_response(stats, ends)
-        for part in stats.keys() - self.end_offsets.due(stats):
-            self._active[part] = self._active[part]._replace(settled=stats[part])
+        due = self.end_offsets.due(stats)
+        for part, stat in stats.items():
+            self._active[part] = self._active[part]._replace(settled=None if part in due else stat)
 
     def _find_written(self, trust_checkpoints: bool) -> dict[PartitionId, ActiveSegmentStat]:
         """Blocking."""
         before, self._checkpoints = self._checkpoints, read_high_watermark_files(self.broker.last_scan.seen)
-        is_idle = trust_checkpoints and before is not None and before == self._checkpoints
-        return {} if is_idle else stat_active_segments(self._active)
+        if trust_checkpoints and before is not None and before == self._checkpoints:
+            return stat_active_segments({part: item for part, item in self._active.items() if item.settled is None})
+        return stat_active_segments(self._active)
 
     def _apply_changes(self) -> None:
         with self._changes.take() as parts:

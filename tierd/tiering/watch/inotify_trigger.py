@@ -106,7 +106,6 @@ class InotifyTrigger(FileSystemEventHandler):
             self._due_s.pop(depth, None)
         if Depth.ALL not in due:
             return Round(max(due), directories)
-        self._due_s.pop(Depth.ENDS, None)
         self._full_round_s = None
         return FULL_ROUND
 

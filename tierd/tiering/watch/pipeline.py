@@ -60,6 +60,8 @@ class WatchPipeline:
     _changes: Subscription = field(init=False)
     _rolled_ms: dict[PartitionId, int] = field(default_factory=dict)
     """When each partition recently got a pin that is not stable yet, by the monotonic clock."""
+    _sees_checkpoints: bool = False
+    """Whether a checkpoint has triggered a round since the last full one, so that the next will too."""
 
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
@@ -77,7 +79,9 @@ class WatchPipeline:
         async def poll() -> None:
             depth = await pinned.wait(self._recheck_delay_s())
             with _tolerating_full_disk():
-                await self.poll_cluster(depth)
+                await self.poll_cluster(depth, trust_checkpoints=self._sees_checkpoints)
+            if depth >= Depth.ENDS:
+                self._sees_checkpoints = depth is Depth.ENDS
             self.polled.set(depth)
 
         async def lead() -> None:
@@ -125,7 +129,7 @@ class WatchPipeline:
         changed = await self.poller.run_in_thread(run)
         self._rolled_ms.update(dict.fromkeys((replica.id for replica in changed), self._now_ms()))
 
-    async def poll_cluster(self, depth: Depth = Depth.ALL) -> None:
+    async def poll_cluster(self, depth: Depth = Depth.ALL, *, trust_checkpoints: bool = False) -> None:
         poller, pins, ends = self.poller, self.pin_manager.pins, self.poller.end_offsets
         async with self._polling:
             if poller.error is not None:
@@ -139,7 +143,7 @@ class WatchPipeline:
                 await poller.poll_changed_ends(unconfirmed)
             elif poller.error is None:
                 extra = unconfirmed | self.leadership.partitions_to_poll() if depth is Depth.ALL else unconfirmed
-                await poller.poll_written(extra, trust_checkpoints=depth is Depth.ENDS)
+                await poller.poll_written(extra, trust_checkpoints=trust_checkpoints or depth is Depth.ENDS)
             # Without a head, only the cluster can tell whether the topic should be archived.
             await poller.read_local_ends(part for part in unconfirmed if part in self.leadership.inventory.heads)
             if ends.new_epochs and poller.error is None:

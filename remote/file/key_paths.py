@@ -55,16 +55,19 @@ def _split_name(part: str) -> Iterator[str]:
     yield os.fsdecode(raw)
 
 
-def list_children(folder: str, *, top: bool) -> list[tuple[str, str]]:
+def list_children(folder: str, *, top: bool, prefix: str = "") -> list[tuple[str, str]]:
     """Return (name, path) of the entries in *folder*, in key order, or [] if the folder does not exist.
 
     Folder names end in "/", and split names are rejoined. *top* is true for the bucket's root, where reserved folders
-    are skipped.
+    are skipped. Entries whose names do not start with *prefix* may be omitted.
     """
     try:
         with os.scandir(folder) as entries:
             listed = [
-                (entry.name, entry.is_dir(), entry.path) for entry in entries if not top or entry.name not in _SKIPPED
+                (entry.name, entry.is_dir(), entry.path)
+                for entry in entries
+                if entry.name.startswith(prefix) or entry.name.endswith(CONTINUATION_MARK)
+                if not top or entry.name not in _SKIPPED
             ]
     except (FileNotFoundError, NotADirectoryError):
         return []

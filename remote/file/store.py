@@ -293,7 +293,7 @@ def _read_pieces(key: str, fd: int, first: int, total_bytes: int) -> Iterator[by
 
 def _walk_files(folder: str, key: str, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
     """Yield in order the keys under *folder*, whose own key is *key*, that start with *prefix* and follow *after*."""
-    for name, path in list_children(folder, top=not key):
+    for name, path in list_children(folder, top=not key, prefix=prefix[len(key) :].partition("/")[0]):
         full = key + name
         if not name.endswith("/"):
             if full.startswith(prefix) and full > after:

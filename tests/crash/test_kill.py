@@ -24,7 +24,7 @@ def test_thirty_kills_lose_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_a_thousand_kills_lose_nothing(tmp_path: Path, seed: int) -> None:
     """With odd seeds, segments are large enough for multipart uploads."""
-    large = {"segment.bytes": "6MiB", "remote.part.bytes": "5MiB"} if seed % 2 else {}
+    large = {"segment.bytes": "7424KiB", "remote.part.bytes": "5MiB"} if seed % 2 else {}
     kill_rounds(tmp_path, rounds=50, seed=100 + seed, report=print, settings=large)
 
 
@@ -34,6 +34,6 @@ def test_a_thousand_kills_lose_nothing(tmp_path: Path, seed: int) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_kills_over_s3_lose_nothing(tmp_path: Path, seed: int) -> None:
     with seaweedfs.running() as server:
-        settings = {"segment.bytes": "6MiB", "remote.part.bytes": "5MiB", "remote.request.timeout.ms": "2s"}
+        settings = {"segment.bytes": "7424KiB", "remote.part.bytes": "5MiB", "remote.request.timeout.ms": "2s"}
         there = in_s3(server, "kills")
         kill_rounds(tmp_path, rounds=50, seed=200 + seed, report=print, remote_bucket=there, settings=settings)

@@ -60,7 +60,7 @@ def metered(weed_server: SeaweedServer, tmp_path: Path) -> Iterator[Metered]:
     before = until("CreateBucket is counted", lambda: weed_server.requests(bucket) or None)
     with running(tmp_path / "data", f"s3://{bucket}/p/", "-c", str(config), env=weed_server.env) as daemon:
         found = Metered(daemon, weed_server, bucket, before, config)
-        create(daemon, "big", segment_bytes=str(6 * 1024 * 1024), remote_log_copy_disable="true")
+        create(daemon, "big", segment_bytes=str(6656 * 1024), remote_log_copy_disable="true")
         create(daemon, "small")
         found.sent += fill(daemon, "big", 7)
         fill(daemon, "small", 1)

@@ -100,7 +100,7 @@ def copy_evict_and_expire(
     daemon: Daemon, remote_bucket: BucketFixture
 ) -> tuple[list[traffic.Message], dict[str, bytes]]:
     """Archive a multipart and a single-part segment, and let another topic expire. Returns records and files."""
-    sent = daemon_ops.fill(daemon, "kept", 6)
+    sent = daemon_ops.fill(daemon, "kept", 7)
     daemon_ops.fill(daemon, "expired", 1)
     daemon_ops.copy(daemon, roll=True)
     sent += daemon_ops.fill(daemon, "kept", 1, start=len(sent))

@@ -26,7 +26,7 @@ SMALL, LARGE = ("bad-0", "bad-1", "bad-2"), "bad-large"
 GONE = "gone-0"
 SETTINGS = {
     "internal.segment.bytes": "40KiB",
-    f"topics.{LARGE}.internal.segment.bytes": "5500KiB",  # uploaded in several parts
+    f"topics.{LARGE}.internal.segment.bytes": "6800KiB",  # uploaded in several parts
     "remote.part.bytes": "5MiB",
     "local.retention.bytes": "64KiB",
     "log.retention.check.interval.ms": "200ms",

@@ -161,6 +161,7 @@ class S3Store:
         self._direct = self._create_client()
         self.client: S3Client = self._direct.client
         self._clock = ServerClock(clock)
+        self._monotonic_ms = clock.monotonic_ms
         policy = policy or RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * options.timeout_ms)
         self.retrier = Retrier(policy, clock, limiter=self._limiter)
         self._watchdog = Watchdog(clock, options.timeout_ms)
@@ -629,6 +630,7 @@ class S3Store:
             self.limits.upload(len(small_body))
         sent_bytes, direct = body_size(params.get("Body")), self._direct
         self._count(operation, key, sent_bytes)
+        sent_ms = self._monotonic_ms()
         try:
             with self._watchdog.request(sent_bytes, may_be_quiet=operation == _SLOW_OPERATION):
                 if direct.client is client:
@@ -650,6 +652,8 @@ class S3Store:
         self.is_minio = headers.get("server", "").startswith("MinIO")
         if sent_bytes:
             self._limiter.record_bytes(sent_bytes)
+        elif operation == "get_object":
+            self._limiter.record_latency(self._monotonic_ms() - sent_ms)
         return response
 
     def _count(self, operation: str, key: str, sent_bytes: int = 0) -> None:

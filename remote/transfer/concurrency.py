@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from tierd.base.clock import Clock
 from tierd.remote.errors import RequestTimedOut, Throttled
 from tierd.remote.transfer.adaptive_limit import AdaptiveLimit
+from tierd.remote.transfer.congestion_limit import CongestionLimit
 from tierd.remote.transfer.priority import Priority, current_priority
 
 _SHARES = {
@@ -18,6 +19,8 @@ _SHARES = {
     Priority.BACKGROUND: 1 / 8,
 }
 """The fraction of the limit, but at least one request, that a priority may use even while others use all of it."""
+_YIELDING = (Priority.BULK, Priority.BACKGROUND)
+"""The priorities that `CongestionLimit` applies to."""
 _POLL_S = 0.25
 _MAX_WAIT_MS = 5_000
 """After this wait, a request other than BULK is sent regardless of the limit. Requests that hang in an outage then
@@ -34,6 +37,7 @@ class ConcurrencyLimiter:
     def __init__(self, clock: Clock, limit: AdaptiveLimit | None = None) -> None:
         self._clock = clock
         self._limit = limit or AdaptiveLimit()
+        self._congestion = CongestionLimit()
         self._lock = threading.Lock()
         self._thread = _ThreadState()
         self._in_flight = dict.fromkeys(Priority, 0)
@@ -76,6 +80,13 @@ class ConcurrencyLimiter:
         with self._lock:
             self._limit.on_bytes(size_bytes)
 
+    def record_latency(self, latency_ms: int) -> None:
+        """Record the time from sending this thread's GET to its response headers."""
+        if current_priority() is Priority.CONSUMER:
+            with self._lock:
+                transfers = max(self._in_flight[priority] for priority in _YIELDING)
+                self._congestion.on_response(self._clock.monotonic_ms(), latency_ms, transfers)
+
     def _acquire(self, priority: Priority, on_wait: Callable[[], None]) -> None:
         with self._lock:
             if not self._waiting[priority] and self._has_slot(priority):
@@ -104,7 +115,10 @@ class ConcurrencyLimiter:
             self._admit(priority)
 
     def _has_slot(self, priority: Priority) -> bool:
-        return self.in_flight < self.limit or self._in_flight[priority] < self.limit * _SHARES[priority]
+        own = self._in_flight[priority]
+        if self.in_flight >= self.limit and own >= self.limit * _SHARES[priority]:
+            return False
+        return priority not in _YIELDING or self._congestion.allows(self._clock.monotonic_ms(), own)
 
     def _admit(self, priority: Priority) -> None:
         self._in_flight[priority] += 1

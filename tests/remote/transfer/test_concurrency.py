@@ -119,3 +119,12 @@ def test_only_throttling_and_timeouts_lower_the_limit(clock, error, limit):
     with pytest.raises(type(error)), limiter.request():
         raise error
     assert limiter.limit == limit
+
+
+def test_slow_responses_to_consumers_hold_back_uploads_but_not_metadata(start, limiter):
+    uploads = start(Priority.BULK, 3)
+    with use_priority(Priority.CONSUMER):
+        for _ in range(4):
+            limiter.record_latency(500)
+    uploads[0].finish()
+    assert admitted([*start(Priority.BULK, 1), *start(Priority.METADATA, 1)]) == [False, True]

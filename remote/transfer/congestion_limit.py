@@ -20,7 +20,7 @@ _EXPIRY_MS = 10_000
 class CongestionLimit:
     """The number of uploads, or of background requests, that may be in flight while consumers read.
 
-    It is halved when most of a few responses are slow, and otherwise grows by a quarter at intervals while it is reached.
+    It is halved when most of a few responses are slow. Otherwise it grows at intervals while it is reached.
     """
 
     def __init__(self) -> None:

@@ -10,6 +10,7 @@ import pytest
 from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, running
+from tierd.broker.fetch import handler, partition_reader
 from tierd.broker.fetch.partition_reader import MAX_REMOTE_READS, PARTITIONS_PER_YIELD
 from tierd.wire.errors import ErrorCode
 from tierd.wire.fetch import MAX_ROWS
@@ -84,8 +85,13 @@ def test_fetch_with_too_many_partitions_closes_the_connection(client: Client) ->
     assert client.closed()
 
 
-def test_remote_reads_per_request_are_limited(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_large", [False, True])
+def test_remote_reads_per_request_are_limited(tmp_path: Path, monkeypatch, is_large) -> None:
+    """Small partitions reserve only their size, so the byte budget of a few partitions admits all of them."""
     count = MAX_REMOTE_READS + 4
+    monkeypatch.setattr(handler, "REMOTE_WAIT_WITH_DATA_MS", 5000)
+    if is_large:
+        monkeypatch.setattr(partition_reader, "_PARTITIONS_PER_REMOTE_READ", 1)
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier) as started, Client(started.address) as client:
         client.create("t", count, **SMALL)
@@ -94,5 +100,5 @@ def test_remote_reads_per_request_are_limited(tmp_path: Path) -> None:
                 client.produce("t", batch(size=200), partition)
             stop = started.log("t", partition).closed()[-1].base
             started.copy_and_evict("t", stop, partition)
-        rows = client.fetch_many([("t", n, 0, 1 << 20) for n in range(count)], max_wait=5000)
-        assert sum(bool(row.records) for row in rows) == tier.reads == MAX_REMOTE_READS
+        rows = client.fetch_many([("t", n, 0, 1 << 20) for n in range(count)], max_wait=5000, max_bytes=4 << 20)
+        assert sum(bool(row.records) for row in rows) == tier.reads == (count if is_large else MAX_REMOTE_READS)

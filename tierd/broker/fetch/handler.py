@@ -27,6 +27,8 @@ REMOTE_WAIT_MS = 500
 """Minimum wait for a remote read, even if the client's max wait is shorter (Kafka's default)."""
 REMOTE_WAIT_WITH_DATA_MS = 50
 """Maximum wait for a remote read once enough data is ready to send. Later fetches do not wait for it again."""
+_WAIT_PASSES = 3
+"""With thousands of partitions, that wait is this many times the pass over them, which the next fetch would repeat."""
 
 
 class FetchResult(NamedTuple):
@@ -184,6 +186,7 @@ class FetchHandler:
         assert self._reads is not None
         request = context.request
         deadline = started_s + max(request.max_wait_ms, REMOTE_WAIT_MS) / 1000
+        pass_s = asyncio.get_running_loop().time() - started_s
         late = {want for _, _, want in read_pass.remote if self._reads.is_late(want)}
         tasks = [(slot, want, self._reads.begin(want)) for *slot, want in read_pass.remote]
         try:
@@ -191,7 +194,8 @@ class FetchHandler:
             await wait_for_bytes([task for _, _, task in tasks], missing_bytes, deadline)
             if recent := [task for _, want, task in tasks if not task.done() and want not in late]:
                 now_s = asyncio.get_running_loop().time()
-                await wait_until(min(deadline, now_s + REMOTE_WAIT_WITH_DATA_MS / 1000), recent)
+                wait_s = max(REMOTE_WAIT_WITH_DATA_MS / 1000, _WAIT_PASSES * pass_s)
+                await wait_until(min(deadline, now_s + wait_s), recent)
         except asyncio.CancelledError:
             for _, want, task in tasks:
                 self._reads.detach(want, task)
@@ -199,7 +203,7 @@ class FetchHandler:
         committed = request.isolation == 1
         unavailable = False
         for (topic, index), want, task in tasks:
-            read_pass.remaining_bytes += want.max_bytes
+            read_pass.remaining_bytes += want.reserved_bytes
             if not task.done():
                 self._reads.detach(want, task)
                 continue

@@ -16,11 +16,14 @@ from tierd.broker.partitions.partition import Partition
 from tierd.storage.errors import OffsetOutOfRange, RepairInProgress
 from tierd.storage.view import LogSlice
 from tierd.wire.errors import ErrorCode
-from tierd.wire.fetch import FetchPartition, PartitionFetched
+from tierd.wire.fetch import FetchPartition, FetchRequest, PartitionFetched
 from tierd.wire.primitives import TopicKey
 
 MAX_REMOTE_READS = 64
 """Per request. Further remote partitions are left for the next request."""
+_PARTITIONS_PER_REMOTE_READ = 16
+"""A larger request gets one read per this many partitions, because each request costs a pass over all of them."""
+_MAX_REMOTE_READS_IF_LARGE = 256
 PARTITIONS_PER_YIELD = 100
 
 
@@ -29,6 +32,7 @@ class ReadPass:
     """The result of one pass over the partitions of a request."""
 
     remaining_bytes: int
+    max_remote_reads: int = MAX_REMOTE_READS
     rows: list[list[PartitionFetched]] = field(default_factory=list)
     slices: dict[tuple[int, int], LogSlice] = field(default_factory=dict)
     """The records, by (topic, partition) position in `rows`."""
@@ -54,6 +58,11 @@ class ReadPass:
         self.slices.clear()
 
 
+def _begin_pass(request: FetchRequest) -> ReadPass:
+    reads = min(request.rows // _PARTITIONS_PER_REMOTE_READ, _MAX_REMOTE_READS_IF_LARGE)
+    return ReadPass(request.max_bytes, max(MAX_REMOTE_READS, reads))
+
+
 class PartitionReader:
     """Builds the response entries of a Fetch request. Event loop thread only."""
 
@@ -63,7 +72,7 @@ class PartitionReader:
 
     def read_all(self, context: FetchContext) -> ReadPass:
         request = context.request
-        state = ReadPass(request.max_bytes)
+        state = _begin_pass(request)
         for topic, (_, wanted) in enumerate(request.topics):
             state.rows.append([])
             self._read_partitions(state, topic, wanted, context)
@@ -74,7 +83,7 @@ class PartitionReader:
         request = context.request
         if request.rows <= PARTITIONS_PER_YIELD:
             return self.read_all(context)
-        state = ReadPass(request.max_bytes)
+        state = _begin_pass(request)
         handled = 0
         try:
             for topic, (_, wanted) in enumerate(request.topics):
@@ -225,9 +234,11 @@ class PartitionReader:
             if is_first or records.length <= limit:
                 return self._include_remote(state, slot, partition, want, committed, records)
             records.release()  # It is still there for the next fetch.
-        elif len(state.remote) < MAX_REMOTE_READS and (limit > 0 or is_first):
-            state.remote.append((*slot, RemoteReadRequest(partition, want.offset, limit, stop, committed)))
-            state.remaining_bytes -= limit
+        elif len(state.remote) < state.max_remote_reads and (limit > 0 or is_first):
+            reserved_bytes = min(limit, (partition.remote and partition.remote.size_bytes) or limit)
+            request = RemoteReadRequest(partition, want.offset, limit, stop, committed, reserved_bytes)
+            state.remote.append((*slot, request))
+            state.remaining_bytes -= reserved_bytes
         return _row(partition, want, committed, None)
 
     def _probe(self, want: RemoteReadRequest) -> None:

@@ -37,6 +37,8 @@ class RemoteReadRequest:
     max_bytes: int
     stop: int
     committed: bool
+    reserved_bytes: int = 0
+    """Its share of the fetch's byte budget: `max_bytes`, or less if the bucket holds less of the partition."""
 
 
 class RemoteReadManager:

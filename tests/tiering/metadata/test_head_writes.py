@@ -12,7 +12,7 @@ import pytest
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity, run_with_tierer
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.metadata import head_pages
-from tierd.remote.metadata.heads import Head, read_head
+from tierd.remote.metadata.heads import Gap, Head, read_head
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import HEADS_MS
 from tierd.tiering.metadata import head_writer
@@ -203,5 +203,34 @@ def test_takeover_fences_every_partition_even_across_a_crash(tmp_path: Path) -> 
         epochs = [head_of(again, each).epoch for each in again.local.views.values()]
         assert epochs == [again.tierer.context.claim.epoch] * 3
         await again.close()
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_deleting_a_partition_keeps_a_concurrent_drop_of_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        deleted, other = add_partitions(harness, view, 2)
+        await harness.open(run_identity())
+        catalog, gap = harness.catalog, Gap(start=0, stop=5, reason="the disk was full")
+        catalog.drop_uncopied(deleted, view.name.topic, gap)
+        loop, dropped, json_without = asyncio.get_running_loop(), threading.Event(), catalog.dropped.json_without
+
+        def drop_other() -> None:
+            catalog.drop_uncopied(other, view.name.topic, gap)
+            dropped.set()
+
+        def race(part: PartitionId) -> str:
+            text = json_without(part)
+            loop.call_soon_threadsafe(drop_other)
+            dropped.wait(0.2)
+            return text
+
+        monkeypatch.setattr(catalog.dropped, "json_without", race)
+        await harness.tierer.publisher.delete_partitions([row for row in catalog.partitions() if row.part == deleted])
+        await asyncio.to_thread(dropped.wait, _TIMEOUT_S)
+        assert (catalog.dropped.of(deleted), catalog.dropped.of(other)) == ((), (gap,))
 
     run_with_tierer(tmp_path, work)

@@ -139,16 +139,12 @@ class MetadataPublisher:
         bucket = self._context.bucket
         parts = sorted({row.part for row in partitions})
         keys = [bucket.keys.head(row.topic, row.part.topic_id, row.part.partition) for row in partitions]
-
-        def delete() -> None:
-            bucket.store.delete(keys)  # the sweep deletes their pages
-            self._context.catalog.drop_partition(*parts)
-
         async with AsyncExitStack() as locks:
             for part in parts:
                 await locks.enter_async_context(self._lock(part))
                 self._writer.forget(part)
-            await self._context.blocking(delete)
+            await self._context.blocking(partial(bucket.store.delete, keys))  # the sweep deletes their pages
+            self._context.catalog.drop_partition(*parts)  # not in the thread: `catalog.dropped` has no lock
 
     def _is_dirty(self, part: PartitionId) -> bool:
         row = self._context.catalog.partition(part)

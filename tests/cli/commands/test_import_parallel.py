@@ -65,6 +65,23 @@ def test_shared_listings_find_the_missing_object_of_every_partition(
     assert (code, [row["partition"] for row in report["left"]]) == (1, [*range(10), 11])
 
 
+def test_only_the_listing_of_its_own_folder_proves_that_an_object_is_missing(
+    importer: ImportHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the import would replace intact segments, possibly with compacted ones."""
+    monkeypatch.setattr(listing_plan, "PAGE_SEGMENTS", 5)
+    write_partitions(importer, 12)
+    assert importer.run()[0] == 0
+    real = FileStore.list
+
+    def list_whole_folders(store: FileStore, prefix: str, **kwargs: Any) -> Any:
+        return iter(()) if prefix.endswith("/1") else real(store, prefix, **kwargs)
+
+    monkeypatch.setattr(FileStore, "list", list_whole_folders)
+    code, report = importer.run()
+    assert (code, report["segments"]) == (0, 0)
+
+
 def test_copy_threads_is_an_upper_limit(importer: ImportHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     write_partitions(importer, 2)
     write_partition(importer.source, "long-0", range(6))

@@ -1,6 +1,7 @@
 """Finds the archived segments whose objects are missing, with one listing for many small partitions. Blocking."""
 
 from collections.abc import Collection
+from itertools import chain
 
 from tierd.base.ids import PartitionId
 from tierd.remote.store_factory import Bucket
@@ -23,14 +24,17 @@ def group_for_listing(catalog: Catalog, parts: Collection[PartitionId]) -> list[
 def find_damaged(bucket: Bucket, catalog: Catalog, group: ListingGroup) -> list[CatalogSegment]:
     """Return the group's committed segments that lack an object or have one of the wrong size.
 
-    Raises RemoteUnavailable.
+    Only a listing of its own folder proves that an object is missing, because a shared one relies on the server
+    matching a prefix that ends inside a folder name. Raises RemoteUnavailable.
     """
-    rows = [row for part in group.parts for row in catalog.segments(part, CopyState.COPY_FINISHED)]
-    if not rows:
-        return []
-    if group.digits is None:
+    suspects = [rows for part in group.parts if (rows := catalog.segments(part, CopyState.COPY_FINISHED))]
+    if suspects and group.digits is not None:
+        first = suspects[0][0].remote
+        listed = bucket.store.list(bucket.keys.topic_folder(first.topic, first.part.topic_id) + group.digits)
+        unlisted = find_faults(chain.from_iterable(suspects), listed)
+        suspects = [rows for rows in suspects if any(row.remote.segment_id in unlisted for row in rows)]
+    damaged: list[CatalogSegment] = []
+    for rows in suspects:
         faults = find_faults(rows, list_pages(bucket, rows))
-    else:
-        folder = bucket.keys.topic_folder(rows[0].remote.topic, rows[0].remote.part.topic_id)
-        faults = find_faults(rows, bucket.store.list(folder + group.digits))
-    return [row for row in rows if row.remote.segment_id in faults]
+        damaged += (row for row in rows if row.remote.segment_id in faults)
+    return damaged

@@ -1,12 +1,14 @@
 """The watch pipeline with a fake cluster: work follows what has changed, and partitions are taken over in parallel."""
 
 import asyncio
+import shutil
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,10 +16,16 @@ from kit.builders.kafka_log_dirs import write_partition, write_segment
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.config.state_files import CUTS
 from tierd.remote.memory_store import MemoryStore
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.service import messages
+from tierd.tiering.service.watch_handlers import WatchModeHandlers
 from tierd.tiering.watch import broker_state
+from tierd.tiering.watch.gap_filler import GapFiller
 from tierd.tiering.watch.rounds import Depth, Round
 
 PARTITIONS = 6
@@ -242,5 +250,71 @@ def test_archived_partitions_are_not_taken_for_vacant(tmp_path: Path) -> None:
             watched.tierer.scheduler.wake = lambda part: None  # type: ignore[method-assign]
             await watched.pipeline.run_once()
             assert [watched.copied_to(name) for name in watched.cluster.leaders] == [4] * PARTITIONS
+
+    asyncio.run(run())
+
+
+def test_pin_limit_does_not_count_segments_that_the_bucket_has(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with watching(tmp_path, archived=False) as watched:
+            manager = watched.pipeline.pin_manager
+            await watched.pin()
+            first = watched.part(FIRST)
+            for log in watched.log_dir.glob(f"*/{0:020}.log"):
+                log.unlink()
+            await watched.pin()
+            manager.max_bytes = manager.sole_copy_bytes // PARTITIONS
+            manager.durable_ranges = lambda part: (None, () if part == first else ((0, 4),))
+            await watched.pipeline.update_pins(Round(Depth.RETRY))
+            assert manager.pins.parts == (first,)
+            assert not manager.dropped
+
+    asyncio.run(run())
+
+
+def test_replica_found_by_a_partial_round_refreshes_the_metadata(tmp_path: Path) -> None:
+    """The cached id and settings may be those of a deleted topic with the same name."""
+
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            directory = watched.log_dir / str(FIRST)
+            shutil.copytree(directory, tmp_path / "new", ignore=shutil.ignore_patterns("partition.metadata"))
+            shutil.rmtree(directory)
+            (tmp_path / "new").rename(directory)
+            watched.cluster.metadata_requests = 0
+            await watched.run_round(Round(Depth.RETRY, [str(directory)]))
+            assert watched.cluster.metadata_requests == 1
+
+    asyncio.run(run())
+
+
+def test_failed_gap_fill_leaves_no_partial_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(filler: GapFiller, *_: object) -> None:
+        filler.folder.mkdir(parents=True)
+        raise RemoteUnavailable("the bucket is full")
+
+    async def run() -> None:
+        async with watching(tmp_path, archived=False) as watched:
+            await watched.pin()
+            watched.cluster.leaders.clear()
+            await watched.pin()
+            monkeypatch.setattr(GapFiller, "_fill_batch", fail)
+            with pytest.raises(RemoteUnavailable):
+                await watched.pipeline.gap_filler.fill_now()
+            assert not list((watched.tierer.context.options.state_dir / CUTS / "filling").iterdir())
+
+    asyncio.run(run())
+
+
+def test_copy_waits_for_the_segments_after_a_partial_one(tmp_path: Path) -> None:
+    """A new leader's segments end at other offsets than the archived ones."""
+
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            write_partition(watched.log_dir, str(FIRST), (0, 5, 7, 9, 10))
+            watched.cluster.lead(FIRST, 10)
+            handlers = WatchModeHandlers(Mock(), watched.tierer, Mock())
+            result = await handlers._copy(messages.Copy(wait=True, timeout_ms=30_000), Mock())
+            assert (result.outcome, result.segments, watched.copied_to(FIRST)) == (Outcome.DONE, 3, 9)
 
     asyncio.run(run())

@@ -119,10 +119,16 @@ class ClusterPoller:
     _checkpoints: list[bytes] | None = None
     _doubtful: dict[PartitionId, str] = field(default_factory=dict)
     """The topic of each replica that suggests that the cached topic settings are out of date."""
+    _replicas_at_refresh: object = None
 
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
         self.end_offsets.on_change = self.broker.changes.mark
+
+    @property
+    def needs_metadata(self) -> bool:
+        """Whether the last refresh failed, or replicas have since been added or removed."""
+        return self.error is not None or self.broker.last_scan.replicas.by_topic is not self._replicas_at_refresh
 
     async def refresh_metadata(self) -> None:
         """Update `broker.topics`, or set `error`."""
@@ -138,7 +144,7 @@ class ClusterPoller:
             if (times := self._log_throttle.failed("cluster")) is not None:
                 log.warning("%s", self.error, extra={"times": times})
             return
-        self.error = None
+        self.error, self._replicas_at_refresh = None, replicas.by_topic
         self._log_throttle.well("cluster")
         self.end_offsets.new_epochs -= {part for part, epoch in epochs.items() if known[part].leader_epoch == epoch}
 

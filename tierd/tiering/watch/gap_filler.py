@@ -82,9 +82,11 @@ class GapFiller:
         bucket, part = self.context.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
-        while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
-            head = self._fill_batch(head, pinned, missing[0])
-        shutil.rmtree(self.folder, ignore_errors=True)
+        try:
+            while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
+                head = self._fill_batch(head, pinned, missing[0])
+        finally:
+            shutil.rmtree(self.folder, ignore_errors=True)
 
     def record(self, head: Head, dropped: Sequence[Gap]) -> None:
         """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""

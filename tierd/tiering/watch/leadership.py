@@ -89,6 +89,11 @@ class LeadershipManager:
         self.release_lost()
         return self._unacquired | {part for part in self.pins.parts if part in self._view_builders}
 
+    def partial_segment_ends(self) -> dict[PartitionId, int]:
+        """Return the end offset of each view that has only a partial segment. Later segments follow its upload."""
+        views = ((self.context.views.get(part), builder) for part, builder in self._view_builders.items())
+        return {view.id: view.active_base for view, builder in views if view and view.directory == builder.folder}
+
     def release_lost(self) -> None:
         """Release the partitions that the broker no longer leads or whose head another tierd has written."""
         with self._changes.take() as parts:

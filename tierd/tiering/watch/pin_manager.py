@@ -126,7 +126,8 @@ class PinManager:
                 for part, result in [(p, threads.submit(self._pin, p, ends.get(p))) for p in self._to_pin()]:
                     with self._recording_errors(_CANNOT_PIN, failures, self.broker.replicas[part].name):
                         result.result()
-            if scope.depth >= Depth.ENDS:
+            may_drop = self.max_bytes is not None or self.context.options.disk_drop_bytes is not None
+            if scope.depth >= (Depth.RETRY if may_drop else Depth.ENDS):  # uploaded pins must not force a drop
                 self._release_pins(failures)
             if scope.depth >= Depth.RETRY:
                 with self._recording_errors("cannot enforce the disk space limit for pins", failures):

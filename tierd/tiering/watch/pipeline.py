@@ -132,7 +132,7 @@ class WatchPipeline:
     async def poll_cluster(self, depth: Depth = Depth.ALL, *, trust_checkpoints: bool = False) -> None:
         poller, pins, ends = self.poller, self.pin_manager.pins, self.poller.end_offsets
         async with self._polling:
-            if poller.error is not None:
+            if poller.needs_metadata:
                 depth = Depth.ALL
             if depth is Depth.ALL:
                 await poller.refresh_metadata()

@@ -150,8 +150,8 @@ class Watch(Section):
         Setting(
             "watch.rescan.interval.ms",
             Number(100, HOUR_MS, MILLIS),
-            "Interval between scans of the log directories, for changes that inotify misses. Keep it below Kafka's "
-            "file.delete.delay.ms.",
+            "Interval between scans of the log directories and refreshes of the cluster's leaders and in-sync "
+            "replicas, for changes that inotify does not show. Keep it below Kafka's file.delete.delay.ms.",
         ),
     ] = 10_000
 

@@ -112,11 +112,6 @@ class LostSegments:
         return True
 
 
-def fetch_faults(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> dict[Uuid, str]:
-    """List the objects of *rows* and return the fault of each incomplete segment. See `list_objects`."""
-    return find_faults(rows, list_objects(store, keys, rows))
-
-
 def list_objects(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> list[ObjectInfo]:
     """List the key range of *rows* (of one partition, ascending). Blocking. Raises RemoteUnavailable."""
     wanted = [row for row in rows if row.remote.size_bytes]

@@ -26,7 +26,7 @@ class DocumentCache(Generic[T]):
     _entries: dict[str, tuple[str | None, T | None]] = field(default_factory=dict)
     """The ETag and value of each object. The ETag is None if the object failed to parse."""
 
-    def __contains__(self, key: str) -> bool:
+    def __contains__(self, key: object) -> bool:
         return key in self._entries
 
     def __iter__(self) -> Iterator[str]:

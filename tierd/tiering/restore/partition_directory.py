@@ -33,11 +33,12 @@ from tierd.storage.format.file_names import (
     segment_file,
 )
 from tierd.storage.format.metadata_files import encode_partition_metadata
+from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
 from tierd.storage.segment.aborted_transactions import abort_open_transactions
 from tierd.storage.segment.log_reader import iter_batch_positions
-from tierd.storage.segment.sparse_index import OFFSET_ENTRY_BYTES, OffsetEntries, TimeEntries
+from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.segment_prefix import SegmentPrefix

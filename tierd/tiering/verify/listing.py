@@ -100,7 +100,11 @@ def list_bucket(
         topics = filter(None, folders.result())
         for found in group.imap(lambda topic: _list_topic(bucket, *topic, whole.get(topic)), topics):
             listed |= found
-    reads = [read.result() for read in (archive_read, *claim_reads, *file_reads.values())]
+    reads = [
+        archive_read.result(),
+        *(read.result() for read in claim_reads),
+        *(read.result() for read in file_reads.values()),
+    ]
     files = {key.topic_id: file for key, read in file_reads.items() if isinstance(file := read.result(), TopicFile)}
     deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
     return BucketListing(

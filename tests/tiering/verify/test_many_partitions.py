@@ -13,6 +13,7 @@ from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, current_priority
+from tierd.tiering.verify import verifier
 from tierd.tiering.verify.findings import Verdict
 from tierd.tiering.verify.request_budget import Budget
 
@@ -96,3 +97,17 @@ def test_cursor_never_passes_a_partition_that_could_not_be_read(failing: str) ->
     assert [item.partition for item in verify.checkpoint.reports] == [0, 1, 2, 3, 4]
     store.before = lambda operation, key: None
     assert replace(verify(threads=None).checkpoint, requests=expected.requests, bytes=expected.bytes) == expected
+
+
+def test_few_large_segments_are_checked_after_the_window_closes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(verifier, "_MAX_BYTES_AHEAD", 0, raising=False)
+    store, closed = small_partitions(1, segments=20), threading.Event()
+
+    def close_window(operation: str, key: str) -> None:
+        if key.endswith(".log") and not closed.wait(0.2):
+            closed.set()
+
+    store.before = close_window
+    report = harness(store)(budget=Budget(is_open=lambda: not closed.is_set()), threads=None)
+    assert not report.complete
+    assert report.checkpoint.reports[0].looked_into <= 3

@@ -41,6 +41,8 @@ _SAVE_INTERVAL_MS = 5_000
 """The interval at which the checkpoint is saved."""
 _MAX_SEGMENTS_AHEAD = 5_000
 """Limits the memory for partitions that are listed ahead, and for results that wait to be recorded."""
+_MAX_BYTES_AHEAD = 1024**3
+"""Checks that were admitted still run after the time window has closed. This limits them, unless there are only two."""
 _HEADLESS_SEGMENTS = 1_000
 """The assumed number of segments in a partition without a head."""
 _LISTING_COST_PER_SEGMENT = Cost(10, 4_000)
@@ -315,10 +317,12 @@ class Verifier:
     def _queue(self, group: TaskGroup, step: _SegmentStep | _ReportStep) -> None:
         """Add *step*, record the steps that are ready, and wait if too many are not."""
         self._steps.append(step)
-        while self._steps and (
-            _is_ready(self._steps[0]) or self._running > 2 * group.width or len(self._steps) > _MAX_SEGMENTS_AHEAD
-        ):
+        while self._steps and (_is_ready(self._steps[0]) or self._is_too_far_ahead(group)):
             self._record_next()
+
+    def _is_too_far_ahead(self, group: TaskGroup) -> bool:
+        max_running = 2 if self._reserved.bytes > _MAX_BYTES_AHEAD else 2 * group.width
+        return self._running > max_running or len(self._steps) > _MAX_SEGMENTS_AHEAD
 
     def _record_all(self) -> None:
         while self._steps:

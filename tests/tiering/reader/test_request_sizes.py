@@ -198,3 +198,15 @@ def test_sequential_reader_gets_several_responses_per_read(tmp_path: Path, max_b
             assert reader._cache._open == 0
 
     run(work)
+
+
+def test_download_of_a_large_index_counts_against_the_memory_budget(tmp_path: Path) -> None:
+    log, transfers, reserved = old_log(200), TransferScheduler(), list[int]()
+    log.store.before = lambda _, key: key.endswith(".indexes") and reserved.append(transfers.memory.used_bytes)
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path, LARGE_INDEXES, transfers) as reader:
+            assert await reader.by_time(PART, 0, start=0, stop=FAR) is not None
+
+    run(work)
+    assert max(reserved) >= log.rows.segments[0].layout.timestamp.length > 0

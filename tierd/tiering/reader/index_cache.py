@@ -36,6 +36,8 @@ log = logging.getLogger(__name__)
 _CRC_BYTES = 4
 _OBJECT_OVERHEAD_BYTES = 400
 _MAX_WINDOWS = 64
+_COPIES_IN_DOWNLOAD = 4
+"""A download holds its bytes as received, as the requested span, as index files, and parsed."""
 
 
 class IndexKind(StrEnum):
@@ -211,7 +213,8 @@ class RemoteIndexCache:
             return loaded.value
         load = self._loading.get(key)
         if load is None:
-            download = Download(partial(self._fetch, segment, kind, where, _parser(segment, kind)), urgent=urgent)
+            fetch = partial(self._fetch, segment, kind, where, _parser(segment, kind))
+            download = Download(fetch, urgent=urgent, memory_bytes=partial(self._download_bytes, segment, kind, where))
             load = self._loading[key] = _Load(
                 asyncio.create_task(self._read_or_fetch(segment, kind, download)), download
             )
@@ -266,6 +269,13 @@ class RemoteIndexCache:
 
     def _is_fetched_whole(self, segment: RemoteSegment) -> bool:
         return _needs_whole_for_crc(segment) or segment.indexes_bytes <= self._whole_bytes
+
+    def _download_bytes(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> int:
+        """Return the memory to reserve for `_fetch`. Small indexes need none, like a piece of a plain extent."""
+        if segment.indexes_bytes <= self._whole_bytes:
+            return 0
+        is_whole = self._is_fetched_whole(segment) and kind is not IndexKind.PRODUCERS
+        return _COPIES_IN_DOWNLOAD * (segment.indexes_bytes if is_whole else where.length)
 
     def _fetch(
         self, segment: RemoteSegment, kind: IndexKind, where: ByteRange, parse: Callable[[bytes], _Loaded]

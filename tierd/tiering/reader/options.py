@@ -17,8 +17,6 @@ class ReaderOptions:
     """The maximum number of ranges that are prefetched for a reader."""
     cache_bytes: int = 4096 * MIB
     """Disk space for extents and indexes. Read-ahead uses at most half of it."""
-    memory_bytes: int = 64 * MIB
-    """Memory for the downloads in flight, shared by all readers."""
     threads: int | None = None
     """An upper limit on concurrent requests, of which one is reserved for reads that a client is waiting for."""
     index_bytes: int = 32 * MIB

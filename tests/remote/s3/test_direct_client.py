@@ -284,3 +284,37 @@ def test_limiter_learns_of_bytes_and_timeouts(scripted, connect):
     with pytest.raises(RequestTimedOut):
         connect({"timeout_ms": 50}, limiter=limiter).get("k")
     assert limiter.limit < initial
+
+
+def test_connection_is_not_reused_after_connection_close(scripted, connect):
+    store = connect()
+    scripted.script = [lambda exchange: exchange.respond(200, b"data", Connection="close")]
+    store.get("k")
+    put(store)
+    assert len(scripted.connections) == 2
+
+
+def test_connection_is_not_reused_while_a_body_is_outstanding(scripted, connect):
+    store = connect()
+    scripted.script = [lambda exchange: exchange.respond(206, LARGE, sent_bytes=0)]
+    store.pieces("k", 0, len(LARGE), lambda pieces: None)
+    put(store)
+    assert len(scripted.connections) == 2
+
+
+def test_truncated_body_is_an_error(scripted, connect):
+    scripted.default = lambda exchange: (exchange.respond(206, LARGE, sent_bytes=100), exchange.hang_up())
+    with pytest.raises(RemoteUnavailable, match="closed before the end"):
+        connect().get("k", 0, len(LARGE))
+
+
+def test_success_before_the_body_was_sent_is_an_error(scripted, connect):
+    scripted.default = lambda exchange: (exchange.respond(), exchange.stall())
+    with pytest.raises(RemoteUnavailable):
+        put(connect(), LARGE)
+
+
+def test_redirected_upload_is_repeated_from_its_start(scripted, connect):
+    scripted.script = [lambda exchange: (exchange.read_body(), exchange.refuse(307, "TemporaryRedirect"))]
+    put(connect(), LARGE)
+    assert [len(exchange.body) for exchange in scripted.exchanges] == [len(LARGE)] * 2

@@ -24,7 +24,7 @@ from tierd.remote.status.views import Claim, ClaimState
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.view import PartitionView
 from tierd.tiering.admin.key_rotation import KeyRotation
-from tierd.tiering.catalog.lost_segments import find_faults
+from tierd.tiering.catalog.lost_segments import find_faults, list_objects
 from tierd.tiering.model.command_results import CommandProgress, Outcome
 
 
@@ -114,7 +114,7 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
         assert (result.outcome, result.segments) == (Outcome.DONE, len(view.closed))
         assert {name: installation.store.head(name).metadata for name in metadata} == metadata
         rows = harness.catalog.segments(view.id)
-        assert find_faults(rows, installation.store.list(KEYS.prefix)) == {}
+        assert find_faults(rows, list_objects(installation.store, KEYS, rows)) == {}
         assert set(harness.catalog.key_uses()) == {"new"}
         again = await rotation.rotate(no_report)
         assert (again.outcome, again.segments) == (Outcome.DONE, 0)
@@ -216,7 +216,7 @@ def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, 
     async def finished(harness: TiererHarness, view: PartitionView) -> None:
         assert (await harness.tierer.rotation.rotate(no_report)).outcome is Outcome.DONE
         rows = harness.catalog.segments(view.id)
-        assert find_faults(rows, installation.store.list(KEYS.prefix)) == {}
+        assert find_faults(rows, list_objects(installation.store, KEYS, rows)) == {}
 
     for number, dies_at in enumerate((1, count // 2, count)):
         target = BOTH[(number + 1) % 2]

@@ -20,7 +20,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.txn_index import parse_txn_index
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.lost_segments import find_faults
+from tierd.tiering.catalog.lost_segments import find_faults, list_objects
 from tierd.tiering.catalog.segment_loader import list_segments, load_row, to_head_entry
 from tierd.tiering.inventory.producer_state import load_seed
 from tierd.tiering.reader import ReaderOptions, RemoteReader
@@ -207,11 +207,11 @@ def test_heads_and_listings_agree_on_stored_sizes(variant: str) -> None:
     rows = [row for found in listed if (row := load_row(store, KEYS, found, {})) is not None]
     named = {row.remote.segment_id: to_head_entry(row) for row in rows}
     assert [load_row(store, KEYS, found, named) for found in listed] == rows
-    assert find_faults(rows, store.list(KEYS.prefix)) == {}
+    assert find_faults(rows, list_objects(store, KEYS, rows)) == {}
     assert all((row.remote.stored_bytes is None) == (variant not in TRANSFORMED) for row in rows)
     damage(store, rows[0].remote.log_key, 0)
     store.put(rows[-1].remote.log_key, b"", crc32c=0)
-    assert set(find_faults(rows, store.list(KEYS.prefix))) == {rows[-1].remote.segment_id}
+    assert set(find_faults(rows, list_objects(store, KEYS, rows))) == {rows[-1].remote.segment_id}
 
 
 @pytest.mark.parametrize("variant", VARIANTS)

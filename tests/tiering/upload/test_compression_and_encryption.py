@@ -27,7 +27,7 @@ from tierd.storage.format.compression import Codec
 from tierd.storage.format.offset_index import IndexEntry, encode_index
 from tierd.storage.format.records import Record
 from tierd.storage.view import PartitionView, SegmentView
-from tierd.tiering.catalog.lost_segments import find_faults
+from tierd.tiering.catalog.lost_segments import find_faults, list_objects
 from tierd.tiering.catalog.segment_loader import list_segments, load_row, to_head_entry
 from tierd.tiering.reader import ReaderOptions, RemoteReader
 from tierd.tiering.upload.log_object import is_worth_compressing
@@ -97,7 +97,7 @@ def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: st
             assert remote.stored_bytes < remote.size_bytes
             info = harness.store.head(remote.manifest_key)
             assert from_metadata(info.metadata).log_crc == remote.log_crc == crc32c(harness.store.get(remote.log_key))
-        assert find_faults(rows, harness.store.list(KEYS.prefix)) == {}
+        assert find_faults(rows, list_objects(harness.store, KEYS, rows)) == {}
         assert await read_back(harness, view, tmp_path / "cache") == b"".join(logs(view))
         assert harness.catalog.remote_partition(view.id).size_bytes == sum(map(len, logs(view)))
         listed = list_segments(harness.store, KEYS, "p/")

@@ -6,13 +6,14 @@ segment is evicted. Losses are stored in the catalog and survive a restart. Even
 
 import json
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
-from tierd.remote.object_keys import ObjectKind
-from tierd.remote.store import ObjectInfo
+from tierd.remote.object_keys import Keys, ObjectKind
+from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
@@ -109,6 +110,18 @@ class LostSegments:
         self._catalog.put(_DAMAGED, json.dumps({str(segment_id): why for segment_id, why in self._corrupt.items()}))
         self._catalog.put(_KEY, json.dumps({str(loss.segment_id): loss.why for loss in losses}))
         return True
+
+
+def list_objects(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> list[ObjectInfo]:
+    """List the key range of *rows* (of one partition, ascending). Blocking. Raises RemoteUnavailable."""
+    wanted = [row for row in rows if row.remote.size_bytes]
+    if not wanted:
+        return []
+    first = wanted[0].remote
+    place = first.topic, first.part.topic_id, first.part.partition
+    begin, end = (keys.at_base(*place, row.remote.base) for row in (wanted[0], wanted[-1]))
+    listed = store.list(keys.partition_folder(*place), start_after=begin)
+    return list(takewhile(lambda info: info.key[: len(end)] <= end, listed))
 
 
 def find_faults(rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, str]:

@@ -1,5 +1,6 @@
 """Admits requests to the bucket by priority, up to an adaptive limit. Thread-safe."""
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -10,6 +11,8 @@ from tierd.remote.errors import RequestTimedOut, Throttled
 from tierd.remote.transfer.adaptive_limit import AdaptiveLimit
 from tierd.remote.transfer.congestion_limit import CongestionLimit
 from tierd.remote.transfer.priority import Priority, current_priority
+
+log = logging.getLogger(__name__)
 
 _SHARES = {
     Priority.CONSUMER: 1 / 2,
@@ -22,6 +25,7 @@ _SHARES = {
 _YIELDING = (Priority.BULK, Priority.BACKGROUND)
 """The priorities that `CongestionLimit` applies to."""
 _POLL_S = 0.25
+_LOG_INTERVAL_MS = 60_000
 _MAX_WAIT_MS = 5_000
 """After this wait, a request other than BULK is sent regardless of the limit. Requests that hang in an outage then
 cannot delay its failure without bound, nor separate a write from the fencing check before it."""
@@ -42,6 +46,7 @@ class ConcurrencyLimiter:
         self._thread = _ThreadState()
         self._in_flight = dict.fromkeys(Priority, 0)
         self._waiting: dict[Priority, deque[threading.Event]] = {priority: deque() for priority in Priority}
+        self._logged_ms: int | None = None
         self.in_flight = 0
 
     @property
@@ -63,9 +68,7 @@ class ConcurrencyLimiter:
         try:
             yield
         except (Throttled, RequestTimedOut) as error:
-            with self._lock:
-                timed_out = isinstance(error, RequestTimedOut)
-                self._limit.on_overload(self._clock.monotonic_ms(), generation, timed_out=timed_out)
+            self._on_overload(generation, error)
             raise
         else:
             with self._lock:
@@ -86,6 +89,15 @@ class ConcurrencyLimiter:
             with self._lock:
                 transfers = max(self._in_flight[priority] for priority in _YIELDING)
                 self._congestion.on_response(self._clock.monotonic_ms(), latency_ms, transfers)
+
+    def _on_overload(self, generation: int, error: Throttled | RequestTimedOut) -> None:
+        with self._lock:
+            now_ms = self._clock.monotonic_ms()
+            self._limit.on_overload(now_ms, generation, timed_out=isinstance(error, RequestTimedOut))
+            if self._logged_ms is not None and now_ms - self._logged_ms < _LOG_INTERVAL_MS:
+                return
+            self._logged_ms = now_ms
+        log.info("the bucket is overloaded; reducing concurrency", extra={"limit": self.limit, "why": str(error)})
 
     def _acquire(self, priority: Priority, on_wait: Callable[[], None]) -> None:
         with self._lock:

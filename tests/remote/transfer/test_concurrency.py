@@ -128,3 +128,13 @@ def test_slow_responses_to_consumers_hold_back_uploads_but_not_metadata(start, l
             limiter.record_latency(500)
     uploads[0].finish()
     assert admitted([*start(Priority.BULK, 1), *start(Priority.METADATA, 1)]) == [False, True]
+
+
+def test_overload_is_logged_once_a_minute(clock, caplog):
+    caplog.set_level("INFO", "tierd")
+    limiter = ConcurrencyLimiter(clock)
+    for _ in range(4):
+        with pytest.raises(Throttled), limiter.request():
+            raise Throttled("SlowDown")
+        clock.advance(25_000)
+    assert [record.why for record in caplog.records] == ["SlowDown"] * 2

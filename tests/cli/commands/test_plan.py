@@ -9,6 +9,7 @@ import pytest
 from kit.golden import golden
 from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import tree
+from tierd.daemon.offline import state_reader
 
 
 def test_plan_counts_the_closed_segments_of_a_kafka_directory(
@@ -38,6 +39,24 @@ def test_plan_counts_the_closed_segments_of_a_kafka_directory(
     assert lines[-1].startswith("month 12: ")
     assert tree(data) == before
     assert not (tmp_path / "data.tierd").exists(), "no state directory is created"
+
+
+def test_segment_that_a_running_broker_deletes_during_the_scan_is_left_out(capsys, tmp_path, monkeypatch):
+    data = shutil.copytree(golden("kafka") / "clean", tmp_path / "data")
+    oldest, *others, _ = sorted((data / "codec-none-0").glob("*.log"))
+    resolve_files = state_reader.resolve_files
+
+    def resolve_then_delete(path):
+        files = resolve_files(path)
+        if path == oldest.parent:
+            oldest.unlink(missing_ok=True)
+        return files
+
+    monkeypatch.setattr(state_reader, "resolve_files", resolve_then_delete)
+    result = tierd(capsys, "plan", "--data", data, "--json")
+    assert result.code == 0, result.err
+    topics = {topic["topic"]: topic for topic in json.loads(result.out)["topics"]}
+    assert topics["codec-none"]["segments"] == len(others)
 
 
 def test_missing_directory_and_invalid_sizes_exit_2(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """`tierd plan`: estimates the cost of tiering the data directories of tierd or Kafka."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -81,8 +82,11 @@ def _tiered_partitions(settings: Settings) -> Iterator[PartitionSizes]:
 
 def _index_bytes(log: Path, base: int) -> int:
     """Return the size of a segment's index and snapshot files."""
-    files = (log.with_name(segment_file(base, suffix)) for suffix in _INDEX_SUFFIXES)
-    return sum(file.stat().st_size for file in files if file.exists())
+    size_bytes = 0
+    for suffix in _INDEX_SUFFIXES:
+        with suppress(FileNotFoundError):
+            size_bytes += log.with_name(segment_file(base, suffix)).stat().st_size
+    return size_bytes
 
 
 def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:

@@ -4,7 +4,7 @@ The log end offset is found by scanning the valid batches after the last index e
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -29,6 +29,7 @@ from tierd.tiering.catalog.catalog import Catalog
 STOPPED = Waiting(WaitReason.UNKNOWN, "tierd is not running")
 _UNKNOWN_TOPIC_ID = Uuid(bytes(16))
 """Placeholder for a missing topic id. The catalog has no rows under it."""
+_RESCANS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,15 +178,27 @@ def scan_data_directory(directory: Path) -> Iterator[tuple[TopicPartition, Local
     except CorruptFile:
         log_starts = {}  # the daemon also ignores a corrupt checkpoint at startup
     for name, path in list_log_directory(directory).partitions.items():
-        files = resolve_files(path)
-        if not (bases := files.bases):
-            continue
-        # Only the active segment is read. Kafka and tierd trim a preallocated file when they close it.
-        active = measure_segment(files.segment(bases[-1]))
-        segments = [_closed_segment(files.segment(base)) for base in bases[:-1]]
-        segments.append(LocalSegment(active.files, active.valid_bytes, active.append_ms))
-        log_start = log_starts.get(name)
-        yield name, LocalPartition(tuple(segments), read_topic_id(path), log_start, active.next_offset, directory)
+        if (partition := _scan_partition(path, log_starts.get(name), directory)) is not None:
+            yield name, partition
+
+
+def _scan_partition(path: Path, log_start: int | None, directory: Path) -> LocalPartition | None:
+    """Read a partition's folder. Start again if a running broker deletes a segment meanwhile."""
+    for _ in range(_RESCANS):
+        with suppress(FileNotFoundError):
+            return _scan_partition_once(path, log_start, directory)
+    return _scan_partition_once(path, log_start, directory)
+
+
+def _scan_partition_once(path: Path, log_start: int | None, directory: Path) -> LocalPartition | None:
+    files = resolve_files(path)
+    if not (bases := files.bases):
+        return None
+    # Only the active segment is read. Kafka and tierd trim a preallocated file when they close it.
+    active = measure_segment(files.segment(bases[-1]))
+    segments = [_closed_segment(files.segment(base)) for base in bases[:-1]]
+    segments.append(LocalSegment(active.files, active.valid_bytes, active.append_ms))
+    return LocalPartition(tuple(segments), read_topic_id(path), log_start, active.next_offset, directory)
 
 
 def _closed_segment(files: SegmentFiles) -> LocalSegment:

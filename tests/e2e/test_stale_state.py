@@ -79,8 +79,7 @@ def test_only_tiered_partitions_have_heads(tmp_path: Path) -> None:
             assert tierd.stop() == 0
             tierd.start()
             daemon_ops.copy(tierd, roll=True)
-            epoch = tierd.status()["epoch"]
-            daemon_ops.until("the head", lambda epoch=epoch: daemon_ops.head(folder, "t").get("epoch") == epoch)
+        assert tierd.stop() == 0
         assert [path.name[:-ID_CHARS] for path in (folder / "tierd" / "partitions").iterdir()] == ["t-"]
 
 

@@ -33,7 +33,7 @@ class Subscription:
 class ChangeFeed:
     """Announces changes of a partition's replica, pins, placement, end offsets, ownership or remote state.
 
-    Whoever changes one of these calls `mark` afterwards.
+    A component must call `mark` after it changes any of these.
     """
 
     def __init__(self) -> None:

@@ -6,6 +6,8 @@ from random import Random
 
 import pytest
 
+from tierd.base.backoff import Backoff
+from tierd.broker.transactions import coordinator
 from tierd.broker.transactions.ports import VerificationQuery
 from tierd.broker.transactions.state_machine import TV2, Producer, TransactionError
 from tierd.wire.errors import ErrorCode
@@ -14,6 +16,8 @@ from .harness import TIMEOUT_MS, A, B, CoordinatorHarness, S, run
 
 NAMES = ("x", "y")
 CLIENTS, REQUESTS = 4, 60
+LAST_CLIENT_DISCONNECTS = 160
+"""A seed with which a change is still being written when the last client has disconnected."""
 
 
 class Simulation:
@@ -81,10 +85,14 @@ class Simulation:
         return Producer(*await transactions.end(name, owned, commit=asked < 0.8, version=TV2))
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_log_and_memory_agree(seed: int) -> None:
+@pytest.mark.parametrize("seed", [*range(20), LAST_CLIENT_DISCONNECTS])
+def test_log_and_memory_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Without real delays between retries, the seed alone determines the order of events.
+    monkeypatch.setattr(coordinator, "_MARKER_BACKOFF", Backoff(initial_ms=0, max_ms=0))
+
     async def work(harness: CoordinatorHarness) -> None:
         await Simulation(harness, Random(seed)).live()
+        await harness.transactions.close()  # waits for the changes of disconnected clients
         listed = await harness.transactions.list_all()
         assert dict(harness.log.records()) == {
             name: dataclasses.replace(value, last_epoch=None) for name, value in listed.items()

@@ -13,6 +13,7 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses import bucket
 from kit.harnesses.power_cut_machine import HANG_S, Machine, MachineRun, hang_up
 from tierd.base.ids import Uuid
+from tierd.storage.log.log import Log
 from tierd.wire.errors import ErrorCode
 
 SMALL = {"internal.segment.bytes": "4000", "index.interval.bytes": "500", "file.delete.delay.ms": "1000"}
@@ -104,7 +105,7 @@ class PowerCutScenario:
         if self.unsynced_disk is None:
             boot.disk.lose_unsynced(self.rng if loss is DataLoss.SOME else None)
             self.machine.corrupt_cache(self.rng)
-            self.holes = self.holes or loss is DataLoss.SOME
+            self.holes = True  # a directory fsync can make a later segment's name durable before this one's data
 
     def check(self, boot: MachineRun, client: PowerCutClient) -> None:
         """Check the invariants of a boot."""
@@ -113,7 +114,7 @@ class PowerCutScenario:
         self._find_topics(client)
         for topic, history in self.histories.items():
             found = archived(self.machine.bucket, topic, self.ids[topic], 0)
-            self._check_topic(client, topic)
+            self._check_topic(boot, client, topic)
             history.check_bucket(found)
             if self.unsynced_disk is None:
                 history.floor = history.end  # a boot must not endanger data that was already durable
@@ -140,10 +141,10 @@ class PowerCutScenario:
             assert topic in there, f"{topic} is gone"
             assert self.ids.setdefault(topic, there[topic]) == there[topic]
 
-    def _check_topic(self, client: PowerCutClient, topic: str) -> None:
+    def _check_topic(self, boot: MachineRun, client: PowerCutClient, topic: str) -> None:
         """Read the whole topic, and check that the producer's last batch is recognized as a duplicate."""
         history = self.histories[topic]
-        found, start, end = read_all(client, topic)
+        found, start, end = read_all(client, topic, boot.logs()[topic, 0])
         history.survived(found, start, end, holes=self.holes)
         if history.sent and history.end == end:
             again = client.produce(topic, history.sent[-1].raw)
@@ -228,7 +229,7 @@ class PowerCutScenario:
                 boot.run_command("evict")
                 for topic, history in self.histories.items():
                     assert self.bucket_end(topic) == boot.logs()[topic, 0].local_start == history.end
-                    self._check_topic(client, topic)
+                    self._check_topic(boot, client, topic)
                     history.check_bucket(archived(self.machine.bucket, topic, self.ids[topic], 0))
         finally:
             boot.end(clean=True)
@@ -247,8 +248,11 @@ class EmptyFetch(AssertionError):
     """A fetch below the log end offset returned neither records nor an error."""
 
 
-def read_all(client: PowerCutClient, topic: str) -> tuple[list[Batch], int, int]:
-    """Return all batches and the log start and end offsets. Retry if retention moves the start meanwhile."""
+def read_all(client: PowerCutClient, topic: str, log: Log) -> tuple[list[Batch], int, int]:
+    """Return all batches and the log start and end offsets. Retry if retention or eviction interferes.
+
+    A fetch in a gap at the end of the log waits for the next append, so reading stops before such a gap.
+    """
 
     def offset(which: int) -> int:
         response = client.list_offsets(topic, which)
@@ -256,15 +260,17 @@ def read_all(client: PowerCutClient, topic: str) -> tuple[list[Batch], int, int]
         return int(response.offset)
 
     start, end = offset(-2), offset(-1)
+    local_start = log.local_start
+    readable_end = next((gap_start for gap_start, gap_stop in log.gaps if gap_stop == end), end)
     try:
-        return read(client, topic, start, end), start, end
+        return read(client, topic, start, readable_end), start, end
     except Refused as error:
         if topic != SHORT or str(error) != ErrorCode.OFFSET_OUT_OF_RANGE.name or offset(-2) <= start:
             raise
-    except EmptyFetch:  # a remote read that retention overtakes may also return no records
-        if topic != SHORT or offset(-2) <= start:
+    except EmptyFetch:  # a remote read that retention or eviction overtakes may also return no records
+        if offset(-2) <= start and log.local_start == local_start:
             raise
-    return read_all(client, topic)
+    return read_all(client, topic, log)
 
 
 def read(client: PowerCutClient, topic: str, start: int, end: int) -> list[Batch]:

@@ -42,6 +42,8 @@ _WRONG_CRC = {"ChecksumCRC32C": crc.to_header(_CRC ^ 1)}
 _WRONG_ETAG = f'"{"0" * 32}"'
 _MD5_ONLY = S3Features(put_checksums=False, part_checksums=False)
 _CRC_ONLY = S3Features(put_md5=False, part_md5=False)
+_RANGE_ATTEMPTS = 3
+"""A range has no checksum, so wrong bytes in one response may be corruption in transit."""
 MULTIPART_RETRY_MS = 60_000
 """After an inconclusive multipart check, uploads use Content-MD5 for this long before it is repeated."""
 
@@ -396,7 +398,7 @@ def _check_reads(trial: _Trial) -> dict[str, bool]:
     key, store = trial.new_key(), trial.store
     etag = trial.put(key, _BODY).etag or store.head(key).etag
     try:
-        ranges = store.get(key, 6, 10) == _BODY[6:10]
+        ranges = any(store.get(key, 6, 10) == _BODY[6:10] for _ in range(_RANGE_ATTEMPTS))
     except RequestRefused:
         ranges = False
     stop = 4 if ranges else None

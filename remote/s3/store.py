@@ -224,7 +224,7 @@ class S3Store:
             except (PreconditionFailed, NotFound) as error:  # AWS answers If-Match on a missing key with NoSuchKey
                 if failures or confirm_conflict:
                     current, content = self._read_current(key)
-                    if failures and current is not None and request.has_content(content):
+                    if failures and current is not None and self._has_body_of(request, current, content):
                         return current  # an earlier attempt succeeded, and its response was lost
                     if confirm_conflict and request.condition_holds(current):
                         raise RemoteUnavailable(f"{error}; the server refused a write whose condition holds") from error
@@ -234,6 +234,18 @@ class S3Store:
             return self.stored(key, response, size_of(request.body), request.crc32c, request.metadata)
 
         return self.retrier.run(attempt)
+
+    def _has_body_of(self, request: PutRequest, current: ObjectInfo, content: bytes) -> bool:
+        """Return whether *current*, which was read as *content*, has the body of *request*.
+
+        Without a stored checksum, only a second read can tell another writer's data from corruption in transit. Raise
+        TransferCorrupted if the two reads differ.
+        """
+        if request.has_content(content):
+            return True
+        if current.crc32c is None and self._read_current(request.key)[1] != content:
+            raise TransferCorrupted(f"{request.key}: two reads of the object returned different data")
+        return False
 
     def _read_current(self, key: str) -> tuple[ObjectInfo | None, bytes]:
         try:

@@ -28,10 +28,11 @@ from tierd.remote.errors import (
     Throttled,
     TransferCorrupted,
 )
+from tierd.remote.s3.capability_probe import Prober
 from tierd.remote.s3.client import make_client
 from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, map_error
 from tierd.remote.s3.retry import Retrier, RetryPolicy
-from tierd.remote.s3.store import S3Options, S3Store, delete, delete_versions
+from tierd.remote.s3.store import S3Features, S3Options, S3Store, delete, delete_versions
 from tierd.remote.store import PIECE_BYTES, ObjectInfo
 
 QUICK = RetryPolicy(tries=4, first_ms=1, longest_ms=2)
@@ -58,6 +59,18 @@ def losing(operation: str, times: int = 1) -> Callable[[str], None]:
             raise RemoteUnavailable("the response is lost")
 
     return fault
+
+
+def corrupt_next_download(store: S3Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Flip one bit of the next response body."""
+    read_body = store._read_body
+
+    def read_corrupted(*args: Any) -> bytes:
+        monkeypatch.setattr(store, "_read_body", read_body)
+        body = read_body(*args)
+        return bytes([body[0] ^ 1]) + body[1:]
+
+    monkeypatch.setattr(store, "_read_body", read_corrupted)
 
 
 def put(store: S3Store, key: str, data: bytes, **conditions: object) -> ObjectInfo:
@@ -109,6 +122,18 @@ def test_retried_create_fails_if_another_writer_won(store: Faulty) -> None:
     store.fault = meddle
     with pytest.raises(PreconditionFailed):
         put(store, "claim", b"mine", if_none_match=True)
+
+
+def test_corrupt_read_after_a_lost_response_is_not_a_conflict(store: Faulty, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.features = S3Features(put_checksums=False)  # the server then has no CRC-32C to return
+    store.fault = losing("put_object")
+    corrupt_next_download(store, monkeypatch)
+    assert put(store, "claim", b"mine", if_none_match=True).etag == store.head("claim").etag
+
+
+def test_corrupt_range_does_not_disable_ranged_reads(store: Faulty, monkeypatch: pytest.MonkeyPatch) -> None:
+    corrupt_next_download(store, monkeypatch)
+    assert Prober(store, "probes/", SystemClock()).has_ranged_reads()
 
 
 def test_large_body_is_rewound_for_a_retry(store: Faulty) -> None:

@@ -1,12 +1,11 @@
 """Downloads, validates and optionally truncates a segment, and recreates its local files. Blocking."""
 
-import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from tierd.base.disk import Disk, DiskFile
+from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
 from tierd.remote.crc import crc32c
 from tierd.remote.segment.index_bundle import IndexFiles
@@ -21,12 +20,11 @@ from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.remote_batches import iter_batches
 from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache, open_segment
+from tierd.tiering.restore.background_sync import BackgroundSyncWriter
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before
 from tierd.tiering.verify.content_check import check_content
 from tierd.tiering.verify.findings import Verdict
 from tierd.tiering.verify.segment_check import describe_crc_mismatch, expected_segment, index_files, open_log
-
-_WRITEBACK_BYTES = 8 * 1024 * 1024
 
 
 def truncate_segment(
@@ -115,8 +113,8 @@ def fetch_segment(
         _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
         files = index_files(raw, manifest, decoder, segment.indexes_key)
         disk.write_new(path, b"")
-        with closing(disk.open(path)) as file:
-            pieces = _write_through(file, stream.pieces(), report)
+        with closing(disk.open(path)) as file, BackgroundSyncWriter(file, bucket.transfers.group()) as writer:
+            pieces = _write_through(writer, stream.pieces(), report)
             for finding in check_content(expected_segment(segment.stem, manifest), pieces, files):
                 if finding.verdict is Verdict.FAILURE:
                     raise CorruptFile(segment.stem, 0, finding.reason)
@@ -144,15 +142,11 @@ def _check_crc(key: str, actual: int, *recorded: int | None) -> None:
         raise CorruptFile(key, 0, describe_crc_mismatch(key, actual, expected))
 
 
-def _write_through(file: DiskFile, pieces: Iterator[bytes], report: Callable[[int], None]) -> Iterator[bytes]:
-    """Write each piece to *file* and yield it. Writeback starts during the download, which shortens the final fsync."""
-    at = flushed = 0
+def _write_through(
+    writer: BackgroundSyncWriter, pieces: Iterator[bytes], report: Callable[[int], None]
+) -> Iterator[bytes]:
     for piece in pieces:
-        file.pwrite(piece, at)
-        at += len(piece)
-        if at - flushed >= _WRITEBACK_BYTES and hasattr(os, "posix_fadvise"):
-            os.posix_fadvise(file.fd, flushed, at - flushed, os.POSIX_FADV_DONTNEED)
-            flushed = at
+        writer.append(piece)
         report(len(piece))
         yield piece
 

@@ -16,6 +16,7 @@ from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import merge_spans
 from tierd.base.text import counted
+from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.cli.common.control_client import NoStateDirectory, RequestFailed, send_request
 from tierd.cli.common.options import READABLE_PATH, json_option, location_options, set_option
 from tierd.cli.common.output import print_json, progress_bar, size
@@ -164,6 +165,7 @@ def _run_verification(
     local: LocalState | None,
 ) -> VerifyReport:
     clock, disk = SystemClock(), PosixDisk()
+    reuse_freed_buffers()
 
     def save(checkpoint: VerifyCheckpoint) -> None:
         if file is not None:

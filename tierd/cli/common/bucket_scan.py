@@ -7,6 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tierd.base.clock import SystemClock
+from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG
 from tierd.remote.segment.keyring import load_key_ring
@@ -24,6 +25,7 @@ def scan_bucket(settings: Settings, url: str) -> Iterator[BucketInventory]:
     Nothing has been scanned yet. The catalog is deleted when the block ends.
     """
     disk, clock = PosixDisk(), SystemClock()
+    reuse_freed_buffers()
     ring = load_key_ring(settings.remote.encryption.key_files)
     writable = open_store(url, settings.remote, disk=disk, clock=clock)
     bucket = replace(writable, store=ReadOnlyStore(writable.store), ring=ring)

@@ -53,6 +53,11 @@ class ConcurrencyLimiter:
     def limit(self) -> int:
         return self._limit.value
 
+    @property
+    def congestion_limit(self) -> int | None:
+        """The number of uploads that may be in flight while consumers read, or None if none does."""
+        return self._congestion.value_at(self._clock.monotonic_ms())
+
     @contextmanager
     def request(self, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Hold a slot for one attempt, and adapt the limit to its outcome. A nested request reuses the slot.

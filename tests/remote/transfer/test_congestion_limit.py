@@ -37,3 +37,13 @@ def test_limit_ends_when_consumers_stop_reading():
     simulate(limit, lambda transfers: 30 * transfers, seconds=5)
     assert not limit.allows(6000, 10)
     assert limit.allows(15_000, 10)
+
+
+def test_limit_does_not_grow_after_a_slow_response():
+    limit = CongestionLimit()
+    limit.on_response(0, 30, 0)
+    assert limit.allows(500, 2)
+    limit.on_response(600, 100, 3)
+    assert not limit.allows(1500, 3)
+    limit.on_response(1600, 30, 3)
+    assert limit.allows(1700, 3)

@@ -29,9 +29,15 @@ class UploadWindow:
     @property
     def size_bytes(self) -> int:
         settings = self._settings()
-        size_bytes = min(self._size_bytes, self._transfers.concurrency.limit * settings.part_bytes)
+        size_bytes = min(self._size_bytes, self._max_parts() * settings.part_bytes)
         rate = settings.upload_per_second
         return size_bytes if rate is None else min(size_bytes, rate * _RATE_LIMITED_S)
+
+    def _max_parts(self) -> int:
+        """While consumers read, prepare only a few parts ahead: validating many at once would take the CPU from them."""
+        concurrency = self._transfers.concurrency
+        congested = concurrency.congestion_limit
+        return concurrency.limit if congested is None else min(concurrency.limit, congested * 3 // 2)
 
     def record(self, size_bytes: int, took_ms: int) -> None:
         """Adapt to a successful request that sent *size_bytes*."""

@@ -187,9 +187,12 @@ class DirectClient:
             raise boto.ReadTimeoutError(endpoint_url=destination.url(request), error=error) from error
         except OSError as error:
             raise boto.ConnectionClosedError(endpoint_url=destination.url(request), error=error) from error
-        destination.pool.release(connection)
         if body is not None:
             self._accepts_uploads = head.status < 300
+        if body is not None and head.status >= 300:
+            destination.pool.discard(connection)  # MinIO closes it without notice if it has not read the body
+        else:
+            destination.pool.release(connection)
         return self._parse(codec, head, content)
 
     def _connect(self, destination: _Destination, request: Request) -> Connection:

@@ -294,6 +294,15 @@ def test_connection_is_not_reused_after_connection_close(scripted, connect):
     assert len(scripted.connections) == 2
 
 
+def test_connection_is_not_reused_after_a_refused_upload(scripted, connect):
+    store = connect()
+    scripted.script = [lambda exchange: (exchange.read_body(), exchange.refuse(403, "AccessDenied"))]
+    with pytest.raises(AccessRefused):
+        put(store)
+    put(store)
+    assert len(scripted.connections) == 2
+
+
 def test_connection_is_not_reused_while_a_body_is_outstanding(scripted, connect):
     store = connect()
     scripted.script = [lambda exchange: exchange.respond(206, LARGE, sent_bytes=0)]

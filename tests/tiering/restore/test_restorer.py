@@ -3,6 +3,7 @@
 import errno
 import itertools
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -193,8 +194,9 @@ def test_directory_of_another_topic_with_the_same_name_is_refused(tmp_path: Path
 def test_restore_is_refused_without_enough_free_space(tmp_path: Path) -> None:
     restoring, _ = recorded(tmp_path)
     restoring.disk = NearlyFullDisk()
-    with pytest.raises(DiskFull, match=r"bytes are needed and 20000 are free"):
+    with pytest.raises(DiskFull, match=r"bytes are needed and 20000 are free") as refused:
         restoring()
+    assert int(re.search(r"(\d+) bytes are needed", str(refused.value))[1]) > 64 * 1024 * 1024
     assert list(restoring.target.iterdir()) == []
 
 

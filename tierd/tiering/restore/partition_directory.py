@@ -91,6 +91,7 @@ class RestoredPartition:
     log_end: int
     size_bytes: int
     """The total size of its `.log` files."""
+    indexes_bytes: int
     lost: tuple[LostRange, ...]
     warnings: tuple[Finding, ...] = ()
     """Offsets without a record that compaction removed or could have removed."""
@@ -180,6 +181,7 @@ class PartitionDirectory:
             log_start=min(start, end),
             log_end=end,
             size_bytes=sum(sizes.values()),
+            indexes_bytes=sum(prefix.segment.indexes_bytes for prefix in self.plan.prefixes if sizes.get(prefix.base)),
             lost=tuple(sorted([*self._lost(sizes, end, accepted), *inside], key=lambda lost: lost.start)),
             warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
         )

@@ -105,8 +105,8 @@ class Restorer:
         free = self.disk.free_bytes(self.root)
         if needed and needed + _SLACK_BYTES > free:
             raise DiskFull(
-                f"not enough space in {self.root}: {needed} bytes are needed and {free} are free; free some "
-                "space, or restore fewer topics with --topic"
+                f"not enough space in {self.root}: {needed + _SLACK_BYTES} bytes are needed and {free} are free; free "
+                "some space, or restore fewer topics with --topic"
             )
         return jobs
 

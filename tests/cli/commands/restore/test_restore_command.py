@@ -257,3 +257,14 @@ def test_warns_about_incomplete_transactions_and_corrupt_topic_files(restore: Re
     corrupt.write_text("{")
     result = restore()
     assert (result.code, "records that were deleted may be restored" in result.err) == (1, True)
+
+
+def test_summary_counts_only_restored_bytes_and_mentions_losses(restore: RestoreCommand) -> None:
+    (log,) = restore.bucket.rglob(f"plain-*/0/{60:020d}-*.log")
+    log.write_bytes(log.read_bytes()[:-1] + b"?")
+    result = restore()
+    suffixes = (".log", ".indexes")
+    intact = (path for path in restore.bucket.rglob("*") if path.suffix in suffixes and path.stem != log.stem)
+    restored_kib = sum(path.stat().st_size for path in intact) / 1024
+    assert result.code == 1
+    assert f"2 partitions, {restored_kib:.1f} KiB; offsets are LOST in 1 partition\n" in result.out

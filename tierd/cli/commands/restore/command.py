@@ -263,7 +263,7 @@ def _print_plan(plan: RestorePlan, groups: RestoredOffsets | None, *, as_json: b
         )
         for start, stop in partition.missing:
             click.echo(f"{partition.name}: offsets {start} to {stop - 1} are missing from the bucket", err=True)
-    click.echo(f"would be restored: {_format_total(plan, groups)}")
+    click.echo(f"would be restored: {_format_total(plan, groups, plan.size_bytes)}")
 
 
 def _print_report(
@@ -278,10 +278,13 @@ def _print_report(
             more = f" and {counted(len(others), 'more range')}" if others else ""
             where = f"offsets {first.start} to {first.stop - 1}{more}"
             click.echo(f"{partition.plan.name}: WARNING: {where}: {first.reason}", err=True)
-    click.echo(f"restored to {to}: {_format_total(plan, groups)}")
+    total = _format_total(plan, groups, sum(partition.size_bytes + partition.indexes_bytes for partition in restored))
+    incomplete = sum(any(not lost.accepted for lost in partition.lost) for partition in restored)
+    losses = f"; offsets are LOST in {counted(incomplete, 'partition')}" if incomplete else ""
+    click.echo(f"restored to {to}: {total}{losses}")
 
 
-def _format_total(plan: RestorePlan, groups: RestoredOffsets | None) -> str:
+def _format_total(plan: RestorePlan, groups: RestoredOffsets | None, size_bytes: int) -> str:
     offsets = "" if groups is None else f"; {format_groups(groups)}"
     topics, partitions = counted(len(plan.topics), "topic"), counted(len(list(plan.partitions)), "partition")
-    return f"{topics}, {partitions}, {size(plan.size_bytes)}{offsets}"
+    return f"{topics}, {partitions}, {size(size_bytes)}{offsets}"

@@ -31,6 +31,8 @@ class OverlapCriteria:
     in_head: frozenset[Uuid] = field(default_factory=frozenset)
     faulty: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments with a missing or corrupt object."""
+    confirmed: frozenset[Uuid] = field(default_factory=frozenset)
+    """Segments that an earlier load took from a head which is not at hand now. The claims do not exclude them."""
     prefer_head: bool = False
     """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
 
@@ -103,11 +105,22 @@ def _overlap(first: CatalogSegment, second: CatalogSegment) -> bool:
     return first.remote.base < second.remote.next_base and second.remote.base < first.remote.next_base
 
 
+def _confirming_epoch(segment: CatalogSegment, criteria: OverlapCriteria) -> int:
+    """Return the latest run that is known to have had the segment's records in its log.
+
+    This can be later than the run that appended them. A run in between may have claimed some of the offsets, but its
+    records were then lost in a power failure or left behind on another host.
+    """
+    head_epoch = criteria.head_epoch if segment.remote.segment_id in criteria.in_head else None
+    return max(epoch for epoch in (_last_epoch(segment), segment.owner_epoch, head_epoch) if epoch is not None)
+
+
 def _is_in_current_history(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
     """Return False if a later run reused the offsets, or an earlier owner wrote the segment and the head omits it."""
     remote = segment.remote
-    for run in criteria.runs:
-        if remote.epochs and _last_epoch(segment) < run.epoch and remote.next_base > run.first_append:
+    if remote.epochs and remote.segment_id not in criteria.confirmed:
+        epoch = _confirming_epoch(segment, criteria)
+        if any(run.epoch > epoch and remote.next_base > run.first_append for run in criteria.runs):
             return False
     if criteria.head_epoch is None or segment.owner_epoch is None or remote.segment_id in criteria.in_head:
         return True

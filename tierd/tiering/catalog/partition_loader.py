@@ -1,7 +1,7 @@
 """Loads one partition into the catalog from its object listing and its head. Blocking."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from tierd.base.ids import PartitionId, Uuid
@@ -63,7 +63,11 @@ class PartitionLoader:
         new = self._new_rows(part, listed, head, known)
         if faults is None:
             faults = find_faults([*finished, *new], (info for segment in listed for info in segment.objects.values()))
-        resolution = resolve_overlaps([*finished, *new], OverlapCriteria.of(head, runs, faults))
+        criteria = OverlapCriteria.of(head, runs, faults)
+        if head is None:  # a row that was built from a head has no owner epoch
+            from_heads = frozenset(row.remote.segment_id for row in finished if row.owner_epoch is None)
+            criteria = replace(criteria, confirmed=from_heads)
+        resolution = resolve_overlaps([*finished, *new], criteria)
         added = [row for row in resolution.authoritative if row.remote.segment_id not in known]
         if added:
             self.catalog.mark_copy_finished(*added)  # also creates the partition's row, with its remote end offset

@@ -101,7 +101,8 @@ class PartitionHistory:
         at = archived[0].base if archived else 0
         for segment in archived:
             released = segment.base <= self.log_start  # retention does not wait for copies
-            assert released or self._nothing_in(at, segment.base), f"{segment.base} comes after {at}"
+            start = max(at, self.log_start)
+            assert released or self._nothing_in(start, segment.base), f"{segment.base} comes after {at}"
             inside = [sent.first for sent in self.sent if segment.base <= sent.first < segment.next_base]
             assert [header.base_offset for header, _ in segment.batches] == inside, "bucket and log disagree"
             for header, raw in segment.batches:

@@ -133,7 +133,7 @@ class _ScaleBenchmark:
         parts = self._parts[:HEADS]
         await self._measured(f"{HEADS} heads written the first time", lambda: tierer.publisher.write_heads(parts))
         await self._measured(f"{HEADS} heads written again", lambda: tierer.publisher.write_heads(parts))
-        await self._measured("all other heads, as after each startup", tierer.publisher.tick)
+        await self._measured("all other heads, as after a takeover", tierer.publisher.tick)
         tierer.schedule()
         await self._measured(f"{idle_s} s idle", lambda: asyncio.sleep(idle_s))
         await tierer.close()

@@ -26,6 +26,7 @@ from kit.servers import kafka as kafka_kit
 from kit.servers.watch_daemon import WatchDaemon, watching
 from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
+from tierd.config.model import RemoteSettings
 from tierd.storage.format.file_names import META_PROPERTIES, PARTITION_METADATA, Suffix, segment_file
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.tiering.watch.log_dir_scanner import MIN_MTIME_AGE_MS, ScanResult, scan_log_dirs
@@ -93,7 +94,9 @@ def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
 @contextmanager
 def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[tuple[WatchDaemon, Mapping[str, int]]]:
     """Start a watch-mode tierd with a new bucket. Yield it and the pids to measure."""
-    with watching(kafka, home) as watcher:
+    defaults = RemoteSettings()  # `watching` shortens these intervals for tests
+    refresh, head = defaults.refresh_interval_ms, defaults.head_interval_ms
+    with watching(kafka, home, f"remote.refresh.interval.ms={refresh}", f"remote.head.interval.ms={head}") as watcher:
         (tierer,) = watcher.tierer_pids()
         yield watcher, {"kafka": kafka.pid, "broker": watcher.pid, "tierer": tierer}
         watcher.stop()

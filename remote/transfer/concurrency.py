@@ -55,7 +55,7 @@ class ConcurrencyLimiter:
 
     @property
     def congestion_limit(self) -> int | None:
-        """The number of uploads that may be in flight while consumers read, or None if none does."""
+        """The number of uploads that may be in flight while consumers read, or None if no consumer is reading."""
         return self._congestion.value_at(self._clock.monotonic_ms())
 
     @contextmanager

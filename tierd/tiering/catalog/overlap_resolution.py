@@ -32,7 +32,7 @@ class OverlapCriteria:
     faulty: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments with a missing or corrupt object."""
     confirmed: frozenset[Uuid] = field(default_factory=frozenset)
-    """Segments that an earlier load took from a head which is not at hand now. The claims do not exclude them."""
+    """Segments that an earlier load found in the head, if this load has no head. No claim supersedes them."""
     prefer_head: bool = False
     """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
 

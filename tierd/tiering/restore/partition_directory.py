@@ -96,6 +96,10 @@ class RestoredPartition:
     warnings: tuple[Finding, ...] = ()
     """Offsets without a record that compaction removed or could have removed."""
 
+    @property
+    def has_unaccepted_loss(self) -> bool:
+        return any(not lost.accepted for lost in self.lost)
+
 
 def staging_path(root: Path, name: TopicPartition, topic_id: Uuid) -> Path:
     """Return the temporary directory of a partition. It is the same in every run of one restore."""

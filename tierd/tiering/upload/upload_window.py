@@ -34,7 +34,7 @@ class UploadWindow:
         return size_bytes if rate is None else min(size_bytes, rate * _RATE_LIMITED_S)
 
     def _max_parts(self) -> int:
-        """While consumers read, prepare few parts ahead: validating many at once would take their CPU time."""
+        """Return the limit on parts in progress. It is lower while consumers read, because validation needs CPU."""
         concurrency = self._transfers.concurrency
         congested = concurrency.congestion_limit
         return concurrency.limit if congested is None else min(concurrency.limit, congested * 3 // 2)

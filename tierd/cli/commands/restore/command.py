@@ -130,7 +130,7 @@ def restore(
         _print_report(plan, groups, restored, settings.data_dirs[0])
         if not keep_ids:
             click.echo("the restored topics have new ids: they are separate logs from those in the bucket")
-    has_gaps = any(not lost.accepted for partition in restored for lost in partition.lost)
+    has_gaps = any(partition.has_unaccepted_loss for partition in restored)
     return Exit.FAILED if has_gaps or plan.unreadable else Exit.DONE
 
 
@@ -279,7 +279,7 @@ def _print_report(
             where = f"offsets {first.start} to {first.stop - 1}{more}"
             click.echo(f"{partition.plan.name}: WARNING: {where}: {first.reason}", err=True)
     total = _format_total(plan, groups, sum(partition.size_bytes + partition.indexes_bytes for partition in restored))
-    incomplete = sum(any(not lost.accepted for lost in partition.lost) for partition in restored)
+    incomplete = sum(partition.has_unaccepted_loss for partition in restored)
     losses = f"; offsets are LOST in {counted(incomplete, 'partition')}" if incomplete else ""
     click.echo(f"restored to {to}: {total}{losses}")
 

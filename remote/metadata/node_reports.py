@@ -6,11 +6,22 @@ from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.json_document import DocumentCodec
+from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
 
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryPoint:
+    """States that the bucket has every record that was committed to these partitions before a point in time."""
+
+    topic: str
+    topic_id: Id
+    partitions: tuple[int, ...]
+    time_ms: int
+    """On the clock of the reporting host. A record is committed once it is below the high watermark."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +44,12 @@ class NodeReport:
     """The size of the pinned segments that Kafka has deleted and that are not in the bucket yet."""
     trouble: str | None = None
     """A summary of the instance's archiving failures and warnings, or None if there are none."""
+    unarchived_since_ms: int | None = None
+    """When the oldest record that is not in the bucket was appended, active segments included. None if there is no
+    such record, or if the report is from a release that did not track it."""
+    recovery_points: tuple[RecoveryPoint, ...] | None = None
+    """For the partitions that the broker leads or recently led, idle and empty ones included. Several nodes may report
+    a partition, and the latest time applies. None if the report is from a release that did not track them."""
 
 
 NODE = DocumentCodec(NodeReport)

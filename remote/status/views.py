@@ -90,6 +90,9 @@ class RemoteStatus:
     remote: RemotePartition
     oldest_uncopied_ms: int | None
     waiting: Waiting | None
+    oldest_unarchived_ms: int | None = None
+    """The age of the oldest record that is not in the bucket. Unlike `oldest_uncopied_ms`, it includes Kafka's active
+    segment in watch mode."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,7 +26,14 @@ async def partition_statuses(
             reason = WaitReason.CLOCK if context.held else WaitReason.CLAIM
             waiting = Waiting(reason, f"evictions and deletes are suspended: {blocking_reason}")
         oldest_ms = _oldest_age_ms(context, scheduler, row.part)
-        rows.append(RemoteStatus(remote=context.remote(row.part), oldest_uncopied_ms=oldest_ms, waiting=waiting))
+        rows.append(
+            RemoteStatus(
+                remote=context.remote(row.part),
+                oldest_uncopied_ms=oldest_ms,
+                oldest_unarchived_ms=_unarchived_age_ms(context, row.part, oldest_ms),
+                waiting=waiting,
+            )
+        )
         if len(rows) % _YIELD_EVERY == 0:
             await asyncio.sleep(0)
     return rows
@@ -40,6 +47,13 @@ def _oldest_age_ms(context: TiererContext, scheduler: UploadScheduler, part: Par
     closed = scheduler.uncopied(part)
     since_ms = closed[0].append_ms if closed else view.active_append_ms
     return None if since_ms is None else max(0, context.clock.now_ms() - since_ms)
+
+
+def _unarchived_age_ms(context: TiererContext, part: PartitionId, uncopied_ms: int | None) -> int | None:
+    view = context.views.get(part)
+    if view is None or view.unarchived_since_ms is None:
+        return uncopied_ms
+    return max(uncopied_ms or 0, context.clock.now_ms() - view.unarchived_since_ms)
 
 
 def status_notes(

@@ -5,20 +5,14 @@ the instances of one cluster share a bucket.
 """
 
 import asyncio
-import logging
-import socket
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from tierd import __version__
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
-from tierd.base.errors import StartRefused, TierdError
+from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.log_output import FailureLogThrottle
 from tierd.config.state_files import CUTS
-from tierd.remote.metadata.node_reports import NodeReport, put_node
-from tierd.remote.status.failures import Operation, summarize
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
@@ -40,18 +34,16 @@ from tierd.tiering.watch.gap_filler import GapFiller, GapFillScheduler
 from tierd.tiering.watch.inotify_trigger import InotifyTrigger
 from tierd.tiering.watch.leader_ownership import LeaderOwnership
 from tierd.tiering.watch.leadership import LeadershipManager
+from tierd.tiering.watch.node_reporter import NodeReporter
 from tierd.tiering.watch.pin_manager import DroppedPins, PinManager
 from tierd.tiering.watch.pipeline import WatchPipeline
 from tierd.tiering.watch.replicas import EndOffsets
 from tierd.tiering.watch.topic_id_resolver import TopicIdResolver, load_assigned_ids
 from tierd.tiering.watch.unarchived_partitions import UnarchivedPartitions
 
-log = logging.getLogger(__name__)
-
 _THREADS = 4
 """One thread each for disk scans, cluster queries, end offset polling and admin commands."""
 _TAIL_POLL_S = 0.1
-_REPORT_INTERVAL_MS = 60_000
 
 
 class _KafkaLocalTier(ExternalLocalTier):
@@ -106,11 +98,10 @@ class WatchTierer(BaseTierer):
             catalog.reset_partition(row.part)
         self._with_segments: set[PartitionId] = set()
         self.context.views.subscribe(self._on_view_changed)
-        self._last_report: tuple[int, object] = (0, None)
+        self.reporter = NodeReporter(self.context, self.scheduler, self.pipeline, self._waiting_segments)
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
-        self._log_throttle = FailureLogThrottle()
 
     def _build_pipeline(self, access: BrokerAccess, inventory: BucketInventory, changes: ChangeFeed) -> WatchPipeline:
         context, watch = self.context, self.context.options.watch
@@ -177,7 +168,7 @@ class WatchTierer(BaseTierer):
         trigger = InotifyTrigger(self.pin_manager.pins.pin_dirs, lambda path: broker.last_scan.has_directory(path))
         await trigger.start()
         try:
-            await self.pipeline.run(lambda: trigger.wait(rescan_s), self._write_node_report)
+            await self.pipeline.run(lambda: trigger.wait(rescan_s), self._report_progress)
         finally:
             await trigger.close()
 
@@ -201,41 +192,9 @@ class WatchTierer(BaseTierer):
             self.context, self.scheduler.runner.resources(), self._disk, folder, self.scheduler.count_upload, name, part
         )
 
-    async def _write_node_report(self) -> None:
-        """Write this node's upload progress to the bucket: soon after a change, and otherwise once a minute."""
-        context, now_ms = self.context, self.context.clock.monotonic_ms()
-        self._upload_rate.record(now_ms, self.scheduler.totals.bytes)
-        failures = [failure for failure in context.failures.current() if failure.operation is Operation.ARCHIVE]
-        notes = [*summarize(failures), *self.pipeline.notes()]
-        summary = (len(self.leadership.ownership.terms), self.scheduler.totals.segments, notes)
-        last_ms, last = self._last_report
-        interval_ms = _REPORT_INTERVAL_MS if summary == last else context.options.remote.head_interval_ms
-        if not context.held or now_ms - last_ms < interval_ms:
-            return
-        self._last_report = now_ms, summary
-        waiting = [segment for segments in self._waiting_segments().values() for segment in segments]
-        report = NodeReport(
-            node=context.options.node_id,
-            host=socket.gethostname(),
-            tierd=__version__,
-            written_ms=context.clock.now_ms(),
-            partitions=len(self.leadership.ownership.terms),
-            waiting_segments=len(waiting),
-            waiting_bytes=sum(segment.size_bytes for segment in waiting),
-            oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
-            only_here_bytes=self.pin_manager.sole_copy_bytes,
-            trouble="; ".join(notes) or None,
-        )
-        try:
-            await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
-        except TierdError as error:
-            if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
-                log.warning("cannot write the node report: %s", error, extra={"times": times})
-            context.failures.failed(Operation.NODE_REPORT, error)
-            self._last_report = now_ms, None  # retry after the shorter interval
-        else:
-            self._log_throttle.well(Operation.NODE_REPORT)
-            context.failures.succeeded(Operation.NODE_REPORT)
+    async def _report_progress(self) -> None:
+        self._upload_rate.record(self.context.clock.monotonic_ms(), self.scheduler.totals.bytes)
+        await self.reporter.write_if_due()
 
     def _waiting_segments(self) -> dict[PartitionId, Sequence[SegmentView]]:
         """Return the segments that are not uploaded yet, for the partitions that have any."""

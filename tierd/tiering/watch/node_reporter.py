@@ -1,0 +1,75 @@
+"""Builds this instance's node report and writes it to the bucket. Event loop thread only."""
+
+import logging
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from tierd import __version__
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.base.log_output import FailureLogThrottle
+from tierd.remote.metadata.node_reports import NodeReport, put_node
+from tierd.remote.status.failures import Operation, summarize
+from tierd.storage.view import SegmentView
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.watch.pipeline import WatchPipeline
+
+log = logging.getLogger(__name__)
+
+_REPORT_INTERVAL_MS = 60_000
+
+
+@dataclass(slots=True)
+class NodeReporter:
+    context: TiererContext
+    scheduler: UploadScheduler
+    pipeline: WatchPipeline
+    waiting_segments: Callable[[], Mapping[PartitionId, Sequence[SegmentView]]]
+    """Returns the closed segments that are not uploaded yet."""
+    _last_attempt: tuple[int, object] = (0, None)
+    """The monotonic time of the last write, and the summary of what it reported."""
+    _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+
+    def build_report(self) -> NodeReport:
+        """Return the current report, without accessing the bucket."""
+        waiting = [segment for segments in self.waiting_segments().values() for segment in segments]
+        return NodeReport(
+            node=self.context.options.node_id,
+            host=socket.gethostname(),
+            tierd=__version__,
+            written_ms=self.context.clock.now_ms(),
+            partitions=len(self.pipeline.leadership.ownership.terms),
+            waiting_segments=len(waiting),
+            waiting_bytes=sum(segment.size_bytes for segment in waiting),
+            oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
+            only_here_bytes=self.pipeline.pin_manager.sole_copy_bytes,
+            trouble=self._describe_problems(),
+        )
+
+    async def write_if_due(self) -> None:
+        """Write the report to the bucket: soon after a change, and otherwise once a minute."""
+        context, now_ms = self.context, self.context.clock.monotonic_ms()
+        led = len(self.pipeline.leadership.ownership.terms)
+        summary = (led, self.scheduler.totals.segments, self._describe_problems())
+        last_ms, last = self._last_attempt
+        interval_ms = _REPORT_INTERVAL_MS if summary == last else context.options.remote.head_interval_ms
+        if not context.held or now_ms - last_ms < interval_ms:
+            return
+        self._last_attempt = now_ms, summary
+        report = self.build_report()
+        try:
+            await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
+        except TierdError as error:
+            if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
+                log.warning("cannot write the node report: %s", error, extra={"times": times})
+            context.failures.failed(Operation.NODE_REPORT, error)
+            self._last_attempt = now_ms, None  # retry after the shorter interval
+        else:
+            self._log_throttle.well(Operation.NODE_REPORT)
+            context.failures.succeeded(Operation.NODE_REPORT)
+
+    def _describe_problems(self) -> str | None:
+        failures = [failure for failure in self.context.failures.current() if failure.operation is Operation.ARCHIVE]
+        return "; ".join([*summarize(failures), *self.pipeline.notes()]) or None

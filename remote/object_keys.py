@@ -113,7 +113,31 @@ class TopicIdsKey:
     topic: str
 
 
-Key = SegmentObject | TopicFileKey | TopicIdsKey | HeadKey | PageKey | ArchiveKey | OwnerKey | NumberedKey | NodeKey
+class KafkaSeries(StrEnum):
+    """A series of snapshots of a Kafka cluster's metadata. The value is the name of its folder."""
+
+    GROUPS = "groups"
+    TOPICS = "topics"
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaSnapshotKey:
+    series: KafkaSeries
+    sequence: int
+
+
+Key = (
+    SegmentObject
+    | TopicFileKey
+    | TopicIdsKey
+    | HeadKey
+    | PageKey
+    | ArchiveKey
+    | OwnerKey
+    | NumberedKey
+    | NodeKey
+    | KafkaSnapshotKey
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +228,12 @@ class Keys:
         """Return the key of a file in *series*. These keys sort by epoch, then by sequence number."""
         return f"{self.numbered_folder(series)}{epoch:0{EPOCH_DIGITS}d}-{sequence:0{SEQUENCE_DIGITS}d}.zst"
 
+    def kafka_folder(self, series: KafkaSeries) -> str:
+        return f"{self.own_folder}kafka/{series}/"
+
+    def kafka_snapshot(self, series: KafkaSeries, sequence: int) -> str:
+        return f"{self.kafka_folder(series)}{sequence:0{SEQUENCE_DIGITS}d}.zst"
+
     def parse(self, key: str) -> Key | None:
         """Parse an object key into its typed parts. Return None if neither tierd nor Aiven's plugin writes such a
         key."""
@@ -278,6 +308,9 @@ def _parse_own(parts: list[str]) -> Key | None:
             return None if node is None else NodeKey(node)
         case [folder, name] if folder in list(Series):
             return _parse_numbered(Series(folder), name)
+        case ["kafka", folder, name] if folder in list(KafkaSeries) and name.endswith(".zst"):
+            sequence = _parse_digits(name.removesuffix(".zst"), SEQUENCE_DIGITS)
+            return None if sequence is None else KafkaSnapshotKey(KafkaSeries(folder), sequence)
         case ["partitions", folder, name] if name.endswith(".json"):
             topic, partition = _parse_topic(folder), _parse_number(name.removesuffix(".json"))
             return None if topic is None or partition is None else HeadKey(*topic, partition)

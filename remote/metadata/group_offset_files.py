@@ -52,11 +52,12 @@ class GroupFile:
 
 def encode_groups(taken_ms: int, groups: Iterable[GroupOffsets]) -> bytes:
     """Encode a backup of committed consumer offsets, consuming *groups* lazily. Thread-safe."""
-    return write_lines(_to_lines(taken_ms, groups))
+    return write_lines(to_lines(taken_ms, groups))
 
 
-def _to_lines(taken_ms: int, groups: Iterable[GroupOffsets]) -> Iterator[object]:
-    yield {"version": VERSION, "taken_ms": taken_ms}
+def to_lines(taken_ms: int, groups: Iterable[GroupOffsets], **header: object) -> Iterator[object]:
+    """Yield the lines of a group file. *header* has additional fields for the first line."""
+    yield {"version": VERSION, "taken_ms": taken_ms, **header}
     count = 0
     for group in groups:
         for start in range(0, len(group.offsets), MAX_ROWS_PER_LINE):

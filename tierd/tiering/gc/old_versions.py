@@ -11,7 +11,7 @@ from itertools import groupby, pairwise
 
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.versioning import ObjectVersion, VersionedStore, as_versioned_store
-from tierd.remote.object_keys import HeadKey, Keys, NumberedKey, ObjectKind, PageKey, SegmentObject
+from tierd.remote.object_keys import HeadKey, KafkaSnapshotKey, Keys, NumberedKey, ObjectKind, PageKey, SegmentObject
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.gc.orphans import AgeGuard, Inventories, inventory_of, is_probe
@@ -82,7 +82,7 @@ def _classify_replaced(keys: Keys, name: str) -> tuple[bool, str]:
 
 def _classify_deleted(keys: Keys, name: str, inventories: Inventories) -> tuple[bool, str]:
     key = keys.parse(name)
-    if isinstance(key, PageKey | NumberedKey) or is_probe(keys, name):
+    if isinstance(key, PageKey | NumberedKey | KafkaSnapshotKey) or is_probe(keys, name):
         return True, "deleted by tierd"
     if not isinstance(key, HeadKey | SegmentObject):
         return False, "deleted by another client"

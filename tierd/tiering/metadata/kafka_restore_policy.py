@@ -1,0 +1,91 @@
+"""Decides which of Kafka's archived group offsets and topic settings a restore or recovery applies. Pure."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from tierd.config.topic_definitions import BY_NAME, TopicConfigError, check_overrides
+from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+
+_POLICY = "cleanup.policy"
+_RETENTION_LIMITS = ("retention.ms", "retention.bytes")
+_INHERITED = frozenset(
+    {
+        _POLICY,
+        *_RETENTION_LIMITS,
+        "compression.type",
+        "delete.retention.ms",
+        "max.compaction.lag.ms",
+        "max.message.bytes",
+        "message.timestamp.after.max.ms",
+        "message.timestamp.before.max.ms",
+        "message.timestamp.type",
+        "min.compaction.lag.ms",
+        "min.insync.replicas",
+    }
+)
+"""The broker defaults on which applications depend. The others tune the brokers of the old cluster."""
+
+
+def merge_group_files(own: GroupFile | None, kafka: GroupFile | None, until_ms: int | None = None) -> GroupFile | None:
+    """Combine tierd's own group offsets with those archived from Kafka.
+
+    tierd writes group files only after it has taken the topics over, so its version of a group wins. The exception is
+    a restore to a time *until_ms* before *own* was taken. The result has the time of the file that wins.
+    """
+    if own is None or kafka is None:
+        return own or kafka
+    winner, other = (kafka, own) if until_ms is not None and until_ms < own.taken_ms else (own, kafka)
+    known = {group.group for group in winner.groups}
+    groups = [*winner.groups, *(group for group in other.groups if group.group not in known)]
+    return GroupFile(winner.taken_ms, tuple(sorted(groups, key=lambda group: group.group)))
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsSplit:
+    """A topic's Kafka settings, by what a restore does with them. All values are in Kafka's format."""
+
+    applied: Mapping[str, str]
+    """Valid for tierd and for a single Kafka broker."""
+    retention: Mapping[str, str]
+    """Valid too, but they would delete restored records. They are reported, and applied only on request."""
+    unsupported: Mapping[str, str]
+    """Reported and never applied. `explain_unsupported` gives the reason."""
+
+
+def split_settings(settings: KafkaTopicSettings, topic_config: Mapping[str, str]) -> SettingsSplit:
+    """Classify a topic's overrides and the broker defaults that matter for it.
+
+    *topic_config* is the `config` of the topic file. Compaction counts as retention unless that shows that the topic
+    was archived as a compacted one, because it would otherwise remove records that were archived as plain history.
+    """
+    inherited = {name: text for name, text in settings.inherited.items() if name in _INHERITED}
+    if inherited.get(_POLICY) == "delete":
+        del inherited[_POLICY]  # the default of both Kafka and tierd
+    was_compacted = "compact" in topic_config.get(_POLICY, "")
+    applied, retention, unsupported = dict[str, str](), dict[str, str](), dict[str, str]()
+    for name, text in sorted({**inherited, **(settings.overrides or {})}.items()):
+        if explain_unsupported(name, text) is not None:
+            unsupported[name] = text
+        elif name in _RETENTION_LIMITS or (name == _POLICY and "compact" in text and not was_compacted):
+            retention |= check_overrides({name: text})
+        else:
+            applied |= check_overrides({name: text})
+    return SettingsSplit(applied, retention, unsupported)
+
+
+def explain_unsupported(name: str, text: str) -> str | None:
+    """Return why a Kafka topic setting cannot be restored, or None if it can."""
+    if name.startswith(("remote.", "local.retention.")):
+        return "it configures Kafka's tiered storage"
+    if name.endswith(".throttled.replicas"):
+        return "it names brokers of the old cluster"
+    if name == "min.insync.replicas" and text != "1":
+        return "a single broker would reject writes with acks=all"
+    if name not in BY_NAME or name.startswith("tierd."):
+        return "Kafka 4 has no such setting"
+    try:
+        check_overrides({name: text})
+    except TopicConfigError:
+        return "Kafka 4 does not accept this value"
+    return None

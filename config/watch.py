@@ -109,6 +109,15 @@ class Watch(Section):
             "Also archive compacted topics. Each segment is uploaded as it was when first seen closed.",
         ),
     ] = False
+    deleted_topics_retention: Annotated[
+        bool,
+        Setting(
+            "watch.deleted.topics.retention",
+            Boolean(),
+            'Apply the retention limits in [topics."NAME"] to topics that Kafka has deleted. Otherwise they stay in '
+            "the archive indefinitely.",
+        ),
+    ] = False
     pin: Annotated[
         str,
         Setting(

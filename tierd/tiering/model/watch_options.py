@@ -22,6 +22,7 @@ class WatchOptions:
     client: Mapping[str, str]
     """librdkafka properties."""
     vouched: tuple[str, ...] = ()
+    deleted_topics_retention: bool = False
 
     def is_selected(self, topic: str) -> bool:
         """Return whether the topic's name passes the include and exclude patterns."""
@@ -42,6 +43,7 @@ def watch_options(watch: Watch) -> WatchOptions:
         exclude=watch.exclude,
         compacted=watch.compacted,
         vouched=watch.vouched,
+        deleted_topics_retention=watch.deleted_topics_retention,
         rescan_ms=watch.rescan_ms,
         client=watch.client_properties(),
     )

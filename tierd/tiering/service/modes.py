@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from tierd.base.ids import PartitionId
-from tierd.config.state_files import CACHE, COPIES
+from tierd.config.state_files import CACHE, COPIES, DELETED_TOPICS
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
@@ -30,6 +30,7 @@ from tierd.tiering.service.read_handlers import ReadHandlers
 from tierd.tiering.service.resources import open_catalog, reader_options
 from tierd.tiering.service.watch_handlers import WatchModeHandlers
 from tierd.tiering.watch.broker_access import open_broker_access
+from tierd.tiering.watch.deleted_topics import DeletedTopicRetention
 from tierd.tiering.watch.watch_tierer import WatchTierer
 
 GapPredicate = Callable[[PartitionId, int, int], bool]
@@ -80,9 +81,19 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
         drop_cached=reader.forget,
         fatal=process.fatal,
     )
+    if options.watch.deleted_topics_retention:
+        _start_deleted_topic_retention(process, tierer, inventory)
     process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
     register_uploader_handlers(process, tierer)
     WatchModeHandlers(process, tierer, poller).register()
+
+
+def _start_deleted_topic_retention(process: TiererProcess, tierer: WatchTierer, inventory: BucketInventory) -> None:
+    context, pipeline = tierer.context, tierer.pipeline
+    catalog = open_catalog(context.options.state_dir / DELETED_TOPICS)
+    process.cleanup.callback(catalog.close)
+    look_up, blocking_reason = pipeline.poller.cluster.look_up_topics, tierer.retention.blocking_reason
+    process.spawn(DeletedTopicRetention(context, catalog, inventory, pipeline.broker, look_up, blocking_reason).run())
 
 
 async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:

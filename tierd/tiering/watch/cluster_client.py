@@ -16,6 +16,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.remote.status.failures import Failure, Operation
+from tierd.tiering.watch.deletion_evidence import TopicLookup
 from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
 
 TIMEOUT_S: Final = 10.0
@@ -106,6 +107,26 @@ class ClusterClient:
             return str(self._client.list_topics(timeout=self._timeout_s).cluster_id)
         except KafkaException as error:
             raise self._explain(error) from error
+
+    def look_up_topics(self, names: Collection[str]) -> TopicLookup:
+        """Request topics by name. Unlike a listing, the response distinguishes a topic that does not exist from one
+        that this client may not describe. Raises ClusterUnavailable."""
+        topic_ids: dict[str, Uuid | None] = {}
+        errors: dict[str, str] = {}
+        responses = self._client.describe_topics(TopicCollection(list(names)), request_timeout=self._timeout_s)
+        for name, response in responses.items():
+            try:
+                topic_ids[name] = Uuid.parse(str(response.result().topic_id))
+            except KafkaException as error:
+                if error.args[0].code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
+                    topic_ids[name] = None
+                else:
+                    errors[name] = _text(error)
+        try:
+            cluster = self._client.describe_cluster(request_timeout=self._timeout_s).result()
+        except KafkaException as error:
+            raise self._explain(error) from error
+        return TopicLookup(str(cluster.cluster_id), topic_ids, errors)
 
     def _explain(self, error: KafkaException) -> ClusterUnavailable:
         self._client.poll(0)  # delivers connection errors to `_on_error`

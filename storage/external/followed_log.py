@@ -81,6 +81,8 @@ class RemoteLogState:
     epochs: tuple[EpochEntry, ...] = ()
     awaited: tuple[PendingGap, ...] = ()
     """Ranges that the bucket lacks and that another instance may still upload."""
+    is_vacant: bool = False
+    """Whether the bucket is known to have nothing of the partition. The log then starts where the replica does."""
 
 
 class FollowedLog(Log):
@@ -101,6 +103,8 @@ class FollowedLog(Log):
         self._listing_count = 0
         self._deleted_below = 0
         """Kafka has deleted the segments below this offset since the last `follow`."""
+        self._lowest_local_start: int | None = None
+        """It never rises, because another instance may still upload what this replica has lost since."""
         self._epochs_known = True
 
     # -- updates from the tierer --
@@ -108,6 +112,8 @@ class FollowedLog(Log):
     def follow(self, files: FollowedPartition | None) -> None:
         """Set the readable range of the local replica; None means that there is no replica any more."""
         before, self._files = self._files, files
+        if files is not None and (self._lowest_local_start is None or files.start < self._lowest_local_start):
+            self._lowest_local_start = files.start
         if before is not None and (files is None or _must_relist(before, files)):
             self.rest()
             self._deleted_below = 0
@@ -132,7 +138,7 @@ class FollowedLog(Log):
             self.last_stable = max(files.last_stable, bucket.last_stable)
             self.local_start = min(max(files.start, self._deleted_below), self.log_end)
         self.high_watermark, self._stable = self.log_end, self.last_stable
-        self.log_start = bucket.log_start
+        self.log_start = min(self._lowest_local_start or 0, self.log_end) if bucket.is_vacant else bucket.log_start
         self.local_start = max(self.local_start, self.log_start)
         latest = max((entry.epoch for entry in bucket.epochs[-1:]), default=-1)
         # Never lower the epoch: a client would conclude that records it has read were truncated (KIP-320).

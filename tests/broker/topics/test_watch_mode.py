@@ -79,6 +79,18 @@ def test_local_replica_and_bucket_are_joined(served: Served) -> None:
     assert served.ends() == (0, 60, 60)
 
 
+def test_log_starts_at_the_replica_once_the_bucket_is_known_to_have_nothing(served: Served) -> None:
+    fill(served.writer, 20)
+    served.follow(start=10)
+    assert served.ends() == (0, 10, 40)  # the bucket may have the earlier offsets
+    served.watched.mark_bucket_known()
+    assert served.ends() == (10, 10, 40)
+    served.follow(start=20)
+    assert served.ends() == (10, 20, 40)
+    served.watched.update_topics([archived(30)], ())  # the leader had more than this follower
+    assert served.ends() == (0, 20, 40)
+
+
 def test_transaction_without_a_remote_end_marker_is_open(served: Served) -> None:
     topic = archived(30)
     served.watched.update_topics([replace(topic, partitions=(replace(topic.partitions[0], open_from=24),))], ())

@@ -77,6 +77,7 @@ class WatchedTopics:
         self._local: defaultdict[Uuid, dict[int, FollowedPartition]] = defaultdict(dict)
         """The partitions that have a replica on this broker."""
         self._served: dict[Uuid, ArchivedTopic] = {}
+        self._is_bucket_known = False
         self.tails = TailReaders()
 
     def update_topics(self, topics: Iterable[ArchivedTopic], removed: Iterable[Uuid]) -> None:
@@ -88,6 +89,17 @@ class WatchedTopics:
             self._bucket[topic.topic_id] = topic
             changed.add(topic.topic_id)
         self._join(changed)
+
+    def mark_bucket_known(self) -> None:
+        """Record that all topics in the bucket have been reported, so that any other partition has nothing there."""
+        if self._is_bucket_known:
+            return
+        self._is_bucket_known = True
+        for state in (state for topic in self._served.values() for state in topic.partitions):
+            partition = self._partition(state.remote.id)
+            if partition is not None and isinstance(partition.log, FollowedLog):
+                partition.log.archived(self._in_bucket(state))
+                partition.wake()
 
     def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:
         """Add or update the local replicas *partitions*, and remove those in *removed*."""
@@ -162,9 +174,14 @@ class WatchedTopics:
         local_log = served.log if served is not None else None
         if not isinstance(local_log, FollowedLog):
             local_log = FollowedLog(self._logs, name, topic.topic_id, settings)
-        local_log.archived(_in_bucket(topic.partitions[number]))
+        local_log.archived(self._in_bucket(topic.partitions[number]))
         local_log.follow(self._local.get(topic.topic_id, {}).get(number))
         return local_log
+
+    def _in_bucket(self, state: ArchivedPartition) -> RemoteLogState:
+        epochs = tuple(EpochEntry(epoch.epoch, epoch.start) for epoch in state.epochs)
+        is_vacant = self._is_bucket_known and state.remote.log_start is None and not state.log_end
+        return RemoteLogState(state.log_start, state.log_end, state.last_stable, epochs, state.awaited, is_vacant)
 
     def _read_at_end(self, log: FollowedLog) -> None:
         partition = self._partition(PartitionId(log.topic_id, log.name.partition))
@@ -176,8 +193,3 @@ def _empty_partition(part: PartitionId) -> ArchivedPartition:
     """Return the state of a partition that has nothing in the bucket yet."""
     remote = RemotePartition(id=part, start=None, copied_to=None, log_start=None, size_bytes=0, leader_epoch=None)
     return ArchivedPartition(remote=remote, log_start=0, readable_to=0, log_end=0, epochs=())
-
-
-def _in_bucket(state: ArchivedPartition) -> RemoteLogState:
-    epochs = tuple(EpochEntry(epoch.epoch, epoch.start) for epoch in state.epochs)
-    return RemoteLogState(state.log_start, state.log_end, state.last_stable, epochs, state.awaited)

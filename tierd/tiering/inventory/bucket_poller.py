@@ -65,6 +65,7 @@ class BucketPoller:
         self._rearranged = rearranged
         self._topics: dict[Uuid, ArchivedTopic] = {}
         self._pending = PendingTopicChanges()
+        self._has_scanned = False
         self._error: str | None = None
         self._reported_error: str | None = None
         self._config_warnings: tuple[str, ...] = ()
@@ -74,6 +75,11 @@ class BucketPoller:
     @property
     def bucket(self) -> Bucket:
         return self._inventory.bucket
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether a scan has succeeded, and `wait_for_changes` has returned every topic that it found."""
+        return self._has_scanned and not self._pending.changed
 
     @property
     def owners(self) -> dict[str, int]:
@@ -101,6 +107,7 @@ class BucketPoller:
         """Like `open`, but accept an empty bucket, and queue all topics as changes instead of returning them."""
         await self._scan(Priority.METADATA)
         self._set_error(self._inventory.error)
+        self._has_changes.set()  # the broker also needs to know that the bucket is empty
 
     async def run(self, *, incremental: bool = False) -> None:
         """Rescan at the configured interval. Only unexpected errors are raised.
@@ -165,7 +172,7 @@ class BucketPoller:
         for topic_id in self._topics.keys() - topics.keys():
             self._pending.changed.pop(topic_id, None)
             self._pending.removed.add(topic_id)
-        self._topics = topics
+        self._topics, self._has_scanned = topics, True
         if self._pending.changed or self._pending.removed:
             self._has_changes.set()
 

@@ -24,9 +24,6 @@ class TopicMirror:
         self._sink = sink
         self.topics: dict[Uuid, ArchivedTopic] = {}
 
-    def subscribe(self) -> None:
-        self._client.subscribe(m.PollTopics(), self.apply, "the bucket")
-
     def apply(self, changes: m.TopicChanges) -> None:
         self._client.stale_reason = changes.stale_reason
         remotes = self._client.remotes
@@ -48,7 +45,7 @@ class ArchiveSession:
     def __init__(self, client: TiererClient, sink: TopicSink) -> None:
         self._client = client
         self._mirror = TopicMirror(client, sink)
-        self._mirror.subscribe()
+        client.subscribe(m.PollTopics(), self._mirror.apply, "the bucket")
 
     async def open(self) -> None:
         """Open the tierer in archive mode, and return once the broker serves exactly the topics in the bucket."""

@@ -411,6 +411,8 @@ class TopicChanges:
     removed: tuple[Uuid, ...]
     stale_reason: str | None
     """The reason why the topics may be out of date."""
+    complete: bool = False
+    """Whether the bucket has been scanned, and the replies so far have had all of its topics."""
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from tierd.tiering.service.process import TiererProcess
 
 def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> None:
     async def poll_topics(request: m.PollTopics, _: Call) -> m.TopicChanges:
-        return m.TopicChanges(*await poller.wait_for_changes())
+        return m.TopicChanges(*await poller.wait_for_changes(), complete=poller.is_drained)
 
     async def get_fleet(request: m.GetFleet, _: Call) -> m.Fleet:
         bucket = poller.bucket

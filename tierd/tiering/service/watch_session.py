@@ -25,6 +25,9 @@ class ReplicaSink(TopicSink, Protocol):
     @property
     def tails(self) -> TailTracker: ...
 
+    def mark_bucket_known(self) -> None:
+        """Record that all topics in the bucket have been reported."""
+
     def follow(self, partitions: Iterable[FollowedPartition], removed: Iterable[PartitionId]) -> None:
         """Add or update the local replicas *partitions*, and remove those in *removed*."""
 
@@ -40,7 +43,7 @@ class WatchSession:
         self._tailed: tuple[PartitionId, ...] = ()
         sink.tails.on_change = self._set_tailed
         client.rpc.register(m.EndOffsetsChanged.handled_by(self._apply_end_offsets))
-        self._mirror.subscribe()
+        client.subscribe(m.PollTopics(), self._apply_topics, "the bucket")
         client.subscribe(m.PollReplicas(), self._apply_replicas, "Kafka's log directories")
 
     async def open(self) -> None:
@@ -58,6 +61,11 @@ class WatchSession:
         """Return the upload status of partitions that the Kafka broker leads, and the last scan's result for others."""
         led = await self._client.rpc.call(m.GetStatus())
         return self._mirror.status() | {row.remote.id: row for row in led}
+
+    def _apply_topics(self, changes: m.TopicChanges) -> None:
+        self._mirror.apply(changes)
+        if changes.complete:
+            self._sink.mark_bucket_known()
 
     def _apply_replicas(self, changes: m.ReplicaChanges) -> None:
         self._unconfirmed.difference_update(replica.id for replica in changes.changed)

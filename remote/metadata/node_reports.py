@@ -12,6 +12,9 @@ from tierd.remote.store import ObjectStore
 
 log = logging.getLogger(__name__)
 
+STALE_AFTER_MS = 180_000
+"""A running instance rewrites its report at least once a minute."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryPoint:
@@ -22,6 +25,18 @@ class RecoveryPoint:
     partitions: tuple[int, ...]
     time_ms: int
     """On the clock of the reporting host. A record is committed once it is below the high watermark."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeldRange:
+    """Offsets [start, stop) that the bucket lacks, and of which the instance's pins may be the only copy."""
+
+    topic_id: Id
+    partition: int
+    start: int
+    stop: int
+    stable: bool
+    """Whether the cluster has confirmed the records. Otherwise the instance does not upload them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +59,9 @@ class NodeReport:
     """The size of the pinned segments that Kafka has deleted and that are not in the bucket yet."""
     trouble: str | None = None
     """A summary of the instance's archiving failures and warnings, or None if there are none."""
+    held_ranges: tuple[HeldRange, ...] = ()
+    held_ranges_omitted: int = 0
+    """The number of further ranges, which were left out to limit the size of the report."""
     unarchived_since_ms: int | None = None
     """When the oldest record that is not in the bucket was appended, active segments included. None if there is no
     such record, or if the report is from a release that did not track it."""

@@ -7,6 +7,7 @@ from enum import StrEnum
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import PendingGap
 from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.status.gap_holders import GapHolder
 
 
 class ClaimState(StrEnum):
@@ -48,6 +49,8 @@ class RemotePartition:
     """The ranges [start, stop) of committed segments whose objects are missing from the bucket."""
     rotten_head: str | None = None
     """The error if the partition's head is corrupt. None once the head has been rewritten."""
+    holders: tuple[GapHolder, ...] = ()
+    """In a bucket of watch mode, the nodes whose pins have offsets that are in `lost`."""
 
 
 class WaitReason(StrEnum):

@@ -29,6 +29,34 @@ def test_list_prints_open_and_accepted_gaps(capsys: pytest.CaptureFixture[str], 
     assert json.loads(result.out) == response["result"]
 
 
+HOLDER = {
+    "node": 2, "host": "b\x1b2", "start": 100, "stop": 200, "state": "stable", "reported_ms": 1_700_000_000_000,
+    "stale": False,
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("row", "holder", "text"),
+    [
+        (
+            OPEN,
+            {},
+            r": not in the bucket yet: node 2 (b\x1b2) holds offsets 100 to 199 in its pins and will upload them",
+        ),
+        (OPEN, {"stop": 150}, "100 to 149 in its pins and will upload them; no node reports offsets 150 to 199"),
+        (OPEN, {"stale": True}, "in its pins, but has not reported since 2023-11-14"),
+        (OPEN, {"state": "unconfirmed"}, "has not confirmed (see watch.pin.vouched)"),
+        (OPEN, {"state": "unlisted"}, "may hold offsets 100 to 199"),
+        (ACCEPTED, {}, "the disk burnt; consumers may skip them, although node 2"),
+    ],
+)
+def test_node_that_holds_the_offsets_is_named(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, row: dict[str, object], holder: dict[str, object], text: str
+) -> None:
+    with fake_daemon(tmp_path / "s", {"result": [{**row, "held_by": [HOLDER | holder]}], "exit": 0}):
+        assert text in tierd(capsys, "gaps", "list", "--state", tmp_path / "s").out
+
+
 def test_accept_sends_the_range_reason_and_user(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     words = ["gaps", "accept", "my-topic-3", "--why", "the disk burnt", "--who", "ada@host", "--offsets", "100-199"]
     with fake_daemon(tmp_path / "s", {"result": [ACCEPTED], "exit": 0}) as requests:

@@ -6,6 +6,7 @@ from enum import StrEnum
 
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.remote.status.gap_holders import describe_holders
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
 from tierd.storage.state.offset_gaps import Gap
 
@@ -120,6 +121,9 @@ def describe_lost_offsets(start: int, stop: int) -> str:
 
 
 def _describe_remote_loss(start: int, stop: int, partition: Partition) -> str:
+    known = () if partition.remote is None else partition.remote.holders
+    if holders := [holder for holder in known if start <= holder.start < stop]:
+        return f"offsets {start} to {stop - 1} are not in the bucket yet: {describe_holders(start, stop, holders)}"
     if partition.log.may_lag and partition.log.remote_end(start, committed=False) == start:
         return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
     if partition.archived:

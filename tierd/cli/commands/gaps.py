@@ -13,6 +13,7 @@ from tierd.cli.common.options import dry_run_option, json_option, location_optio
 from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import OffsetRangeType, PartitionType
 from tierd.config.load import CommandLineOptions, load
+from tierd.remote.status.gap_holders import GapHolder, HoldState, describe_holders
 
 
 @click.group("gaps", epilog="Example: tierd gaps list --data data")
@@ -50,7 +51,7 @@ def accept(
     """Accept the loss of offsets, so that `tierd verify` passes and consumers skip them instead of waiting.
 
     Offsets that are still on local disk cannot be accepted, because tierd uploads them again. The remaining objects of
-    the affected segments stay in the bucket.
+    the affected segments stay in the bucket. In watch mode, check with --dry-run that no other node holds the offsets.
     """
     if not why.strip():
         raise click.UsageError("--why must not be empty")
@@ -78,12 +79,15 @@ def _user_at_host() -> str:
 
 
 def _print_gaps(reply: Reply, *, as_json: bool, label: str = "accepted") -> None:
-    """Print rows of {topic, partition, start, stop, accepted, why, who, accepted_ms}. `stop` is exclusive."""
+    """Print rows of {topic, partition, start, stop, accepted, why, who, accepted_ms, held_by}. `stop` is exclusive."""
     if as_json:
         print_json(reply.result)
         return
     for row in reply.result:
         detail = f"{label} by {row['who']}{_accepted_at(row)}: {row['why']}" if row["accepted"] else row["why"]
+        if holders := [GapHolder(**{**held, "state": HoldState(held["state"])}) for held in row.get("held_by", ())]:
+            status = f"{detail}; consumers may skip them, although" if row["accepted"] else "not in the bucket yet:"
+            detail = f"{status} {describe_holders(row['start'], row['stop'], holders)}"
         click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {detail}")
 
 

@@ -12,6 +12,7 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import covers, uncovered
 from tierd.remote.metadata.heads import Gap, read_head
+from tierd.remote.status.gap_holders import GapHolder
 from tierd.tiering.catalog.lost_segments import LostSegment
 from tierd.tiering.catalog.schema import CatalogPartition
 from tierd.tiering.catalog.segment_lifecycle import CopyState
@@ -45,6 +46,8 @@ class GapRow:
     """The detected fault, or the reason that was given for accepting the gap."""
     who: str = ""
     accepted_ms: int | None = None
+    held_by: tuple[GapHolder, ...] = ()
+    """In watch mode, the nodes whose pins have some of the offsets."""
 
 
 def find_holes(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> list[MissingRange]:
@@ -88,7 +91,10 @@ class GapManager:
 
         Raises RemoteUnavailable, unless offsets were dropped: during such an outage the catalog's records are returned.
         """
-        rows: list[GapRow] = []
+        return tuple(row for _, row in await self._list_by_partition())
+
+    async def _list_by_partition(self) -> list[tuple[PartitionId, GapRow]]:
+        rows: list[tuple[PartitionId, GapRow]] = []
         live = self._live_partitions()
         has_dropped = any(self._context.catalog.dropped.of(row.part) for row in live)
         unreachable = False
@@ -101,10 +107,10 @@ class GapManager:
                     raise
                 unreachable = True
             accepted = self._all_accepted(row.part, accepted)
-            rows += [accepted_row(row.topic, row.part.partition, gap) for gap in accepted]
+            rows += [(row.part, accepted_row(row.topic, row.part.partition, gap)) for gap in accepted]
             unaccepted = subtract_accepted(self._missing(row), accepted)
-            rows += [unaccepted_row(row.topic, row.part.partition, lost) for lost in unaccepted]
-        return tuple(rows)
+            rows += [(row.part, unaccepted_row(row.topic, row.part.partition, lost)) for lost in unaccepted]
+        return rows
 
     async def accept(
         self, topic: str, partition: int, start: int | None, stop: int | None, *, who: str, why: str, dry: bool

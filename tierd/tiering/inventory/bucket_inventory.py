@@ -23,6 +23,7 @@ from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.tiering.catalog.overlap_resolution import RunStart
 from tierd.tiering.inventory.document_cache import DocumentCache
+from tierd.tiering.inventory.holder_index import HolderIndex
 from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
 from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
 from tierd.tiering.verify.partition_objects import PartitionObjects, group_by_partition
@@ -93,6 +94,8 @@ class BucketInventory:
     """The partitions of deleted topics that still have objects."""
     heads: Mapping[PartitionId, Head] = field(default_factory=dict)
     """The heads found by the last successful scan."""
+    holders: HolderIndex = field(default_factory=HolderIndex)
+    """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
     _claims: DocumentCache[OwnerClaim] = field(init=False)
     _known_claims: Sequence[OwnerClaim] = ()
     """Replaced only when the claims change, so that identity shows whether they have."""
@@ -150,6 +153,9 @@ class BucketInventory:
             else:
                 scanned[part] = current
         scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_partition(bucket, *item)), outdated))
+        awaiting = {part: item for part, item in scanned.items() if item.view.awaited}
+        self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
+        scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
         self.heads = by_head
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
         return _build_topics(topics, scanned)
@@ -296,6 +302,12 @@ class BucketInventory:
             self._partitions.pop(part, None)
             self._changes.removed += [row.remote.segment_id for row in rows]
             self._changes.rearranged.add(part)
+
+
+def _with_holders(part: PartitionId, item: PartitionInventory, index: HolderIndex) -> PartitionInventory:
+    remote = item.view.remote
+    holders = tuple(holder for span in remote.lost for holder in index.find(part, *span))
+    return replace(item, view=replace(item.view, remote=replace(remote, holders=holders)))
 
 
 def _topics(

@@ -1,9 +1,12 @@
 """`tierd gaps` in watch mode, which also covers partitions that another broker leads or that have no leader."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.integrity.gap_manager import (
     GapManager,
@@ -16,6 +19,7 @@ from tierd.tiering.integrity.gap_manager import (
     unaccepted_row,
 )
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.holder_index import HolderIndex
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.watch.gap_filler import GapFiller
@@ -40,11 +44,11 @@ class ClusterGaps(GapManager):
         self._filler = filler
 
     async def list_gaps(self) -> tuple[GapRow, ...]:
-        rows = list(await super().list_gaps())
-        for _, head in self._unled_heads():
-            rows += [accepted_row(head.topic, head.partition, gap) for gap in head.gaps]
-            rows += [unaccepted_row(head.topic, head.partition, span) for span in _open_gaps(head)]
-        return tuple(rows)
+        rows = await self._list_by_partition()
+        for part, head in self._unled_heads():
+            rows += [(part, accepted_row(head.topic, head.partition, gap)) for gap in head.gaps]
+            rows += [(part, unaccepted_row(head.topic, head.partition, span)) for span in _open_gaps(head)]
+        return await self._with_holders(rows)
 
     async def accept(
         self, topic: str, partition: int, start: int | None, stop: int | None, *, who: str, why: str, dry: bool
@@ -56,13 +60,25 @@ class ClusterGaps(GapManager):
             if (head.topic, head.partition) == (topic, partition) and _open_gaps(head)
         ]
         if not found:
-            return await super().accept(topic, partition, start, stop, who=who, why=why, dry=dry)
+            part = self._find_partition(topic, partition).part
+            rows = await super().accept(topic, partition, start, stop, who=who, why=why, dry=dry)
+            return await self._with_holders([(part, row) for row in rows])
         part, head = found[0]  # topics that shared a name are handled one per call
         missing = select_ranges(_open_gaps(head), start, stop, str(name))
         gaps = [Gap(start=span.start, stop=span.stop, reason=why, who=who, accepted_ms=now_ms) for span in missing]
         if not dry:
             await self._context.blocking(lambda: self._filler(name, part).record(head, gaps))
-        return tuple(accepted_row(topic, partition, gap) for gap in gaps)
+        return await self._with_holders([(part, accepted_row(topic, partition, gap)) for gap in gaps])
+
+    async def _with_holders(self, rows: Sequence[tuple[PartitionId, GapRow]]) -> tuple[GapRow, ...]:
+        """Add the nodes that hold the offsets. If the node reports cannot be read, the last scan's result is used."""
+        if not rows:
+            return ()
+        try:
+            index = await self._context.blocking(partial(HolderIndex.load, self._context.bucket))
+        except BUCKET_ERRORS:
+            index = self._inventory.holders
+        return tuple(replace(row, held_by=index.find(part, row.start, row.stop)) for part, row in rows)
 
     def _unled_heads(self) -> Iterator[tuple[PartitionId, Head]]:
         return ((part, head) for part, head in self._inventory.heads.items() if not self._context.ownership.owns(part))

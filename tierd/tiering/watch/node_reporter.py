@@ -14,6 +14,7 @@ from tierd.remote.status.failures import Operation, summarize
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.watch.held_ranges import list_held_ranges
 from tierd.tiering.watch.pipeline import WatchPipeline
 
 log = logging.getLogger(__name__)
@@ -35,11 +36,17 @@ class NodeReporter:
     def build_report(self) -> NodeReport:
         """Return the current report, without accessing the bucket."""
         waiting = [segment for segments in self.waiting_segments().values() for segment in segments]
+        pipeline = self.pipeline
+        held, omitted = list_held_ranges(
+            pipeline.broker, pipeline.pin_manager.pins, pipeline.leadership.inventory.heads
+        )
         return NodeReport(
             node=self.context.options.node_id,
             host=socket.gethostname(),
             tierd=__version__,
             written_ms=self.context.clock.now_ms(),
+            held_ranges=held,
+            held_ranges_omitted=omitted,
             partitions=len(self.pipeline.leadership.ownership.terms),
             waiting_segments=len(waiting),
             waiting_bytes=sum(segment.size_bytes for segment in waiting),

@@ -1,0 +1,45 @@
+"""Lists the offsets that this instance's pins may be the only copy of, for its node report. No I/O."""
+
+from collections.abc import Iterator, Mapping
+
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import merge_spans, uncovered
+from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.node_reports import HeldRange
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.head_coverage import missing_ranges
+from tierd.tiering.watch.pin_store import PinStore
+from tierd.tiering.watch.replicas import PinnedSegments
+
+MAX_HELD_RANGES = 1_000
+"""Limits their share of a node report to about 100 kB."""
+
+
+def list_held_ranges(
+    broker: BrokerState, pins: PinStore, heads: Mapping[PartitionId, Head]
+) -> tuple[tuple[HeldRange, ...], int]:
+    """Return the pinned ranges that the bucket lacks and that Kafka's log no longer has or the leader has passed.
+
+    Also return the number of ranges omitted beyond MAX_HELD_RANGES. Those that are already gaps are listed first.
+    """
+    gaps: list[HeldRange] = []
+    others: list[HeldRange] = []
+    for part, name in pins.names.items():
+        pinned, head, replica = pins.segments(part), heads.get(part), broker.replicas.get(part)
+        if pinned is None or not broker.is_selected(name.topic):
+            continue
+        remote_end = 0 if head is None else max(head.copied_to or 0, head.log_start)
+        below = None if replica is None else max(replica.bases[0], remote_end)
+        for held in _missing(part, pinned, head):
+            if below is None or held.start < below:
+                (gaps if held.start < remote_end else others).append(held)
+    found = (*gaps, *others)
+    return found[:MAX_HELD_RANGES], len(found[MAX_HELD_RANGES:])
+
+
+def _missing(part: PartitionId, pinned: PinnedSegments, head: Head | None) -> Iterator[HeldRange]:
+    stable = merge_spans(pinned.stable.spans)
+    unconfirmed = [rest for span in merge_spans(pinned.spans) for rest in uncovered(stable, *span)]
+    for spans, is_stable in ((stable, True), (unconfirmed, False)):
+        for start, stop in spans if head is None or not spans else missing_ranges(head, spans, beyond_end=True):
+            yield HeldRange(topic_id=part.topic_id, partition=part.partition, start=start, stop=stop, stable=is_stable)

@@ -1,7 +1,7 @@
 """Node reports: the status that each watch mode instance publishes for operators in `tierd/nodes/<node id>.json`."""
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
@@ -77,13 +77,21 @@ def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:
     NODE.put(store, keys.node(report.node), report)
 
 
-def read_nodes(store: ObjectStore, keys: Keys) -> Iterator[NodeReport]:
-    """Yield every readable report. Raise RemoteUnavailable."""
+def read_nodes(
+    store: ObjectStore, keys: Keys, on_unreadable: Callable[[int, str], None] | None = None
+) -> Iterator[NodeReport]:
+    """Yield every readable report. Raise RemoteUnavailable.
+
+    *on_unreadable* receives the node id and the error of each other report. Without it, they are logged.
+    """
     for info in store.list(keys.nodes_folder):
-        if isinstance(keys.parse(info.key), NodeKey):
+        if isinstance(key := keys.parse(info.key), NodeKey):
             try:
                 yield NODE.get(store, info.key)[0]
             except NotFound:
                 continue  # deleted since the listing
             except CorruptFile as error:  # the next report replaces it
-                log.warning("skipping an unreadable node report: %s", error)
+                if on_unreadable is None:
+                    log.warning("skipping an unreadable node report: %s", error)
+                else:
+                    on_unreadable(key.node, str(error))

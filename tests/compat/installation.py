@@ -243,6 +243,7 @@ def observe_own(installation):
 def observe_watch(installation):
     """Run the commands on an unpacked watch-mode installation whose Kafka broker is down."""
     with installation.watch() as daemon:
-        until("the bucket has been read", lambda: (daemon.status()["fleet"] and daemon.status()["partitions"]) or None)
+        until("the bucket has been read", lambda: any(node["owns"] for node in daemon.status()["fleet"]) or None)
+        until("its topics are served", lambda: daemon.status()["partitions"] or None)
         observed = observe_commands(installation, ("status CONFIG", "gaps list CONFIG")) | observe_http(daemon)
     return observed | observe_commands(installation, ("verify --deep REMOTE",))

@@ -16,6 +16,7 @@ from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.tiering.core.bucket_usage import UsageRow
+from tierd.tiering.model.pin_space import PinSpace
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
 from tierd.web.http_server import Health, HealthState
@@ -96,6 +97,7 @@ class HealthMonitor:
                 degraded.append(f"uploads are suspended: {claim.detail}")
             if self._tierer.problem is not None:
                 degraded.append(self._tierer.problem)
+            degraded += [space.detail for space in self._tierer.heartbeat.pin_space if space.is_low and space.detail]
             degraded += self._tierer.heartbeat.blocking_conditions
             degraded += self._tierer.heartbeat.failures
             degraded += map(str, export_failures(self._broker))
@@ -185,7 +187,14 @@ class HealthMonitor:
             Sample("tierd_tierer_starts", 1 + self._tierer.restarts),
             Sample("tierd_copies_paused", int(self._tierer.heartbeat.paused)),
             Sample("tierd_pinned_bytes", self._tierer.heartbeat.pinned_bytes),
+            *(sample for space in self._tierer.heartbeat.pin_space for sample in _pin_space_samples(space)),
         ]
+
+
+def _pin_space_samples(space: PinSpace) -> Iterator[Sample]:
+    label, time_left_ms = (space.directory,), space.time_left_ms
+    yield Sample("tierd_pin_space_low", int(space.is_low), label)
+    yield Sample("tierd_pin_time_left_seconds", None if time_left_ms is None else time_left_ms / 1000, label)
 
 
 def _usage_samples(row: UsageRow) -> Iterator[Sample]:

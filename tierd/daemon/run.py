@@ -15,8 +15,10 @@ from tierd.config.model import OWN, Settings
 from tierd.config.summary import explain_adopted
 from tierd.daemon.commands.status_copy_evict import ControlCommands
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
+from tierd.daemon.excluded_topics import find_untiered_topics
 from tierd.daemon.health_monitor import HealthMonitor
 from tierd.daemon.remote_binding import record_remote
+from tierd.daemon.split_group_warning import warn_of_split_groups
 from tierd.daemon.stall_detector import EventLoopStallDetector
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
 from tierd.daemon.startup.data_directories import with_adopted_node_id
@@ -24,6 +26,7 @@ from tierd.daemon.startup.progress import StartupProgress
 from tierd.remote.status.views import ClaimState
 from tierd.storage.fs import ballast
 from tierd.storage.segment.load_progress import LoadCancelled
+from tierd.tiering.model.excluded_topics import ExclusionLog
 from tierd.tiering.service.client import TiererClient
 from tierd.web.control_socket import ControlServer
 from tierd.web.http_server import HttpServer
@@ -72,6 +75,7 @@ class _Daemon:
         self._terminal = os.isatty(_STDERR)
         self._ballast: asyncio.Future[None] | None = None
         self._claim_recorded = False
+        self._exclusion_log = ExclusionLog()
 
     async def main(self) -> int:
         loop = asyncio.get_running_loop()
@@ -119,6 +123,7 @@ class _Daemon:
         notice = None if self._settings.mode != OWN else explain_adopted(self._settings)
         if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
             log.info("%s", notice)
+        self._log_excluded_topics(broker)
         monitor = HealthMonitor(broker, tierer)
         reloader = ConfigReloader(broker, tierer, self._load_settings)
         commands = ControlCommands(broker, tierer, self._settings.state_dir).handlers()
@@ -139,7 +144,7 @@ class _Daemon:
             )
             print(f"tierd ready on {address[0]}:{address[1]}", flush=True)
             self._notifier.ready(monitor.summary())
-            await self._until_stopped(broker, monitor, reloader)
+            await self._until_stopped(broker, tierer, monitor, reloader)
         finally:
             await self._shut_down(broker, tierer, control, http)
             stall_detector.stop()
@@ -166,31 +171,42 @@ class _Daemon:
             address.host, address.port, health=monitor.health, samples=monitor.samples, refresh=monitor.refresh
         )
 
-    async def _until_stopped(self, broker: Broker, monitor: HealthMonitor, reloader: ConfigReloader) -> None:
-        """Supervise the running daemon until a stop signal arrives. Raise if housekeeping or the reload task fails.
+    async def _until_stopped(
+        self, broker: Broker, tierer: TiererClient | None, monitor: HealthMonitor, reloader: ConfigReloader
+    ) -> None:
+        """Supervise the running daemon until a stop signal arrives. Raise if a background task fails.
 
         The systemd watchdog is notified from here, on the event loop that serves clients.
         """
         assert broker.housekeeping_task is not None
         interval_s = min(_STATUS_INTERVAL_S, self._notifier.watchdog_interval_s or _STATUS_INTERVAL_S)
         stopped = asyncio.ensure_future(self._stop.wait())
-        reload_task = asyncio.ensure_future(reloader.run(self._reload_requested))
+        tasks = [asyncio.ensure_future(reloader.run(self._reload_requested))]
+        if tierer is not None and self._settings.is_watch:
+            tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
         try:
             while not stopped.done():
                 done, _ = await asyncio.wait(
-                    {stopped, reload_task, broker.housekeeping_task},
+                    {stopped, *tasks, broker.housekeeping_task},
                     timeout=interval_s,
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 for task in done:
                     task.result()
                 self._maintain_ballast()
+                self._log_excluded_topics(broker)
                 await self._record_late_claim(broker)
                 self._notifier.watchdog()
                 self._notifier.status(monitor.summary())
         finally:
             stopped.cancel()
-            reload_task.cancel()
+            for background in tasks:
+                background.cancel()
+
+    def _log_excluded_topics(self, broker: Broker) -> None:
+        """Log the topics that own mode has started to leave out. In watch mode, the tierer does that."""
+        if self._settings.mode == OWN and broker.tier is not None:
+            self._exclusion_log.update(find_untiered_topics(broker))
 
     async def _record_late_claim(self, broker: Broker) -> None:
         """Bind the state directory to the bucket once a claim that was pending at startup is held."""

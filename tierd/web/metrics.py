@@ -70,6 +70,18 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_copies_paused", _GAUGE, "1 while uploads are paused by `tierd pause`."),
     MetricRule("tierd_pinned_bytes", _GAUGE, "Watch mode: size of segments deleted by Kafka and kept until uploaded."),
     MetricRule(
+        "tierd_pin_space_low",
+        _GAUGE,
+        "Watch mode: 1 if pins will soon fill the file system of this log directory, or reach a limit that drops them.",
+        _DIRECTORY,
+    ),
+    MetricRule(
+        "tierd_pin_time_left_seconds",
+        _GAUGE,
+        "Watch mode: estimated time until pins fill the file system or reach a limit. Absent unless they are growing.",
+        _DIRECTORY,
+    ),
+    MetricRule(
         "tierd_bucket_requests",
         _COUNTER,
         "Bucket requests since the tierer started, including retries. Claims and bucket-wide listings have no topic.",
@@ -120,7 +132,14 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_remote_bytes", _GAUGE, "Size of the log in the bucket. Absent if unknown.", _PARTITION),
     *_duration(
         "tierd_oldest_uncopied",
-        "Age of the oldest data that is only on local disk. Absent if everything is copied or the topic is not tiered.",
+        "Age of the oldest data that is only on local disk; in watch mode, of closed segments only. Absent if there is "
+        "none or the topic is not tiered.",
+        _PARTITION,
+    ),
+    *_duration(
+        "tierd_oldest_unarchived",
+        "Age of the oldest record that is not in the bucket, active segment included. Absent if there is none or the "
+        "topic is not archived. In watch mode, only the partition's leader reports it.",
         _PARTITION,
     ),
     MetricRule("tierd_dirty_ratio", _GAUGE, "Compacted topics: share of cleanable bytes not yet cleaned.", _PARTITION),
@@ -167,10 +186,10 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
         value = row.get(column)
         if isinstance(value, int):
             yield Sample(name, value, labels)
-    oldest_ms = row.get("oldest_uncopied_ms")
-    if isinstance(oldest_ms, int):
-        yield Sample("tierd_oldest_uncopied_seconds", oldest_ms / 1000, labels)
-        yield Sample("tierd_oldest_uncopied_milliseconds", oldest_ms, labels)
+    for stem in ("oldest_uncopied", "oldest_unarchived"):
+        if isinstance(age_ms := row.get(f"{stem}_ms"), int):
+            yield Sample(f"tierd_{stem}_seconds", age_ms / 1000, labels)
+            yield Sample(f"tierd_{stem}_milliseconds", age_ms, labels)
     gaps = row.get("gaps")
     if isinstance(gaps, list):
         yield Sample("tierd_lost_offsets", sum(stop - start for start, stop in gaps), labels)

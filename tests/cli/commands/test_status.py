@@ -30,6 +30,7 @@ COLUMNS = {
     "local_bytes",
     "remote_bytes",
     "oldest_uncopied_ms",
+    "oldest_unarchived_ms",
     "compaction",
     "waiting",
 }
@@ -172,3 +173,43 @@ def test_directory_without_logs_or_id_is_pointed_out(capsys, tmp_path):
     result = tierd(capsys, "status", "--data", tmp_path / "data")
     assert result.code == 0
     assert f"{tmp_path / 'data'} has no partitions and no directory id" in result.out
+
+
+def print_status(capsys: pytest.CaptureFixture[str], tmp_path: Path, **changes: object) -> list[str]:
+    with fake_daemon(tmp_path / "s", {"result": DOCUMENT | changes, "exit": 0}):
+        return tierd(capsys, "status", "--state", tmp_path / "s").out.splitlines()
+
+
+def test_age_includes_the_active_segment(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    row = ROW | {"oldest_uncopied_ms": None, "oldest_unarchived_ms": 421_000}
+    assert " 7m 1s " in print_status(capsys, tmp_path, partitions=[row])[-1]
+
+
+def test_internal_partitions_are_folded_unless_offline(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    internal = [ROW | {"topic": "__consumer_offsets", "partition": number} for number in range(50)]
+    internal[7]["offline"] = "the disk has failed"
+    lines = print_status(capsys, tmp_path, partitions=[*internal, ROW, ROW | {"partition": 4}])[2:]
+    assert [line.split()[0] for line in lines] == [
+        "__consumer_offsets-*",
+        "__consumer_offsets-7",
+        "orders-3",
+        "orders-4",
+    ]
+    assert "73.5 KiB" in lines[0]
+    assert "49 partitions" in lines[0]
+
+
+def test_pin_forecast_and_excluded_topics_are_listed(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    excluded = [{"topic": name, "reason": "compacted", "detail": "why", "remedy": "set x"} for name in "ab"]
+    lines = print_status(capsys, tmp_path, excluded_topics=excluded, pin_space=[{"detail": None}, {"detail": "soon"}])
+    assert lines[3:] == ["soon", "not archived (why): a, b; to archive them, set x"]
+
+
+@pytest.mark.parametrize("copy", [None, {"reason": "active", "detail": "d", "start": None, "next": "wait"}])
+def test_why_shows_the_age_of_the_oldest_unarchived_record(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, copy: object
+) -> None:
+    with fake_daemon(tmp_path / "s", {"result": {"copy": copy, "oldest_unarchived_ms": 421_000}, "exit": 0}):
+        out = tierd(capsys, "why", "orders-3", "--state", tmp_path / "s").out
+    assert out.endswith("oldest unarchived record: 7m 1s old\n")
+    assert "everything is copied" not in out

@@ -44,6 +44,7 @@ from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.gc.sweep_result import SweepResult, SweptRow
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
+from tierd.tiering.model.excluded_topics import ExcludedTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
 from tierd.tiering.retention.preview import PreviewRow, RetentionPreview
 from tierd.tiering.service import messages as m
@@ -161,7 +162,9 @@ def samples() -> list[tuple[Any, ...]]:
         (m.TombstoneWritten(PART.topic_id),),
         (m.OpenArchive(), (ARCHIVED,)),
         (m.PollTopics(), m.TopicChanges((ARCHIVED,), (PART.topic_id,), "why")),
-        (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1})),
+        (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1}, {2: "not JSON"})),
+        (m.GetExcludedTopics(), (ExcludedTopic("t", "internal", "why", None),)),
+        (m.GetOwnReport(), m.Fleet((NODE,), {"orders-0": 1})),
         (m.OpenWatch(), None),
         (m.PollReplicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
         (m.SetTailedPartitions((PART,)),),

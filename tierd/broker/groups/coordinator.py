@@ -121,6 +121,10 @@ class GroupCoordinator:
         """Return the groups and offsets of `__consumer_offsets` partition *index* if they are already loaded."""
         return self._shards.ready.get(index)
 
+    def loaded_group_ids(self) -> list[str]:
+        """Return the ids of the groups in the partitions that are already loaded."""
+        return [group_id for shard in self._shards.ready.values() for group_id in shard.group_ids()]
+
     async def load_all(self) -> list[Shard]:
         """Load and return the state of every `__consumer_offsets` partition. There is none until the topic exists."""
         return [await self._shards.get(index) for index in range(self._log.count() or 0)]

@@ -39,6 +39,8 @@ class PartitionStatus:
     remote_bytes: int | None
     unpublished_log_start: int | None = None
     oldest_uncopied_ms: int | None
+    oldest_unarchived_ms: int | None
+    """Unlike `oldest_uncopied_ms`, it includes Kafka's active segment in watch mode."""
     compaction: object = None
     waiting: dict[str, str] | None
     """The `reason` and `detail` that explain why the next segment is not in the bucket."""
@@ -128,6 +130,7 @@ def _offline_rows(
                     local_bytes=None if local_log is None else local_log.size_bytes,
                     remote_bytes=_remote_bytes(remote, has_tier),
                     oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
+                    oldest_unarchived_ms=None if tierer is None else tierer.oldest_unarchived_ms,
                     waiting={"reason": "offline", "detail": outage.reason},
                 ).row()
             )
@@ -156,6 +159,7 @@ def _row(
         remote_bytes=_remote_bytes(remote, has_tier and partition.tiered),
         unpublished_log_start=partition.unpublished_start,
         oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
+        oldest_unarchived_ms=None if tierer is None else tierer.oldest_unarchived_ms,
         compaction=_compaction(partition),
         waiting=None if waiting is None else {"reason": waiting.reason, "detail": waiting.detail},
     ).row()

@@ -1,7 +1,7 @@
 """`tierd status`: each partition's offsets and size in both tiers, from a running daemon or from its files."""
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Any
 
 import click
@@ -11,11 +11,14 @@ from rich.table import Table
 
 from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, send_request
-from tierd.cli.common.options import has_files, json_option, location_options
+from tierd.cli.common.fleet_output import format_fleet
+from tierd.cli.common.options import has_files, json_option, location_options, remote_option, set_option
 from tierd.cli.common.output import age, format_reason, format_refused_delete, print_document, size
 from tierd.config.load import CommandLineOptions, load
+from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.daemon.offline.status import offline_status
 from tierd.remote.status.views import ClaimState
+from tierd.tiering.model.excluded_topics import ExcludedTopic, summarize_exclusions
 
 COLUMNS = (
     "partition",
@@ -29,18 +32,27 @@ COLUMNS = (
     "waiting",
 )
 _NUMERIC_COLUMNS = range(1, 7)
-_MAX_LISTED_PARTITIONS = 4  # per node; --json lists all
 _MAX_COLUMN_WIDTH, _MIN_TEXT_WIDTH = 40, 12
 
 
 @click.command("status", epilog="Example: tierd status --data data")
 @location_options
+@remote_option
+@set_option
 @json_option
 def status(options: CommandLineOptions, as_json: bool) -> int:
     """Show each partition's offsets and size in both tiers, and why its next segment is not copied yet.
 
     The daemon does not have to be running. End offsets are exclusive. Unknown values are shown as - (null in JSON).
+
+    With --remote, show only the watch mode nodes of that bucket and their archive lag. This works on any machine with
+    read access to the bucket.
     """
+    if options.remote is not None:
+        from tierd.cli.commands.status_remote import print_remote_status, read_remote_status  # slow to import
+
+        print_document(read_remote_status(options), as_json, print_remote_status)
+        return 0
     settings = load(options)
     try:
         document = send_request(settings.control_socket, "status").result
@@ -66,9 +78,9 @@ def _print_status(document: Mapping[str, Any]) -> None:
             click.echo(f"{directory['path']} is offline, with {partitions}: {directory['reason']}")
         elif not document["running"] and directory["id"] is None and not document["partitions"]:
             click.echo(f"{directory['path']} has no partitions and no directory id; check that it is a data directory")
-    for node in document.get("fleet") or ():
-        click.echo(_format_node(node, time.time_ns() // 1_000_000))
-    rows = [_partition_cells(row) for row in document["partitions"]]
+    for line in format_fleet(document):
+        click.echo(line)
+    rows = list(_table_rows(document["partitions"]))
     console = Console()
     if console.is_terminal:
         console.print(terminal_table(rows))
@@ -77,20 +89,6 @@ def _print_status(document: Mapping[str, Any]) -> None:
             click.echo(line)
     for line in _notes(document):
         click.echo(line)
-
-
-def _format_node(node: Mapping[str, Any], now_ms: int) -> str:
-    """Format the report of one watch-mode instance."""
-    backlog = "no backlog"
-    if node["waiting_segments"]:
-        oldest = age(now_ms - node["oldest_waiting_ms"])
-        segments = counted(node["waiting_segments"], "segment")
-        backlog = f"{segments} waiting ({size(node['waiting_bytes'])}, oldest {oldest})"
-    owned = ", ".join(node["owns"][:_MAX_LISTED_PARTITIONS]) or "nothing"
-    if len(node["owns"]) > _MAX_LISTED_PARTITIONS:
-        owned += f" and {len(node['owns']) - _MAX_LISTED_PARTITIONS} more"
-    line = f"node {node['node']} on {node['host']}, {age(now_ms - node['written_ms'])} ago: owns {owned}; {backlog}"
-    return f"{line}; {node['trouble']}" if node["trouble"] else line
 
 
 def terminal_table(rows: Sequence[Sequence[str]]) -> Table:
@@ -123,6 +121,8 @@ def _notes(document: Mapping[str, Any]) -> Iterator[str]:
     """Yield the problems and notes that are printed below the table."""
     for problem in document.get("problems") or ():
         yield f"{problem['where']}: {problem['detail']}"
+    yield from filter(None, (space["detail"] for space in document.get("pin_space") or ()))
+    yield from summarize_exclusions(ExcludedTopic(**row) for row in document.get("excluded_topics") or ())
     bucket = document.get("bucket") or {"notes": (), "delete_refused": ()}
     yield from map(format_refused_delete, bucket["delete_refused"])
     yield from (f"bucket: {note}" for note in bucket["notes"])
@@ -134,6 +134,18 @@ def _notes(document: Mapping[str, Any]) -> Iterator[str]:
         yield f"{files} quarantined at startup"
 
 
+def _table_rows(partitions: Iterable[Mapping[str, Any]]) -> Iterator[list[str]]:
+    """Yield the cells of each row. The online partitions of an internal topic are folded into one row."""
+    for topic, group in groupby(partitions, key=lambda row: row["topic"]):
+        rows = list(group)
+        online = [row for row in rows if not row.get("offline")]
+        if topic in LOCAL_ONLY_TOPICS and len(online) > 1:
+            local, reason = size(sum(row["local_bytes"] or 0 for row in online)), _partition_cells(online[0])[-1]
+            yield [f"{topic}-*", "-", "-", "-", "-", local, "-", "-", f"{len(online)} partitions; {reason}"]
+            rows = [row for row in rows if row.get("offline")]
+        yield from map(_partition_cells, rows)
+
+
 def _partition_cells(row: Mapping[str, Any]) -> list[str]:
     offsets = [_or_dash(row[name]) for name in ("log_start", "local_start", "copied_to", "log_end")]
     waiting = row["waiting"]
@@ -142,7 +154,7 @@ def _partition_cells(row: Mapping[str, Any]) -> list[str]:
         *offsets,
         size(row["local_bytes"]),
         size(row["remote_bytes"]),
-        age(row["oldest_uncopied_ms"]),
+        age(row.get("oldest_unarchived_ms", row["oldest_uncopied_ms"])),
         format_reason(waiting["reason"], waiting["detail"]) if waiting else "",
     ]
 

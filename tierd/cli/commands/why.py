@@ -8,7 +8,7 @@ import click
 from tierd.base.ids import TopicPartition
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options
-from tierd.cli.common.output import format_reason, print_json, size
+from tierd.cli.common.output import age, format_reason, print_json, size
 from tierd.cli.common.parameter_types import PartitionType
 from tierd.config.load import CommandLineOptions, load
 
@@ -39,12 +39,16 @@ def why(options: CommandLineOptions, partition: tuple[str, int], question: str |
         from tierd.daemon.offline.why import explain_offline  # slow to import
 
         answers = explain_offline(settings, TopicPartition(topic, number))
-    failures = answers.get("failures")
+    failures, age_ms = answers.get("failures"), answers.get("oldest_unarchived_ms")
     if as_json:
-        fields = {"question": question, "why": answers[question], "failures": failures}
+        fields = {"question": question, "why": answers[question], "oldest_unarchived_ms": age_ms, "failures": failures}
         print_json({"topic": topic, "partition": number, **fields})
         return 0
-    _print_answer(f"{topic}-{number}", question, answers[question])
+    has_age = question == "copy" and age_ms is not None
+    if answers[question] is not None or not has_age:
+        _print_answer(f"{topic}-{number}", question, answers[question])
+    if has_age:
+        click.echo(f"oldest unarchived record: {age(age_ms)} old")
     for failure in failures or ():
         click.echo(f"failing: {failure['where']}: {failure['detail']}")
     return 0

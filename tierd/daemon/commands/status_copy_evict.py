@@ -11,9 +11,11 @@ from tierd.broker.broker import Broker
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
 from tierd.daemon.archiving_failures import all_failures, export_failures
+from tierd.daemon.commands.fleet_status import build_fleet_status
 from tierd.daemon.commands.sweep_gaps_pause import EXIT_CODES, BucketCommands, WaitAborted, abort_on_error
 from tierd.daemon.commands.users import UserCommands
-from tierd.daemon.commands.why_cost_retention import QueryCommands, bucket_conditions, watch_node_reports
+from tierd.daemon.commands.why_cost_retention import QueryCommands, bucket_conditions
+from tierd.daemon.excluded_topics import list_excluded_topics
 from tierd.remote.status.failures import printable
 from tierd.storage.fs import ballast
 from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback, outcome_of, with_failures
@@ -41,8 +43,12 @@ class ControlCommands:
         return {**table, **queries.handlers(), **users.handlers(), **BucketCommands(self._require_tierer).handlers()}
 
     async def _status(self, request: Request, progress: Progress) -> Response:
-        document, (failures, failure_problems) = await asyncio.gather(
-            build_status(self._broker.partitions, self._tierer), all_failures(self._broker, self._tierer)
+        broker, tierer = self._broker, self._tierer
+        document, (failures, failure_problems), excluded, fleet = await asyncio.gather(
+            build_status(broker.partitions, tierer),
+            all_failures(broker, tierer),
+            list_excluded_topics(broker, tierer),
+            build_fleet_status(tierer, broker.partitions.clock, is_watch=broker.settings.is_watch),
         )
         assert isinstance(document["problems"], list)
         document["problems"] += [problem.row() for problem in failure_problems]
@@ -54,8 +60,9 @@ class ControlCommands:
         ]
         if self._tierer is not None and self._tierer.problem is not None:
             warnings.insert(0, self._tierer.problem)
-        fleet = await watch_node_reports(self._tierer)
-        return Response({**document, "trouble": "; ".join(warnings) or None, "bucket": bucket, "fleet": fleet})
+        document["excluded_topics"] = None if excluded is None else [topic.row() for topic in excluded]
+        document["pin_space"] = [] if tierer is None else [space.row() for space in tierer.heartbeat.pin_space]
+        return Response({**document, "trouble": "; ".join(warnings) or None, "bucket": bucket, **fleet})
 
     async def _copy(self, request: Request, progress: Progress) -> Response:
         tierer = self._require_tierer()

@@ -14,6 +14,7 @@ from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.state_machine import TransactionError
 from tierd.daemon.archiving_failures import all_failures
 from tierd.daemon.commands.sweep_gaps_pause import call_tierer
+from tierd.daemon.excluded_topics import list_excluded_topics
 from tierd.remote.status.failures import Operation, printable
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.admin.cost_report import cost_document
@@ -116,13 +117,33 @@ class QueryCommands:
         elif unarchived is not None and (partition is None or partition.archived):
             answers = await self._explain_if_known(partition)
             answers = (Explanation(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
+        elif (partition is None or partition.archived) and (excluded := await self._explain_exclusion(topic)):
+            answers = (excluded, *(await self._explain_if_known(partition))[1:])
         elif partition is None:
             raise UsageError(f"there is no partition {topic}-{number}")
         else:
             answers = await self._explain(partition)
         names = ("copy", "local", "remote")
         documents = {name: explanation_document(why) for name, why in zip(names, answers, strict=True)}
-        return Response({**documents, "failures": [failure.row() for failure in failures]})
+        age_ms = None if partition is None else await self._unarchived_age_ms(partition)
+        return Response({**documents, "oldest_unarchived_ms": age_ms, "failures": [row.row() for row in failures]})
+
+    async def _explain_exclusion(self, topic: str) -> Explanation | None:
+        """Explain a topic that watch mode does not select, and that the uploader therefore does not know."""
+        for excluded in await list_excluded_topics(self._broker, self._tierer) or ():
+            if excluded.topic == topic and excluded.reason in ("excluded", "not included", "compacted"):
+                return Explanation(reason="excluded", detail=f"{excluded.detail}; to archive it, {excluded.remedy}")
+        return None
+
+    async def _unarchived_age_ms(self, partition: Partition) -> int | None:
+        if self._tierer is None or self._tierer.heartbeat.unresponsive_reason is not None:
+            return None
+        try:
+            async with asyncio.timeout(_STATUS_TIMEOUT_S):
+                status = (await self._tierer.status()).get(partition.id)
+        except (RemoteUnavailable, TimeoutError):
+            return None
+        return None if status is None else status.oldest_unarchived_ms
 
     async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
         """Return the partition's three `tierd why` explanations, or three Nones if the partition is unknown.
@@ -185,18 +206,3 @@ async def bucket_conditions(tierer: TiererClient | None, *, archive: bool) -> di
     except (RemoteUnavailable, TimeoutError):
         return None
     return {"notes": list(reply.notes), "delete_refused": [asdict(refusal) for refusal in reply.refused]}
-
-
-async def watch_node_reports(tierer: TiererClient | None) -> list[dict[str, object]]:
-    """Return the reports that watch-mode instances have stored in the bucket. Own mode has none."""
-    if tierer is None or not tierer.polls_bucket or not tierer.ready:
-        return []
-    try:
-        async with asyncio.timeout(_STATUS_TIMEOUT_S):
-            reply = await tierer.call(m.GetFleet())
-    except (RemoteUnavailable, TimeoutError):
-        return []
-    return [
-        {**asdict(report), "owns": sorted(name for name, node in reply.owners.items() if node == report.node)}
-        for report in reply.nodes
-    ]

@@ -94,6 +94,7 @@ def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) 
     if not tiered:
         waiting = untiered(name.topic, has_tier=has_bucket)
     gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else RecordedGaps()
+    age_ms = _uncopied_age_ms(local, stored.copied_to or 0) if local and tiered and is_lagging else None
     return PartitionStatus(
         topic=name.topic,
         topic_id=str(stored.topic_id) if stored.topic_id else None,
@@ -106,7 +107,8 @@ def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) 
         gaps=[list(gap) for gap in (*gaps.found, *gaps.lost)],
         local_bytes=sum(segment.size_bytes for segment in local.segments) if local else 0,
         remote_bytes=stored.remote.size_bytes if stored.remote else None if has_bucket else 0,
-        oldest_uncopied_ms=_uncopied_age_ms(local, stored.copied_to or 0) if local and tiered and is_lagging else None,
+        oldest_uncopied_ms=age_ms,
+        oldest_unarchived_ms=age_ms,
         waiting=asdict(waiting) if waiting else None,
     ).row()
 

@@ -21,6 +21,7 @@ from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.admin.copy_and_evict import CopyAndEvictCommands
 from tierd.tiering.admin.key_rotation import KeyRotation
 from tierd.tiering.admin.status import partition_statuses, status_notes
+from tierd.tiering.admin.why import Explanation
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.lost_segments import LostSegments
 from tierd.tiering.core.bucket_probe import check_bucket_config
@@ -29,7 +30,7 @@ from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import Ownership
 from tierd.tiering.core.upload_pause import Pause, PauseResult, save_pause
-from tierd.tiering.engine.periodic_jobs import PeriodicJobs
+from tierd.tiering.engine.periodic_jobs import Job, PeriodicJobs
 from tierd.tiering.gc.sweeper import Sweeper
 from tierd.tiering.integrity.checker import IntegrityChecker
 from tierd.tiering.integrity.gap_manager import GapManager
@@ -98,8 +99,8 @@ class BaseTierer:
         self._pause_lock = asyncio.Lock()
         self.context.failures.add_source(self._retention_failures)
 
-    def schedule(self) -> None:
-        """Start the periodic jobs."""
+    def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
+        """Start the periodic jobs. Each of *extra_jobs* is given with its interval in milliseconds."""
         options = self.context.options
         self._jobs.start(
             (self._verify_ownership, options.owner_interval_ms),
@@ -111,6 +112,7 @@ class BaseTierer:
             (self.verifier.tick, options.verify_poll_ms),
             (self.dropper.tick, options.disk_space_poll_ms),
             (self._check_bucket_config, options.bucket_config_poll_ms),
+            *extra_jobs,
         )
 
     def reconfigure(self, options: TiererOptions) -> None:
@@ -199,6 +201,10 @@ class BaseTierer:
 
     async def status(self) -> list[RemoteStatus]:
         return await partition_statuses(self.context, self.scheduler, self.retention.blocking_reason())
+
+    def explain_without_view(self, part: PartitionId) -> Explanation | None:
+        """Explain why a partition that the uploader has no view of is not uploaded, if that is known."""
+        return None
 
     def notes(self) -> list[str]:
         """Return the `tierd status` messages about the bucket, the disks and the upload backlog."""

@@ -80,10 +80,11 @@ def explain_partition(
     """Return the three fields of `Explanations` for a partition. Raises UsageError if the partition is unknown."""
     context, catalog, now_ms = tierer.context, tierer.context.catalog, tierer.context.clock.now_ms()
     view, row = context.views.get(part), catalog.partition(part)
-    if view is None and row is None:
+    copy = tierer.explain_without_view(part) if view is None else None
+    if view is None and row is None and copy is None:
         raise UsageError("this partition is not known to the tierer yet; try again shortly")
     blocked = _retention_blocker(tierer)
-    copy = local = None
+    local = None
     if view is not None:
         waiting = tierer.scheduler.waiting(part)
         copy = _add_dropped_note(

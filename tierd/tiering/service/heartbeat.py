@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
+from tierd.tiering.model.pin_space import PinSpace
 from tierd.tiering.service.messages import Health
 
 log = logging.getLogger(__name__)
@@ -63,6 +64,10 @@ class Heartbeat:
     @property
     def pinned_bytes(self) -> int:
         return self._health.pinned_bytes
+
+    @property
+    def pin_space(self) -> tuple[PinSpace, ...]:
+        return self._health.pin_space
 
     @property
     def blocking_conditions(self) -> tuple[str, ...]:

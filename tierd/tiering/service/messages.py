@@ -3,7 +3,7 @@
 The broker first sends Configure, then the open request of its mode. After that, messages may come in any order.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.rpc import Notification, Request, StreamingRequest
@@ -19,7 +19,9 @@ from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.gc.sweep_result import SweepResult
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
+from tierd.tiering.model.excluded_topics import ExcludedTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions, TopicState
+from tierd.tiering.model.pin_space import PinSpace
 from tierd.tiering.retention.preview import RetentionPreview
 from tierd.tiering.watch.replicas import EndOffsets
 
@@ -56,6 +58,8 @@ class Health:
     """Watch mode: conditions, other than bucket errors, that prevent pinning or uploading."""
     pinned_bytes: int = 0
     """Watch mode: size of the segments that Kafka has deleted and that are not uploaded yet."""
+    pin_space: tuple[PinSpace, ...] = ()
+    """Watch mode: the forecast for each file system that has a log directory."""
     refusal: str | None = None
     """The bucket's error message, if it is reachable but rejects every request."""
     failures: tuple[str, ...] = ()
@@ -425,6 +429,8 @@ class Fleet:
     nodes: tuple[NodeReport, ...]
     owners: dict[str, int]
     """For each partition name, the id of the Kafka broker from which it was last archived, according to its head."""
+    unreadable: dict[int, str] = field(default_factory=dict)
+    """The error for each node whose report cannot be parsed."""
 
 
 @dataclass(frozen=True)
@@ -439,6 +445,16 @@ class OpenWatch(Request[None]):
 
     Topics and replicas then arrive through PollTopics and PollReplicas.
     """
+
+
+@dataclass(frozen=True)
+class GetOwnReport(Request[Fleet]):
+    """A request for this instance's current node report and partitions. It does not access the bucket."""
+
+
+@dataclass(frozen=True)
+class GetExcludedTopics(Request[tuple[ExcludedTopic, ...]]):
+    """A request for the cluster's topics that are not archived by design or by configuration."""
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,9 @@ def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> No
 
     async def get_fleet(request: m.GetFleet, _: Call) -> m.Fleet:
         bucket = poller.bucket
-        nodes = await bucket.transfers.run(lambda: tuple(read_nodes(bucket.store, bucket.keys)))
-        return m.Fleet(nodes, poller.owners)
+        unreadable: dict[int, str] = {}
+        nodes = await bucket.transfers.run(lambda: tuple(read_nodes(bucket.store, bucket.keys, unreadable.__setitem__)))
+        return m.Fleet(nodes, poller.owners, unreadable)
 
     process.rpc.register(m.PollTopics.handled_by(poll_topics), m.GetFleet.handled_by(get_fleet))
 

@@ -34,6 +34,8 @@ class WatchModeHandlers:
         self._process.rpc.register(
             m.OpenWatch.handled_by(self._open),
             m.PollReplicas.handled_by(self._poll_replicas),
+            m.GetExcludedTopics.handled_by(lambda *_: self._tierer.exclusions.refresh()),
+            m.GetOwnReport.handled_by(self._get_own_report),
             m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.set_tailed(tailed.parts)),
             m.Copy.handled_by(self._copy),
             m.PlanCopy.handled_by(self._plan_copy),
@@ -76,6 +78,10 @@ class WatchModeHandlers:
 
     async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:
         return m.ReplicaChanges(*await self._pipeline.updates.next_changes())
+
+    async def _get_own_report(self, request: m.GetOwnReport, _: Call) -> m.Fleet:
+        report, views = self._tierer.reporter.build_report(), self._tierer.context.views
+        return m.Fleet((report,), {str(view.name): report.node for _, view in views.items()})
 
     async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
         await self._pipeline.run_once()
@@ -120,4 +126,5 @@ class WatchModeHandlers:
             health,
             blocking_conditions=tuple(pipeline.health_problems()),
             pinned_bytes=pipeline.pin_manager.sole_copy_bytes,
+            pin_space=self._tierer.pin_space.forecasts,
         )

@@ -38,7 +38,7 @@ _Assignment = list[int]
 class _Details(NamedTuple):
     fetched_ms: int
     id: Uuid
-    compacted: bool
+    cleanup_policy: str
     delete_delay_ms: int
 
 
@@ -86,7 +86,12 @@ class ClusterClient:
         for name in self._details.keys() - self._placements.keys():
             self._placements[name] = _placements(existing[name])
         return {
-            name: ClusterTopic(id=cached.id, compacted=cached.compacted, partitions=self._placements[name])
+            name: ClusterTopic(
+                id=cached.id,
+                compacted="compact" in cached.cleanup_policy,
+                deletes="delete" in cached.cleanup_policy,
+                partitions=self._placements[name],
+            )
             for name, cached in self._details.items()
         }
 
@@ -159,7 +164,7 @@ class ClusterClient:
                     raise
                 continue
             policy, delay_ms = found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value)
-            self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, "compact" in policy, delay_ms)
+            self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, policy, delay_ms)
         return denied
 
     def list_failures(self) -> list[Failure]:

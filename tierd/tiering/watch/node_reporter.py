@@ -29,6 +29,7 @@ class NodeReporter:
     pipeline: WatchPipeline
     waiting_segments: Callable[[], Mapping[PartitionId, Sequence[SegmentView]]]
     """Returns the closed segments that are not uploaded yet."""
+    disk_warnings: Callable[[], Sequence[str]]
     _last_attempt: tuple[int, object] = (0, None)
     """The monotonic time of the last write, and the summary of what it reported."""
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
@@ -61,7 +62,8 @@ class NodeReporter:
         led = len(self.pipeline.leadership.ownership.terms)
         summary = (led, self.scheduler.totals.segments, self._describe_problems())
         last_ms, last = self._last_attempt
-        interval_ms = _REPORT_INTERVAL_MS if summary == last else context.options.remote.head_interval_ms
+        after_change_ms = min(_REPORT_INTERVAL_MS, context.options.remote.head_interval_ms)
+        interval_ms = _REPORT_INTERVAL_MS if summary == last else after_change_ms
         if not context.held or now_ms - last_ms < interval_ms:
             return
         self._last_attempt = now_ms, summary
@@ -79,4 +81,4 @@ class NodeReporter:
 
     def _describe_problems(self) -> str | None:
         failures = [failure for failure in self.context.failures.current() if failure.operation is Operation.ARCHIVE]
-        return "; ".join([*summarize(failures), *self.pipeline.notes()]) or None
+        return "; ".join([*self.disk_warnings(), *summarize(failures), *self.pipeline.notes()]) or None

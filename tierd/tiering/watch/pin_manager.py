@@ -291,6 +291,11 @@ class PinManager:
             self._sole_copies = self.pins.sole_copies()
 
     @property
+    def sole_copies(self) -> Sequence[SoleCopy]:
+        """The result of `PinStore.sole_copies` in the last run. Thread-safe."""
+        return self._sole_copies
+
+    @property
     def sole_copy_bytes(self) -> int:
         """The disk space used by segments that Kafka has deleted and the bucket does not have."""
         return sum(copy.disk_bytes for copy in self._sole_copies)

@@ -136,3 +136,5 @@ class ClusterTopic:
     """NO_ID if the cluster has no topic ids."""
     compacted: bool
     partitions: Mapping[int, Placement]
+    deletes: bool = True
+    """Whether its cleanup policy includes `delete`."""

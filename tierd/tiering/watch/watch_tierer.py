@@ -13,12 +13,14 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.state_files import CUTS
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.admin.why import Explanation
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.core.bucket_probe import has_conditional_writes, report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer
+from tierd.tiering.engine.periodic_jobs import Job
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.model.local_tier import ExternalLocalTier
 from tierd.tiering.model.options import TiererOptions
@@ -36,14 +38,18 @@ from tierd.tiering.watch.leader_ownership import LeaderOwnership
 from tierd.tiering.watch.leadership import LeadershipManager
 from tierd.tiering.watch.node_reporter import NodeReporter
 from tierd.tiering.watch.pin_manager import DroppedPins, PinManager
+from tierd.tiering.watch.pin_space_monitor import PinSpaceMonitor
 from tierd.tiering.watch.pipeline import WatchPipeline
 from tierd.tiering.watch.replicas import EndOffsets
+from tierd.tiering.watch.topic_exclusions import TopicExclusions
 from tierd.tiering.watch.topic_id_resolver import TopicIdResolver, load_assigned_ids
+from tierd.tiering.watch.unacquired_status import UnacquiredStatus
 from tierd.tiering.watch.unarchived_partitions import UnarchivedPartitions
 
 _THREADS = 4
 """One thread each for disk scans, cluster queries, end offset polling and admin commands."""
 _TAIL_POLL_S = 0.1
+_MONITOR_INTERVAL_MS = 10_000
 
 
 class _KafkaLocalTier(ExternalLocalTier):
@@ -98,7 +104,12 @@ class WatchTierer(BaseTierer):
             catalog.reset_partition(row.part)
         self._with_segments: set[PartitionId] = set()
         self.context.views.subscribe(self._on_view_changed)
-        self.reporter = NodeReporter(self.context, self.scheduler, self.pipeline, self._waiting_segments)
+        self.pin_space = PinSpaceMonitor(self.context, self.pin_manager)
+        self.exclusions = TopicExclusions(self.context, self.pipeline.poller)
+        self._unacquired = UnacquiredStatus(self.context, self.pipeline)
+        self.reporter = NodeReporter(
+            self.context, self.scheduler, self.pipeline, self._waiting_segments, self.pin_space.warnings
+        )
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
@@ -161,6 +172,14 @@ class WatchTierer(BaseTierer):
         if context.bucket.url.startswith("s3:"):
             self._spawn(report_capabilities(context))
 
+    def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
+        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), *extra_jobs)
+
+    async def _monitor(self) -> None:
+        """Log newly excluded topics and update the pin forecast. This must continue while the bucket is unreachable."""
+        self.exclusions.refresh()
+        await self.pin_space.tick()
+
     async def run_pipeline(self) -> None:
         """Scan the log directories repeatedly until cancelled. Only unexpected errors are raised."""
         assert self.context.options.watch is not None
@@ -193,6 +212,7 @@ class WatchTierer(BaseTierer):
         )
 
     async def _report_progress(self) -> None:
+        self.exclusions.refresh()  # so that the log lists them at startup
         self._upload_rate.record(self.context.clock.monotonic_ms(), self.scheduler.totals.bytes)
         await self.reporter.write_if_due()
 
@@ -205,6 +225,12 @@ class WatchTierer(BaseTierer):
             self._with_segments.add(after.id)
         elif before is not None:
             self._with_segments.discard(before.id)
+
+    async def status(self) -> list[RemoteStatus]:
+        return [*await super().status(), *self._unacquired.list_rows()]
+
+    def explain_without_view(self, part: PartitionId) -> Explanation | None:
+        return self._unacquired.explain(part)
 
     def notes(self) -> list[str]:
         views, catalog = self.context.views, self.context.catalog

@@ -1,0 +1,64 @@
+"""`tierd status --remote`: the watch mode instances of a bucket, from their node reports. It only reads the bucket."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tierd import __version__
+from tierd.base.clock import SystemClock
+from tierd.base.errors import TierdError
+from tierd.base.text import counted
+from tierd.cli.common.fleet_output import format_fleet
+from tierd.cli.common.options import require_bucket_url
+from tierd.config.load import CommandLineOptions, load
+from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.status.failures import printable
+from tierd.remote.store_factory import open_store
+from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
+
+_UNUSED_STATE_DIR = Path("/nowhere/state")
+"""The settings require a state directory, but this command never opens it."""
+
+
+def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
+    """Return the document of `tierd status --remote`. Raises TierdError if the bucket is unreadable or unused."""
+    settings = load(replace(options, state=options.state or _UNUSED_STATE_DIR))
+    url, clock = require_bucket_url(settings), SystemClock()
+    bucket = open_store(url, settings.remote, disk=PosixDisk(), clock=clock)
+    unreadable: dict[int, str] = {}
+    with closing(bucket.store):
+        store = ReadOnlyStore(bucket.store)
+        reports = asyncio.run(
+            bucket.transfers.run(lambda: list(read_nodes(store, bucket.keys, unreadable.__setitem__)))
+        )
+        archive = asyncio.run(bucket.transfers.run(lambda: read_archive(store, bucket.keys)))
+    if archive is None and not reports and not unreadable:
+        raise TierdError(f"no tierd has written to {url}: check --remote, including the prefix")
+    return {
+        "version": __version__,
+        "url": url,
+        "kafka_cluster": None if archive is None else archive.kafka_cluster,
+        "fleet": build_fleet_rows(reports, clock.now_ms()),
+        "unreadable_nodes": build_unreadable_rows(unreadable),
+    }
+
+
+def print_remote_status(document: Mapping[str, Any]) -> None:
+    nodes, cluster = len(document["fleet"]) + len(document["unreadable_nodes"]), document["kafka_cluster"]
+    source = "" if cluster is None else f" of Kafka cluster {printable(cluster)}"
+    click.echo(f"{document['url']}: {counted(nodes, 'watch mode node')}{source}")
+    for line in format_fleet(document):
+        click.echo(line)
+    if not nodes:
+        click.echo(
+            "only watch mode writes node reports; run `tierd status` without --remote on the daemon's host, "
+            "or `tierd verify --remote URL` to list the archived offsets"
+        )

@@ -1,0 +1,61 @@
+"""Formats the watch mode instances for `tierd status`, with or without --remote."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from tierd.base.text import counted
+from tierd.cli.common.output import age, size
+from tierd.remote.status.failures import printable
+
+_MAX_LISTED_PARTITIONS = 4  # per node; --json lists all
+
+
+def format_fleet(document: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a line for each node in a status document, and advice if some have stopped reporting."""
+    nodes = document.get("fleet") or ()
+    yield from map(_format_node, nodes)
+    for node in document.get("unreadable_nodes") or ():
+        yield f"node {node['node']}: archive lag unknown; cannot read its report: {printable(node['error'])}"
+    if error := document.get("fleet_error"):
+        yield f"cannot read the reports of other nodes: {printable(error)}"
+    if any(node.get("stale") for node in nodes):
+        yield (
+            "a report is stale if its tierd is stopped or cannot write to the bucket, or if a clock is wrong; "
+            "if the broker is retired, delete tierd/nodes/<node id>.json from the bucket"
+        )
+
+
+def _format_node(node: Mapping[str, Any]) -> str:
+    if "report_age_ms" not in node:
+        return f"node {node['node']} on {printable(node['host'])}: restart the daemon to see its archive lag"
+    age_ms = node["report_age_ms"]
+    written = f"{age(-age_ms)} in the future" if node["stale"] and age_ms < 0 else f"{age(age_ms)} ago"
+    if node["stale"]:
+        written = f"STALE, last report {written}"
+    details = [_format_lag(node), _format_partitions(node)]
+    if node["waiting_segments"]:
+        oldest = age(node["written_ms"] + age_ms - node["oldest_waiting_ms"] if node["oldest_waiting_ms"] else None)
+        segments = counted(node["waiting_segments"], "segment")
+        details.append(f"{segments} waiting ({size(node['waiting_bytes'])}, oldest {oldest})")
+    if node["trouble"]:
+        details.append(printable(node["trouble"]))
+    return f"node {node['node']} on {printable(node['host'])}, {written}: {'; '.join(details)}"
+
+
+def _format_lag(node: Mapping[str, Any]) -> str:
+    lag_ms = node["archive_lag_ms"]
+    if node["superseded"]:
+        return "other nodes have taken over its partitions"
+    if lag_ms is None:
+        return "archive lag unknown"
+    if node["stale"]:
+        return f"archive lag up to {age(lag_ms)}"
+    return "no archive lag" if node["unarchived_since_ms"] is None else f"archive lag {age(lag_ms)}"
+
+
+def _format_partitions(node: Mapping[str, Any]) -> str:
+    if "owns" not in node:
+        return counted(node["partitions"], "partition")
+    more = len(node["owns"]) - _MAX_LISTED_PARTITIONS
+    owned = printable(", ".join(node["owns"][:_MAX_LISTED_PARTITIONS])) or "nothing"
+    return f"owns {owned} and {more} more" if more > 0 else f"owns {owned}"

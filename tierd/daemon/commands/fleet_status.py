@@ -1,0 +1,34 @@
+"""The fleet part of the status document: the node reports in the bucket, and this node's current one."""
+
+import asyncio
+
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
+from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.client import TiererClient
+
+_TIMEOUT_S = 5.0
+
+
+async def build_fleet_status(tierer: TiererClient | None, clock: Clock, *, is_watch: bool) -> dict[str, object]:
+    """Return the keys `fleet`, `unreadable_nodes` and `fleet_error`. Own mode has no fleet."""
+    stored, own, error = m.Fleet((), {}), m.Fleet((), {}), None
+    if tierer is not None and tierer.polls_bucket and tierer.ready:
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                if is_watch:
+                    own = await tierer.call(m.GetOwnReport())
+                stored = await tierer.call(m.GetFleet())
+        except (TierdError, TimeoutError) as failure:
+            error = str(failure) or f"no response within {_TIMEOUT_S:.0f} s"
+    reports = {report.node: report for report in (*stored.nodes, *own.nodes)}
+    owned: dict[object, list[str]] = {}
+    for name, node in sorted((stored.owners | own.owners).items()):
+        owned.setdefault(node, []).append(name)
+    rows = build_fleet_rows(list(reports.values()), clock.now_ms())
+    return {
+        "fleet": [row | {"owns": owned.get(row["node"], [])} for row in rows],
+        "unreadable_nodes": build_unreadable_rows({n: e for n, e in stored.unreadable.items() if n not in reports}),
+        "fleet_error": error,
+    }

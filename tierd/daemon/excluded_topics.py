@@ -1,0 +1,32 @@
+"""Lists the topics that the daemon does not archive, for `status`, `why` and the log. Event loop thread only."""
+
+import asyncio
+from collections.abc import Sequence
+
+from tierd.base.errors import TierdError
+from tierd.broker.broker import Broker
+from tierd.broker.monitoring.status import TIERER_WAIT_S
+from tierd.tiering.model.excluded_topics import ExcludedTopic, check_internal, check_settings
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.client import TiererClient
+
+
+async def list_excluded_topics(broker: Broker, tierer: TiererClient | None) -> Sequence[ExcludedTopic] | None:
+    """Return the excluded topics by name. None if they are unknown, or if the daemon archives nothing at all."""
+    if tierer is None or broker.settings.is_archive:
+        return None
+    if not broker.settings.is_watch:
+        return find_untiered_topics(broker)
+    try:
+        async with asyncio.timeout(TIERER_WAIT_S):
+            return await tierer.call(m.GetExcludedTopics()) if tierer.ready else None
+    except (TierdError, TimeoutError):
+        return None
+
+
+def find_untiered_topics(broker: Broker) -> list[ExcludedTopic]:
+    """Return the excluded topics of own mode by name."""
+    found = (
+        check_internal(topic.name) or check_settings(topic.name, topic.settings) for topic in broker.partitions.topics()
+    )
+    return sorted(filter(None, found), key=lambda excluded: excluded.topic)

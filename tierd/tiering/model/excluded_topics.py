@@ -1,0 +1,73 @@
+"""Topics that are not archived by design or by configuration. This is information, not an archiving failure."""
+
+import logging
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass, field
+
+from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
+from tierd.config.topic_settings import TopicSettings
+from tierd.remote.status.failures import printable
+
+log = logging.getLogger(__name__)
+
+_MAX_NAMED_TOPICS = 10
+_MAX_LINES = 20
+
+
+@dataclass(frozen=True, slots=True)
+class ExcludedTopic:
+    """An entry of `excluded_topics` in `tierd status --json`. Field names are JSON keys."""
+
+    topic: str
+    reason: str
+    """`internal`, `excluded`, `not included`, `compacted`, `untiered` or `copy disabled`."""
+    detail: str
+    remedy: str | None
+    """How to have the topic archived, or None if that is impossible."""
+
+    def row(self) -> dict[str, object]:
+        return asdict(self)
+
+
+def check_internal(topic: str) -> ExcludedTopic | None:
+    return ExcludedTopic(topic, "internal", "internal to Kafka", None) if topic in LOCAL_ONLY_TOPICS else None
+
+
+def check_settings(topic: str, settings: TopicSettings) -> ExcludedTopic | None:
+    """Return the exclusion that follows from the topic's settings in tierd, if any."""
+    if not settings.remote_storage_enable:
+        return ExcludedTopic(topic, "untiered", "remote.storage.enable=false", "set remote.storage.enable=true")
+    if settings.remote_log_copy_disable:
+        return ExcludedTopic(
+            topic, "copy disabled", "remote.log.copy.disable=true", "set remote.log.copy.disable=false"
+        )
+    return None
+
+
+def summarize_exclusions(topics: Iterable[ExcludedTopic]) -> Iterator[str]:
+    """Yield one line for each cause. The output is bounded, and safe for a terminal."""
+    by_cause: dict[tuple[str, str | None], list[str]] = {}
+    for excluded in topics:
+        by_cause.setdefault((excluded.detail, excluded.remedy), []).append(excluded.topic)
+    causes = list(by_cause.items())
+    for (detail, remedy), names in causes[:_MAX_LINES]:
+        listed = ", ".join(names[:_MAX_NAMED_TOPICS])
+        if len(names) > _MAX_NAMED_TOPICS:
+            listed += f" and {len(names) - _MAX_NAMED_TOPICS} more"
+        advice = "" if remedy is None else f"; to archive {'it' if len(names) == 1 else 'them'}, {remedy}"
+        yield f"not archived ({printable(detail)}): {printable(listed)}{advice}"
+    if omitted := sum(len(names) for _, names in causes[_MAX_LINES:]):
+        yield f"not archived (other reasons): {omitted} more; `tierd status --json` lists all"
+
+
+@dataclass(slots=True)
+class ExclusionLog:
+    """Logs each excluded topic once, and again if the cause changes."""
+
+    _logged: frozenset[ExcludedTopic] = field(default_factory=frozenset)
+
+    def update(self, topics: Iterable[ExcludedTopic]) -> None:
+        """*topics* are all the topics that are excluded now."""
+        before, self._logged = self._logged, frozenset(topics)
+        for line in summarize_exclusions(sorted(self._logged - before, key=lambda excluded: excluded.topic)):
+            log.info("%s", line)

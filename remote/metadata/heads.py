@@ -6,7 +6,7 @@ behind the manifests, but is never ahead of them.
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import CorruptFile
@@ -169,23 +169,43 @@ def update_head(
             head, etag = load_head(store, keys, key, on_rotten)
             stored = _to_stored_head(head, etag)
         new = change(stored.head if stored else None)
-        if stored is not None and _fences(stored.head, new):
-            raise ClaimLost(
-                f"{key} was written by epoch {stored.head.epoch}, which fences this writer's epoch {new.epoch}"
-            )
         if stored is not None and new == stored.head:
             return stored
-        new = replace(new, pages=tuple(_write_pages(store, keys, new, stored.head.pages if stored else ())))
-        newest = replace(new, entries=new.entries[sum(page.entries for page in new.pages) :])
         try:
-            info = HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag)
+            return _put_head(store, keys, key, new, old=stored.head if stored else None, etag=etag)
         except PreconditionFailed:
             refused_etags.add(etag)
-            continue
-        return StoredHead(new, info.etag)
     if len(refused_etags) == 1:  # the head has not changed, so there is no evidence of another writer
         raise RemoteUnavailable(f"{key}: the server keeps refusing a conditional write although the ETag is unchanged")
     raise ClaimLost(f"{key}: another writer keeps changing this object")
+
+
+def replace_head(store: ObjectStore, keys: Keys, known: StoredHead, new: Head, kept: Collection[Page]) -> StoredHead:
+    """Replace the head *known* with *new* in one attempt, without the work for its unchanged pages.
+
+    `new.entries` must omit the entries of the pages *kept*, and so does the result. Raise PreconditionFailed if the
+    stored head is another one, and ClaimLost like `update_head`.
+    """
+    key = keys.head(new.topic, new.topic_id, new.partition)
+    return _put_head(store, keys, key, new, old=known.head, etag=known.etag, kept=kept)
+
+
+def _put_head(
+    store: ObjectStore,
+    keys: Keys,
+    key: str,
+    new: Head,
+    *,
+    old: Head | None,
+    etag: str | None,
+    kept: Collection[Page] = (),
+) -> StoredHead:
+    if old is not None and _fences(old, new):
+        raise ClaimLost(f"{key} was written by epoch {old.epoch}, which fences this writer's epoch {new.epoch}")
+    built = list(_write_pages(store, keys, new, old.pages if old else ()))
+    new = replace(new, pages=tuple(sorted((*kept, *built), key=lambda page: page.start)))
+    newest = replace(new, entries=new.entries[sum(page.entries for page in built) :])
+    return StoredHead(new, HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag).etag)
 
 
 def _fences(stored: Head, new: Head) -> bool:

@@ -26,6 +26,7 @@ from tierd.tiering.inventory.document_cache import DocumentCache
 from tierd.tiering.inventory.holder_index import HolderIndex
 from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
 from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.inventory.tail_scan import TailScan, plan_tail_scan
 from tierd.tiering.verify.partition_objects import PartitionObjects, group_by_partition
 from tierd.tiering.verify.stoppable_group import stoppable_group
 
@@ -58,8 +59,8 @@ class _Scanned:
     """The result of scanning a partition, and its inputs."""
 
     inventory: PartitionInventory
-    fingerprint: int
-    """A hash of the listing and the head."""
+    fingerprint: int | None
+    """A hash of the listing and the head. None if only the tail was listed."""
     claims: Sequence[OwnerClaim]
     runs: Sequence[RunStart]
 
@@ -118,8 +119,9 @@ class BucketInventory:
     def scan(self, *, incremental: bool = False) -> dict[Uuid, ArchivedTopic]:
         """Scan the bucket and return all topics.
 
-        With *incremental*, partitions with an unchanged head are not listed again, provided that every partition has a
-        head. Raises WrongBucket, RemoteUnavailable, DiskFull; the previous results then remain valid.
+        With *incremental*, partitions with an unchanged head are not listed again, and those whose head has only grown
+        are listed from their previous end, provided that every partition has a head.
+        Raises WrongBucket, RemoteUnavailable, DiskFull; the previous results then remain valid.
         """
         with stoppable_group(self.bucket) as (bucket, group):
             return self._scan(bucket, group, incremental=incremental)
@@ -133,8 +135,10 @@ class BucketInventory:
             if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
         }
         unchanged = self._unchanged(by_head) if incremental else {}
-        changed = [head for part, head in by_head.items() if part not in unchanged]
-        by_part = self._list_objects(group, changed if unchanged else None)  # after the heads, which must not be newer
+        tails = self._plan_tail_scans(by_head, unchanged) if incremental else {}
+        changed = [head for part, head in by_head.items() if part not in unchanged and part not in tails]
+        # Objects are listed after the heads, which must not be newer.
+        by_part = self._list_objects(group, changed if unchanged or tails else None)
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         self.deleted = tuple(file for file in own if file.deleted_ms is not None)
         deleted_ids = {file.topic_id for file in self.deleted}
@@ -144,7 +148,7 @@ class BucketInventory:
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
         outdated = []
-        for part in (by_part.keys() | by_head.keys()) - unchanged.keys():
+        for part in (by_part.keys() | by_head.keys()) - unchanged.keys() - tails.keys():
             if part.topic_id not in topics:
                 continue
             inputs = part, by_part.get(part), by_head.get(part)
@@ -153,6 +157,8 @@ class BucketInventory:
             else:
                 scanned[part] = current
         scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_partition(bucket, *item)), outdated))
+        live_tails = [item for item in tails.items() if item[0].topic_id in topics]
+        scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_tail(bucket, *item)), live_tails))
         awaiting = {part: item for part, item in scanned.items() if item.view.awaited}
         self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
@@ -230,6 +236,19 @@ class BucketInventory:
             if heads[part] is self.heads.get(part) and not scanned.inventory.is_provisional
         }
 
+    def _plan_tail_scans(
+        self, heads: Mapping[PartitionId, Head], unchanged: Container[PartitionId]
+    ) -> dict[PartitionId, TailScan]:
+        if self._partitions.keys() - heads.keys():
+            return {}
+        return {
+            part: tail
+            for part, scanned in self._partitions.items()
+            if part not in unchanged
+            and scanned.claims is self._known_claims
+            and (tail := plan_tail_scan(scanned.inventory, heads[part])) is not None
+        }
+
     def _list_objects(self, group: TaskGroup, only: Iterable[Head] | None) -> dict[PartitionId, PartitionObjects]:
         """List the segment objects of all topics, or *only* of the given partitions."""
         store, keys = self.bucket.store, self.bucket.keys
@@ -274,8 +293,18 @@ class BucketInventory:
     ) -> PartitionInventory:
         runs, segments = self._runs(part), [] if listed is None else listed.segments(bucket.keys)
         inventory = PartitionScanner(bucket, self.catalog, self.segment_cache).scan(part, segments, head, runs)
-        self._record_offsets(part, listed.topic if listed else head.topic if head else "", inventory.view)
-        self._partitions[part] = _Scanned(inventory, self._fingerprint(listed, head), self._known_claims, runs)
+        topic = listed.topic if listed else head.topic if head else ""
+        return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._known_claims, runs))
+
+    def _scan_tail(self, bucket: Bucket, part: PartitionId, tail: TailScan) -> PartitionInventory:
+        runs = self._runs(part)
+        inventory = tail.run(PartitionScanner(bucket, self.catalog, self.segment_cache), runs)
+        return self._record(part, tail.head.topic, _Scanned(inventory, None, self._known_claims, runs))
+
+    def _record(self, part: PartitionId, topic: str, scanned: _Scanned) -> PartitionInventory:
+        inventory = scanned.inventory
+        self._record_offsets(part, topic, inventory.view)
+        self._partitions[part] = scanned
         self._changes.removed += inventory.removed
         if inventory.rearranged:
             self._changes.rearranged.add(part)

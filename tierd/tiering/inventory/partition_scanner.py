@@ -79,13 +79,20 @@ class PartitionScanner:
     cache: SegmentCache = NO_CACHE
 
     def scan(
-        self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, runs: Sequence[RunStart]
+        self,
+        part: PartitionId,
+        listed: Sequence[ListedSegment],
+        head: Head | None,
+        runs: Sequence[RunStart],
+        *,
+        from_base: int = 0,
     ) -> PartitionInventory:
         """Update the partition's catalog rows from a listing, and return its resulting state.
 
-        *listed* has the partition's segments, and *runs* comes from the claims. Raises RemoteUnavailable.
+        *listed* has the partition's segments, and *runs* comes from the claims. Catalog rows that start below
+        *from_base* are ignored. Raises RemoteUnavailable.
         """
-        known = {row.remote.segment_id: row for row in self.catalog.segments(part)}
+        known = {row.remote.segment_id: row for row in self.catalog.segments_between(part, from_base)}
         rows = self._rows(listed, head, known)
         authoritative, history = self._select_authoritative(part, rows, head, runs)
         removed, rearranged = self._update_catalog(part, rows, authoritative, known)

@@ -6,19 +6,20 @@ from functools import partial
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, merge_spans
-from tierd.remote.errors import ClaimLost, RequestRefused
+from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.remote.errors import ClaimLost, PreconditionFailed, RequestRefused
 from tierd.remote.key_length_limit import is_limit_error
-from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, StoredHead, update_head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, StoredHead, replace_head, update_head
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import PartitionView
-from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.tiering.catalog.gap_records import subtract_committed
 from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.metadata.written_pages import PageDigests, digest_pages, find_unchanged_pages
 from tierd.tiering.model.options import TopicState
 from tierd.tiering.startup.log_divergence import local_epochs
 
@@ -36,19 +37,21 @@ class HeadWriter:
         self._on_corrupt = on_corrupt
         self._known: dict[PartitionId, StoredHead | None] = {}
         """The head that each partition is expected to have, or None if it has none. The write's condition checks it."""
+        self._page_digests: dict[PartitionId, PageDigests] = {}
 
     def remember(self, part: PartitionId, stored: StoredHead | None) -> None:
         self._known[part] = stored
 
     def forget(self, part: PartitionId) -> None:
         self._known.pop(part, None)
+        self._page_digests.pop(part, None)
 
     def write(self, part: PartitionId, updated_ms: int, accepted: Sequence[Gap] = ()) -> Head | None:
         """Write the head, with *accepted* added to its gaps. Return it, or None if the partition needs none.
 
-        Raises ClaimLost, other TierdErrors and OSError; the head is then dirty.
+        The result may omit entries. Raises ClaimLost, other TierdErrors and OSError; the head is then dirty.
         """
-        catalog, bucket = self._context.catalog, self._context.bucket
+        catalog = self._context.catalog
         if not self._context.ownership.owns(part):
             raise ClaimLost("the partition was released before its head was written")
         write = catalog.heads.begin_write(part)
@@ -56,19 +59,7 @@ class HeadWriter:
         if row is None:
             return None
         try:
-            gaps = (*accepted, *self._dropped_gaps(part))
-            is_absent = part in self._known and self._known[part] is None
-            stored = update_head(
-                bucket.store,
-                bucket.keys,
-                lambda old: self._build_head(part, row.topic, old, gaps, updated_ms),
-                topic=row.topic,
-                topic_id=part.topic_id,
-                partition=part.partition,
-                known=self._known.pop(part, None),
-                is_absent=is_absent,
-                on_rotten=partial(self._on_corrupt_head, TopicPartition(row.topic, part.partition), part),
-            )
+            stored = self._store(part, row.topic, (*accepted, *self._dropped_gaps(part)), updated_ms)
         except TierdError as error:
             if not is_obsolete(catalog, part.topic_id, error):
                 raise
@@ -77,6 +68,34 @@ class HeadWriter:
         self._known[part] = StoredHead(_trimmed(stored.head, self._context.views.get(part)), stored.etag)
         catalog.heads.finish_write(write, stored)
         return stored.head
+
+    def _store(self, part: PartitionId, topic: str, gaps: Sequence[Gap], updated_ms: int) -> StoredHead:
+        """Write the head. The result omits the entries of the pages that were kept unchanged."""
+        catalog, bucket = self._context.catalog, self._context.bucket
+        is_absent = part in self._known and self._known[part] is None
+        known, digests = self._known.pop(part, None), self._page_digests.pop(part, {})
+        build = partial(self._build_head, part, topic, gaps, updated_ms)
+        stored, kept = None, {} if known is None else find_unchanged_pages(catalog, part, known.head.pages, digests)
+        if known is not None and kept:
+            try:
+                stored = replace_head(bucket.store, bucket.keys, known, build(known.head, kept.values()), kept)
+            except PreconditionFailed:
+                known, kept = None, {}
+        stored = stored or update_head(
+            bucket.store,
+            bucket.keys,
+            build,
+            topic=topic,
+            topic_id=part.topic_id,
+            partition=part.partition,
+            known=known,
+            is_absent=is_absent,
+            on_rotten=partial(self._on_corrupt_head, TopicPartition(topic, part.partition), part),
+        )
+        if stored.head.pages:
+            built = digest_pages(stored.head.entries, [page for page in stored.head.pages if page not in kept])
+            self._page_digests[part] = {**built, **{page: digests[page] for page in kept}}
+        return stored
 
     def _dropped_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
         """Return the dropped ranges, except for uploads that were committed after all. Raises RemoteUnavailable."""
@@ -97,13 +116,27 @@ class HeadWriter:
         self._on_corrupt(name, raw, why)
 
     def _build_head(
-        self, part: PartitionId, topic: str, old: Head | None, new_gaps: Sequence[Gap], updated_ms: int
+        self,
+        part: PartitionId,
+        topic: str,
+        new_gaps: Sequence[Gap],
+        updated_ms: int,
+        old: Head | None,
+        omitted: Iterable[Span] = (),
     ) -> Head:
-        """Build the head from the catalog. Existing gaps and a higher log start offset in the bucket are preserved."""
+        """Build the head from the catalog, without the segments that start in the ranges *omitted*.
+
+        Existing gaps and a higher log start offset in the bucket are preserved.
+        """
         context, incarnation = self._context, self._context.ownership.incarnation
         assert incarnation is not None
         row = context.catalog.partition(part)
-        rows = context.catalog.segments(part, CopyState.COPY_FINISHED)
+        rows = [
+            segment
+            for span in uncovered(omitted, 0, MAX_OFFSET)
+            for segment in context.catalog.segments_between(part, *span)
+            if segment.state is CopyState.COPY_FINISHED
+        ]
         log_start = row.log_start or 0 if row else 0
         view = context.views.get(part)
         epochs = () if view is None else local_epochs(view)

@@ -1,5 +1,6 @@
 """Compares local offset ranges with a partition's head, and builds the head after a gap is filled. No I/O."""
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
@@ -15,13 +16,18 @@ from tierd.tiering.startup.log_divergence import epoch_at
 def missing_ranges(head: Head, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:
     """Return the parts of *held* that the bucket lacks and that the leader has already passed. With *beyond_end*, also
     return those after the remote end offset."""
-    present = merge_spans([(0, head.released_to), *((entry.base, entry.next_base) for entry in head.entries)])
     end = max(head.copied_to or 0, head.log_start)
     return [
         span
         for start, stop in merge_spans(held)
-        for span in uncovered(present, start, stop if beyond_end else min(stop, end))
+        for span in uncovered(_present(head, start, stop), start, stop if beyond_end else min(stop, end))
     ]
+
+
+def _present(head: Head, start: int, stop: int) -> list[Span]:
+    """Return the released offsets, and the entries that may overlap [start, stop). Entries never overlap each other."""
+    first, end = (bisect_left(head.entries, offset, key=lambda entry: entry.base) for offset in (start, stop))
+    return [(0, head.released_to), *((entry.base, entry.next_base) for entry in head.entries[max(0, first - 1) : end])]
 
 
 def unrecorded_gaps(head: Head, dropped: Iterable[Gap]) -> tuple[Gap, ...]:

@@ -1,0 +1,39 @@
+"""Finds the pages of a head that still match the catalog, so that a head write need not rebuild them. Blocking."""
+
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.head_pages import HeadEntry, Page, group_by_page
+from tierd.tiering.catalog.catalog import Catalog
+
+PageDigests = Mapping[Page, bytes]
+"""A digest of the segment ids and key ids in each page. The other fields of an entry follow from its segment id."""
+
+
+def digest_pages(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> PageDigests:
+    """*entries* must begin with those of *pages*."""
+    return {page: _digest(_identities(found)) for page, found in group_by_page(entries, pages).items()}
+
+
+def find_unchanged_pages(
+    catalog: Catalog, part: PartitionId, pages: Sequence[Page], digests: PageDigests
+) -> dict[Page, Span]:
+    """Return the unchanged pages, each with the range of base offsets that it stands for."""
+    unchanged: dict[Page, Span] = {}
+    start = 0  # a segment that fills a gap between two pages belongs to the later one
+    for page in pages:
+        if page in digests and _digest(catalog.segment_identities(part, start, page.stop)) == digests[page]:
+            unchanged[page] = (start, page.stop)
+        start = page.stop
+    return unchanged
+
+
+def _identities(entries: Iterable[HeadEntry]) -> str:
+    """Return what `Catalog.segment_identities` does for the same segments."""
+    return ",".join(entry.segment_id.raw.hex().upper() + (entry.key_id or "") for entry in entries)
+
+
+def _digest(identities: str) -> bytes:
+    return hashlib.sha256(identities.encode()).digest()

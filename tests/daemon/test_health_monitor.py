@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -16,6 +17,9 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
 from tierd.daemon.health_monitor import HealthMonitor
+from tierd.tiering.model.pin_space import PinSpace
+from tierd.tiering.service import messages
+from tierd.tiering.service.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.web.http_server import Health, HealthState
 
 
@@ -76,6 +80,22 @@ def test_problems_appear_in_status_health_and_metrics(broker: RunningBroker, cli
     assert "2 more problems of kind 'failed'" in health.reasons
     for number in range(7):
         broker.log("t", number).failed = None
+
+
+@pytest.mark.parametrize(("hours", "state"), [(5, HealthState.DEGRADED), (7, HealthState.OK)])
+def test_health_degrades_hours_before_pins_fill_the_disk(broker: RunningBroker, hours: int, state: HealthState) -> None:
+    space = PinSpace(
+        directory="/kafka", free_bytes=9, sole_copy_bytes=1, limit="disk", left_bytes=9,
+        time_left_ms=hours * 3_600_000, is_half_used=False,
+    )  # fmt: skip
+    heartbeat = Heartbeat(AsyncMock(return_value=messages.Health(pin_space=(space,))), Mock(), HeartbeatTimeouts())
+    unavailable = AsyncMock(side_effect=RemoteUnavailable("down"))
+    tierer = Mock(heartbeat=heartbeat, problem=None, restarts=0, status=unavailable, call=unavailable)
+    monitor = HealthMonitor(broker.broker, tierer)
+    broker.run(monitor.refresh())
+    assert broker.call(monitor.health).state is state
+    values = {sample.name: sample.value for sample in broker.run(monitor.samples()) if sample.labels == ("/kafka",)}
+    assert values == {"tierd_pin_space_low": int(hours < 6), "tierd_pin_time_left_seconds": hours * 3_600}
 
 
 def tiered_log(broker: RunningBroker, client: Client) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.clients import traffic
-from kit.harnesses.daemon_ops import http
+from kit.harnesses.daemon_ops import create, http, until
 from kit.servers import seaweedfs
 from kit.servers.daemon import running
 
@@ -29,6 +29,12 @@ def test_health_and_metrics_cover_both_tiers(tmp_path: Path) -> None:
         assert re.search(r'tierd_requests_total\{api="PRODUCE"\} [1-9]', metrics)
         assert re.search(r"tierd_produced_bytes_total [1-9]", metrics)
         assert re.search(r"tierd_disk_free_bytes\{.*\} [1-9]", metrics)
+        assert 'tierd_oldest_unarchived_seconds{partition="0",topic="seen"}' in metrics
+        assert json.loads(tierd.run_command("why", "seen-0", "--json").stdout)["oldest_unarchived_ms"] is not None
+        create(tierd, "scratch", remote_storage_enable="false")
+        assert [(row["topic"], row["reason"]) for row in tierd.status()["excluded_topics"]] == [("scratch", "untiered")]
+        until("it is logged", lambda: "(remote.storage.enable=false): scratch" in tierd.log.read_text() or None)
+        assert json.loads(http(tierd, "/health"))["status"] == "ok"
 
 
 @pytest.mark.s3

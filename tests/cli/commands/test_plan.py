@@ -1,14 +1,18 @@
 """`tierd plan` estimates costs from a Kafka log directory without changing it."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 
 import pytest
 
+from kit.builders.kafka_log_dirs import write_partition
+from kit.builders.legacy import T0_MS
 from kit.golden import golden
 from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import tree
+from tierd.config.topic_settings import DAY_MS
 from tierd.daemon.offline import state_reader
 
 
@@ -57,6 +61,35 @@ def test_segment_that_a_running_broker_deletes_during_the_scan_is_left_out(capsy
     assert result.code == 0, result.err
     topics = {topic["topic"]: topic for topic in json.loads(result.out)["topics"]}
     assert topics["codec-none"]["segments"] == len(others)
+
+
+def test_watch_mode_plan_derives_partial_uploads_from_active_segments(capsys, tmp_path):
+    data, config = tmp_path / "data", tmp_path / "watch.toml"
+    for topic, records, days in [
+        ("busy", 1000, 10),
+        ("rare", 20, 10),
+        ("idle", 1000, 1),
+        ("empty", 0, 10),
+        ("tmp", 9, 10),
+    ]:
+        (log,) = write_partition(data, f"{topic}-0", (0, records)).glob("*.log")
+        os.utime(log, ns=2 * ((T0_MS + days * DAY_MS) * 10**6,))
+
+    def partial_uploads(*options):
+        result = tierd(capsys, "plan", *options, "--json")
+        assert result.code == 0, result.err
+        return {topic["topic"]: topic["partial_uploads_per_month"] for topic in json.loads(result.out)["topics"]}
+
+    config.write_text(
+        f'mode = "watch"\ndata = "{data}"\n[remote]\nurl = "file:{tmp_path}/bucket"\n'
+        '[watch]\nbootstrap = "127.0.0.1:1"\ntopics.exclude = ["tmp"]\n'
+    )
+    assert partial_uploads("-c", config) == {"busy": 715, "rare": 55, "idle": 0, "empty": 0}
+    assert partial_uploads("--data", data, "--watch")["busy"] == 715
+    assert not any(partial_uploads("-c", config, "--set", "tierd.archive.max.age.ms=-1").values())
+    assert not any(partial_uploads("--data", data).values())
+    assert "3 nodes in watch mode: 770 per month, 2,310 objects: 0.03" in tierd(capsys, "plan", "-c", config).out
+    assert tierd(capsys, "plan", "--data", data, "--nodes", "2").code == 2
 
 
 def test_missing_directory_and_invalid_sizes_exit_2(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from tierd.config.model import RemoteSettings
 from tierd.config.prices import Prices, Storage
 from tierd.config.topic_settings import DAY_MS, GIB, HOUR_MS, MIB, TopicSettings
 from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, count_upload_requests, forecast_costs
+from tierd.tiering.admin.watch_forecast import WriteHistory, count_uploads
 
 REMOTE = RemoteSettings()
 PRICES = Prices(write_requests=1, read_requests=0, delete_requests=0, egress=2, storage=Storage(standard=1))
@@ -78,3 +79,33 @@ def test_write_rate_that_cannot_be_observed_comes_from_the_assumptions() -> None
     assert document["reads"]["requests"] == {"GetObject": 30 * 64}
     empty = replace(quick, closed=(), active_bytes=0)
     assert forecast_costs(PRICES, REMOTE, [empty], assumptions)["upload"]["segments"] == 0
+
+
+@pytest.mark.parametrize(
+    ("roll_ms", "max_age_ms", "record_ms", "expected"),
+    [
+        (DAY_MS, HOUR_MS, 0, (30, 30 * 23)),
+        (90 * 60_000, HOUR_MS, 0, (480, 480)),  # the rest of each segment is one more upload
+        (HOUR_MS // 2, HOUR_MS, 0, (1440, 0)),
+        (DAY_MS, 60_000, 6 * HOUR_MS, (30, 30 * 3)),
+        (DAY_MS, None, 0, (30, 0)),
+    ],
+)
+def test_partial_uploads_fill_the_time_between_rolls(
+    roll_ms: int, max_age_ms: int | None, record_ms: int, expected: tuple[int, int]
+) -> None:
+    assert count_uploads(roll_ms, max_age_ms, record_ms) == expected
+
+
+def test_watch_mode_forecast_prices_partial_uploads_but_not_for_idle_partitions() -> None:
+    history = WriteHistory(since_ms=20 * DAY_MS, last_append_ms=23 * DAY_MS, size_bytes=3 * MIB, records=10**6)
+    busy = replace(PARTITION, closed=((MIB, 0),), settings=TopicSettings(), adopted=True, history=history)
+    idle = replace(busy, topic="u", history=replace(history, since_ms=0, last_append_ms=DAY_MS))
+    document = forecast_costs(PRICES, REMOTE, [busy, idle], replace(ASSUMED, watch_nodes=3))
+    first, second = document["topics"]
+    assert (first["segments_per_month"], first["partial_uploads_per_month"]) == (30, 690)
+    assert first["per_month"]["requests"] == {"PutObject": 4 * 720, "ListObjectsV2": 3 * 720, "GetObject": 6 * 720}
+    assert first["upload"]["requests"] == {"PutObject": 2 * 3 + 2}, "the active segment is uploaded too"
+    assert (second["partial_uploads_per_month"], second["per_month"]["cost"]) == (0, 0)
+    assert document["partial"] == {"uploads": 690, "objects": 2070, "cost": pytest.approx(690 * 7 / 1000)}
+    assert document["partial"]["cost"] < document["months"][0]["partial_cost"] < document["months"][1]["partial_cost"]

@@ -1,6 +1,6 @@
 """`tierd plan`: estimates the cost of tiering the data directories of tierd or Kafka."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from tierd.base.errors import UsageError
+from tierd.base.errors import CorruptFile, UsageError
 from tierd.base.text import counted
 from tierd.cli.common.options import READABLE_PATH, config_option, json_option, pass_options, set_option
 from tierd.cli.common.output import money, print_json, size
@@ -18,12 +18,23 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
-from tierd.config.topic_settings import MIB
-from tierd.daemon.offline.state_reader import data_dirs_of, read_registry, require_directories, scan_data_directory
+from tierd.config.topic_settings import MIB, TopicSettings
+from tierd.daemon.offline.state_reader import (
+    LocalPartition,
+    LocalSegment,
+    data_dirs_of,
+    read_registry,
+    require_directories,
+    scan_data_directory,
+)
+from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, forecast_costs
+from tierd.tiering.admin.watch_forecast import WriteHistory
 
 _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNAPSHOT)
+_DEFAULT_NODES = 3
+_UNKNOWN_RATE = "the write rate is unknown: pass --per-day"
 
 
 @click.command("plan", epilog="Example: tierd plan --data kafka-logs --per-day 50GiB")
@@ -35,18 +46,37 @@ _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNA
 @click.option("--rate", metavar="SIZE", type=SizeType(1), default=100 * MIB, help="Upload rate/s. Default: 100MiB.")
 @click.option("--per-day", metavar="SIZE", type=SizeType(), help="Bytes produced per day. Default: as in the logs.")
 @click.option("--read-per-day", metavar="SIZE", type=SizeType(), default=0, help="Remote reads per day. Default: 0.")
+@click.option("--watch", is_flag=True, help="Estimate watch mode. Implied by a configuration file for that mode.")
+@click.option("--nodes", metavar="N", type=click.IntRange(1, 10_000), help="Watch mode: tierd instances. Default: 3.")
 @json_option
-def plan(options: CommandLineOptions, rate: int, per_day: int | None, read_per_day: int, as_json: bool) -> int:
+def plan(
+    options: CommandLineOptions,
+    rate: int,
+    per_day: int | None,
+    read_per_day: int,
+    watch: bool,
+    nodes: int | None,
+    as_json: bool,
+) -> int:
     """Estimate the time and cost of uploading all closed segments, and the monthly cost from then on.
 
     --data may name the log directories of tierd or of Kafka. They are only read, and no bucket is accessed. Prices come
-    from the prices.* settings.
+    from the prices.* settings. In watch mode, the estimate includes the partial uploads of active segments that
+    tierd.archive.max.age.ms causes.
     """
     settings = load(options)
-    partitions = list(_tiered_partitions(settings))
+    watch = watch or settings.is_watch
+    if nodes is not None and not watch:
+        raise click.UsageError("--nodes applies only to watch mode; add --watch")
+    directories = settings.watch.log_dirs if settings.is_watch else data_dirs_of(settings)
+    require_directories(directories)
+    partitions = list((_watched_partitions if watch else _tiered_partitions)(settings, directories))
     if not partitions:
-        raise UsageError(f"no partitions to copy in {', '.join(map(str, settings.data_dirs)) or 'any data directory'}")
-    assumptions = Assumptions(rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day)
+        raise UsageError(f"no partitions to copy in {', '.join(map(str, directories)) or 'any data directory'}")
+    watch_nodes = (nodes or _DEFAULT_NODES) if watch else None
+    assumptions = Assumptions(
+        rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day, watch_nodes=watch_nodes
+    )
     document = forecast_costs(settings.prices, settings.remote, partitions, assumptions)
     if as_json:
         print_json(document)
@@ -56,28 +86,62 @@ def plan(options: CommandLineOptions, rate: int, per_day: int | None, read_per_d
     return 0
 
 
-def _tiered_partitions(settings: Settings) -> Iterator[PartitionSizes]:
-    """Yield the partitions that would be tiered."""
-    require_directories(data_dirs_of(settings))
+def _tiered_partitions(settings: Settings, directories: Iterable[Path]) -> Iterator[PartitionSizes]:
+    """Yield the partitions that own mode would tier."""
     topics, _ = read_registry(settings.state_dir / REGISTRY)
     registered = {row.name: row for row in topics}
     defaults = replace(settings.topic_defaults, tiering=True)
-    for path in data_dirs_of(settings):
+    for path in directories:
         for name, local in scan_data_directory(path):
             row = registered.get(name.topic)
             adopted = row is None or row.adopted
             limits = defaults.resolve(name.topic, row.config if row else {}, adopted=adopted)
-            if name.topic in LOCAL_ONLY_TOPICS or not limits.remote_storage_enable:
-                continue
-            *closed, active = local.segments
-            yield PartitionSizes(
-                topic=name.topic,
-                closed=tuple((segment.size_bytes, segment.append_ms) for segment in closed),
-                index_bytes=sum(_index_bytes(segment.files.path(), segment.base) for segment in closed),
-                active_bytes=active.size_bytes,
-                settings=limits,
-                adopted=adopted,
-            )
+            if name.topic not in LOCAL_ONLY_TOPICS and limits.remote_storage_enable:
+                yield _measure_partition(name.topic, local, limits, adopted=adopted)
+
+
+def _watched_partitions(settings: Settings, directories: Iterable[Path]) -> Iterator[PartitionSizes]:
+    """Yield the partitions that watch mode would archive. Only the cluster knows which ones are compacted."""
+    defaults = replace(settings.topic_defaults, tiering=True)
+    for path in directories:
+        for name, local in scan_data_directory(path):
+            max_age_ms = defaults.resolve(name.topic).tierd_archive_max_age_ms
+            limits = replace(defaults.resolve(name.topic, adopted=True), tierd_archive_max_age_ms=max_age_ms)
+            if settings.watch.wants(name.topic) and limits.remote_storage_enable:
+                yield replace(_measure_partition(name.topic, local, limits, adopted=True), history=_read_history(local))
+
+
+def _measure_partition(topic: str, local: LocalPartition, limits: TopicSettings, *, adopted: bool) -> PartitionSizes:
+    *closed, active = local.segments
+    return PartitionSizes(
+        topic=topic,
+        closed=tuple((segment.size_bytes, segment.append_ms) for segment in closed),
+        index_bytes=sum(_index_bytes(segment.files.path(), segment.base) for segment in closed),
+        active_bytes=active.size_bytes,
+        settings=limits,
+        adopted=adopted,
+    )
+
+
+def _read_history(local: LocalPartition) -> WriteHistory:
+    """Describe the appends since the first segment was closed, or else since the first record's timestamp."""
+    segments = [segment for segment in local.segments if segment.size_bytes] or local.segments
+    first, *later = segments
+    counted_segments = later or [first]
+    return WriteHistory(
+        since_ms=first.append_ms if later else min(first.append_ms, _first_timestamp_ms(first)),
+        last_append_ms=segments[-1].append_ms,
+        size_bytes=sum(segment.size_bytes for segment in counted_segments),
+        records=local.log_end - counted_segments[0].base,
+    )
+
+
+def _first_timestamp_ms(segment: LocalSegment) -> int:
+    """Return the timestamp of the segment's first batch, or else the time of its last append."""
+    with suppress(FileNotFoundError, CorruptFile), segment.files.path().open("rb") as file:
+        if (timestamp_ms := parse_header(file.read(HEADER_BYTES)).max_timestamp_ms) > 0:
+            return timestamp_ms
+    return segment.append_ms
 
 
 def _index_bytes(log: Path, base: int) -> int:
@@ -106,19 +170,30 @@ def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
         f" {sum(upload['requests'].values()):,} requests: {money(upload['cost'])};"
         f" {timedelta(seconds=upload['seconds'])} at {size(document['rate_bytes_s'])} per second"
     )
+    if (nodes := document["watch_nodes"]) is not None:
+        partial = document["partial"]
+        yield (
+            f"partial uploads of active segments, with {counted(nodes, 'node')} in watch mode:"
+            f" {partial['uploads']:,} per month, {partial['objects']:,} objects: {money(partial['cost'])};"
+            " tierd.archive.max.age.ms=-1 avoids them"
+        )
     for month in document["months"]:
+        share = "" if nodes is None else f", of which {money(month['partial_cost'])} for partial uploads"
         yield (
             f"month {month['month']}: {size(month['stored_bytes'])} stored: {money(month['storage_cost'])},"
             f" requests {money(month['requests_cost'])}, reads {money(month['egress_cost'])}:"
-            f" {money(month['cost'])} {currency}"
+            f" {money(month['cost'])} {currency}{share}"
         )
 
 
 def _format_growth(topic: Mapping[str, Any]) -> str:
+    partial = topic["partial_uploads_per_month"]
     if topic["bytes_per_day"] is None:
-        return "the write rate is unknown: pass --per-day"
+        return (f"up to {partial:,} partial uploads per month; " if partial else "") + _UNKNOWN_RATE
+    uploads = f" and {partial:,} partial uploads" if partial else ""
     segments = topic["segments_per_month"]
     return (
-        f"{size(topic['bytes_per_day'])} per day, {segments:,} {'segment' if segments == 1 else 'segments'} per month, "
+        f"{size(topic['bytes_per_day'])} per day, {segments:,} {'segment' if segments == 1 else 'segments'}{uploads}"
+        " per month, "
         f"{sum(topic['per_month']['requests'].values()):,} requests: {money(topic['per_month']['cost'])}"
     )

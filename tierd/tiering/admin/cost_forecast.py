@@ -1,25 +1,32 @@
 """`tierd plan`: estimates the bucket requests, storage and cost of tiering before it is enabled. No I/O.
 
 The estimate covers segment uploads and the daemon's other requests: ownership checks, head writes, and the listings
-before evictions. Request counts are rounded up.
+before evictions, or in watch mode the requests that `watch_forecast` counts. Request counts are rounded up.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tierd.config.model import RemoteSettings
 from tierd.config.prices import Prices
 from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.tiering.admin.cost_report import STANDARD, request_price, storage_price
+from tierd.tiering.admin.watch_forecast import (
+    KAFKA_SEGMENT_MS,
+    KEYS_PER_LIST,
+    MONTH_MS,
+    WriteHistory,
+    count_idle_requests,
+    count_metadata_requests,
+    count_uploads,
+)
 from tierd.tiering.model.options import OWNER_CHECK_INTERVAL_MS
 from tierd.tiering.upload.multipart import is_single_put
 
-MONTH_MS = 30 * DAY_MS
 MANIFEST_BYTES = 2_000
 """The approximate size of a manifest."""
-_KEYS_PER_LIST = 1000
 _MIN_SPAN_MS = DAY_MS // 24
 """Segments that span less time than this are too few to estimate a write rate."""
 _MONTHS = (1, 12)
@@ -38,6 +45,8 @@ class PartitionSizes:
     settings: TopicSettings
     adopted: bool
     """The topic's settings are unknown, so future segments are assumed to be as large as the existing ones."""
+    history: WriteHistory | None = None
+    """Required in watch mode."""
 
     @property
     def closed_bytes(self) -> int:
@@ -62,6 +71,18 @@ class Assumptions:
     """The total write rate, divided among partitions by size. If None, each partition's observed rate is used."""
     read_per_day: int = 0
     """Bytes read from the bucket per day."""
+    watch_nodes: int | None = None
+    """The number of tierd instances in watch mode. None in own mode."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Growth:
+    """What one partition adds per month."""
+
+    bytes_per_day: float | None
+    segments: int = 0
+    partial_uploads: int = 0
+    requests: Mapping[str, int] = field(default_factory=dict)
 
 
 def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
@@ -76,26 +97,53 @@ def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
     return requests
 
 
+def _count_upload(size_bytes: int, remote: RemoteSettings, assumptions: Assumptions) -> Counter[str]:
+    """Like `count_upload_requests`, but watch mode checks no claim."""
+    requests = count_upload_requests(size_bytes, remote.part_bytes)
+    return requests if assumptions.watch_nodes is None else requests - Counter(ListObjectsV2=1)
+
+
 def forecast_costs(
     prices: Prices, remote: RemoteSettings, sizes: Iterable[PartitionSizes], assumptions: Assumptions
 ) -> dict[str, Any]:
-    """Return the JSON document of `tierd plan`."""
+    """Return the JSON document of `tierd plan`.
+
+    In watch mode, the cost of partial uploads is the difference from a forecast with `tierd.archive.max.age.ms=-1`.
+    """
     partitions = list(sizes)
-    rates = _write_rates(partitions, assumptions)
-    by_topic: dict[str, list[int]] = {}
-    for index, partition in enumerate(partitions):
-        by_topic.setdefault(partition.topic, []).append(index)
-    topics = [
-        _estimate_topic(prices, remote, [(partitions[index], rates[index]) for index in indexes], assumptions)
-        for _, indexes in sorted(by_topic.items())
-    ]
-    fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_CHECK_INTERVAL_MS)
+    document = baseline = _forecast(prices, remote, partitions, assumptions)
+    if assumptions.watch_nodes is not None:
+        closed_only = [replace(p, settings=replace(p.settings, tierd_archive_max_age_ms=None)) for p in partitions]
+        baseline = _forecast(prices, remote, closed_only, assumptions)
+    for topic, without in zip(document["topics"], baseline["topics"], strict=True):
+        topic["partial_cost"] = topic["per_month"]["cost"] - without["per_month"]["cost"]
+    for month, without in zip(document["months"], baseline["months"], strict=True):
+        month["partial_cost"] = month["cost"] - without["cost"]
+    uploads = sum(topic["partial_uploads_per_month"] for topic in document["topics"])
+    cost = sum(topic["partial_cost"] for topic in document["topics"])
+    return {**document, "partial": {"uploads": uploads, "objects": 3 * uploads, "cost": cost}}
+
+
+def _forecast(
+    prices: Prices, remote: RemoteSettings, partitions: Sequence[PartitionSizes], assumptions: Assumptions
+) -> dict[str, Any]:
+    if (nodes := assumptions.watch_nodes) is None:
+        growth = _estimate_own_growth(partitions, remote, assumptions)
+        fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_CHECK_INTERVAL_MS)
+    else:
+        growth = _estimate_watch_growth(partitions, remote, assumptions, nodes)
+        fixed = count_idle_requests(len(partitions), remote, nodes)
+    by_topic: dict[str, list[tuple[PartitionSizes, _Growth]]] = {}
+    for partition, added in zip(partitions, growth, strict=True):
+        by_topic.setdefault(partition.topic, []).append((partition, added))
+    topics = [_estimate_topic(prices, remote, by_topic[name], assumptions) for name in sorted(by_topic)]
     reads = Counter(GetObject=-(-assumptions.read_per_day * 30 // remote.range_bytes))
     return {
         "currency": prices.currency,
         "prices": prices.model_dump(exclude={"currency"}),
         "storage_class": remote.s3.storage_class.log or STANDARD,
         "rate_bytes_s": assumptions.rate_bytes_s,
+        "watch_nodes": nodes,
         "topics": topics,
         "upload": _sum_topics(topics, "upload"),
         "beside": _price_requests(prices, fixed),
@@ -104,46 +152,84 @@ def forecast_costs(
     }
 
 
-def _write_rates(partitions: Sequence[PartitionSizes], assumptions: Assumptions) -> list[float | None]:
-    """Return the write rate of each partition in bytes per day."""
-    if assumptions.bytes_per_day is None:
-        return [partition.bytes_per_day for partition in partitions]
+def _divide_by_size(bytes_per_day: int, partitions: Sequence[PartitionSizes]) -> list[float]:
     sizes = [partition.closed_bytes + partition.active_bytes for partition in partitions]
     total_bytes = sum(sizes)
-    return [assumptions.bytes_per_day * (size / total_bytes if total_bytes else 1 / len(sizes)) for size in sizes]
+    return [bytes_per_day * (size / total_bytes if total_bytes else 1 / len(sizes)) for size in sizes]
+
+
+def _estimate_own_growth(
+    partitions: Sequence[PartitionSizes], remote: RemoteSettings, assumptions: Assumptions
+) -> Iterator[_Growth]:
+    rates: Sequence[float | None] = [partition.bytes_per_day for partition in partitions]
+    if assumptions.bytes_per_day is not None:
+        rates = _divide_by_size(assumptions.bytes_per_day, partitions)
+    for partition, rate in zip(partitions, rates, strict=True):
+        segments, requests = _estimate_monthly_requests(partition, rate or 0, remote)
+        yield _Growth(rate, segments, requests=requests)
+
+
+def _estimate_watch_growth(
+    partitions: Sequence[PartitionSizes], remote: RemoteSettings, assumptions: Assumptions, nodes: int
+) -> Iterator[_Growth]:
+    """A partition whose rate is given or unknown is taken to be written continuously, which is the most expensive."""
+    histories = [partition.history for partition in partitions if partition.history is not None]
+    # The latest append stands for the present, so that a backup of the directories gives the same result.
+    now_ms = max((history.last_append_ms for history in histories), default=0)
+    rates = [(history.bytes_per_day(now_ms), history.record_interval_ms(now_ms)) for history in histories]
+    if assumptions.bytes_per_day is not None:
+        rates = [(rate, 0) for rate in _divide_by_size(assumptions.bytes_per_day, partitions)]
+    for partition, (rate, record_interval_ms) in zip(partitions, rates, strict=True):
+        if rate == 0:
+            yield _Growth(0)
+            continue
+        settings = partition.settings
+        roll_interval_ms: float = KAFKA_SEGMENT_MS
+        if rate is not None:
+            roll_interval_ms = min(roll_interval_ms, _segment_bytes(partition) * DAY_MS / rate)
+        segments, partial = count_uploads(roll_interval_ms, settings.tierd_archive_max_age_ms, record_interval_ms)
+        uploads = segments + partial
+        per_upload = _count_upload(max(1, round((rate or 0) * 30 / uploads)), remote, assumptions)
+        requests = count_metadata_requests(uploads, remote, nodes, expires=settings.lets_go)
+        requests.update({operation: number * uploads for operation, number in per_upload.items()})
+        yield _Growth(rate, segments, partial, requests)
 
 
 def _estimate_topic(
     prices: Prices,
     remote: RemoteSettings,
-    partitions: Sequence[tuple[PartitionSizes, float | None]],
+    partitions: Sequence[tuple[PartitionSizes, _Growth]],
     assumptions: Assumptions,
 ) -> dict[str, Any]:
-    segments = [size for partition, _ in partitions for size, _ in partition.closed]
-    size_bytes = sum(segments)
-    stored = size_bytes + sum(partition.index_bytes for partition, _ in partitions) + MANIFEST_BYTES * len(segments)
-    upload = sum(
-        (count_upload_requests(size, remote.part_bytes) for size in segments), Counter(PutObject=1 + len(partitions))
-    )
-    rates = [rate for _, rate in partitions if rate is not None]
-    monthly = [
-        _estimate_monthly_requests(partition, rate, remote) for partition, rate in partitions if rate is not None
-    ]
     settings = partitions[0][0].settings
+    segments = [size for partition, _ in partitions for size, _ in partition.closed]
+    uploads = list(segments)
+    if assumptions.watch_nodes is not None and settings.tierd_archive_max_age_ms is not None:
+        uploads += [partition.active_bytes for partition, _ in partitions if partition.active_bytes]
+    stored = sum(uploads) + sum(partition.index_bytes for partition, _ in partitions) + MANIFEST_BYTES * len(uploads)
+    upload = sum((_count_upload(size, remote, assumptions) for size in uploads), Counter(PutObject=1 + len(partitions)))
+    rates = [growth.bytes_per_day for _, growth in partitions if growth.bytes_per_day is not None]
     return {
         "topic": partitions[0][0].topic,
         "partitions": len(partitions),
         "segments": len(segments),
-        "bytes": size_bytes,
+        "bytes": sum(segments),
         "stored_bytes": stored,
         "active_bytes": sum(partition.active_bytes for partition, _ in partitions),
         "bytes_per_day": None if not rates else round(sum(rates)),
-        "segments_per_month": None if not rates else sum(count for count, _ in monthly),
+        "segments_per_month": None if not rates else sum(growth.segments for _, growth in partitions),
+        "partial_uploads_per_month": sum(growth.partial_uploads for _, growth in partitions),
         "retention_ms": settings.retention_ms if settings.deletes else None,
         "retention_bytes": settings.retention_bytes if settings.deletes else None,
         "upload": {**_price_requests(prices, upload), "seconds": round(stored / assumptions.rate_bytes_s)},
-        "per_month": _price_requests(prices, sum((requests for _, requests in monthly), Counter())),
+        "per_month": _price_requests(prices, sum((Counter(growth.requests) for _, growth in partitions), Counter())),
     }
+
+
+def _segment_bytes(partition: PartitionSizes) -> float:
+    if partition.adopted and partition.closed_bytes:
+        return partition.closed_bytes / len(partition.closed)
+    return partition.settings.roll_bytes
 
 
 def _estimate_monthly_requests(
@@ -153,11 +239,7 @@ def _estimate_monthly_requests(
     settings = partition.settings
     if not bytes_per_day:
         return 0, Counter()
-    segment_bytes = (
-        partition.closed_bytes / len(partition.closed)
-        if partition.adopted and partition.closed_bytes
-        else settings.roll_bytes
-    )
+    segment_bytes = _segment_bytes(partition)
     max_ages_ms = (settings.roll_ms, settings.tierd_archive_max_age_ms)
     roll_interval_ms = min([segment_bytes * DAY_MS / bytes_per_day, *(age for age in max_ages_ms if age is not None)])
     count = -int(-MONTH_MS // max(roll_interval_ms, 1))
@@ -178,9 +260,13 @@ def _estimate_month(
 ) -> dict[str, Any]:
     """Estimate the storage and cost after *months* months, taking retention into account."""
     stored = sum(_stored_bytes_after(topic, months) for topic in topics)
-    listings = (
-        -(-sum(3 * topic["segments"] for topic in topics) // _KEYS_PER_LIST) * 2 * 30
-    )  # the daily sweep and integrity check
+    segments = sum(topic["segments"] for topic in topics)
+    daily_listings = 2  # the sweep and the integrity check
+    if assumptions.watch_nodes is not None:
+        added = sum(_uploads_stored_after(topic, months) for topic in topics)
+        stored, segments = stored + MANIFEST_BYTES * added, segments + added
+        daily_listings += assumptions.watch_nodes  # each node's full scan
+    listings = -(-3 * segments // KEYS_PER_LIST) * daily_listings * 30
     requests = other_requests + Counter(ListObjectsV2=listings)
     cost = _price_requests(prices, requests)["cost"] + sum(topic["per_month"]["cost"] for topic in topics)
     storage = storage_price(prices, stored, remote.s3.storage_class.log)
@@ -193,6 +279,14 @@ def _estimate_month(
         "egress_cost": egress,
         "cost": storage + cost + egress,
     }
+
+
+def _uploads_stored_after(topic: Mapping[str, Any], months: float) -> int:
+    if topic["retention_ms"] is not None:
+        months = min(months, topic["retention_ms"] / MONTH_MS)
+    if topic["retention_bytes"] is not None and topic["bytes_per_day"]:
+        months = min(months, topic["retention_bytes"] * topic["partitions"] / topic["bytes_per_day"] / 30)
+    return round(months * ((topic["segments_per_month"] or 0) + topic["partial_uploads_per_month"]))
 
 
 def _stored_bytes_after(topic: Mapping[str, Any], months: int) -> int:

@@ -33,6 +33,8 @@ class PartitionBuilder:
     partition: int = 0
     topic_id: Uuid = field(default_factory=lambda: Uuid(b"\x01" + os.urandom(15)))
     batches: list[bytes] = field(default_factory=list)
+    append_ms: dict[int, int] = field(default_factory=dict)
+    """The time of the last append of each segment, by its end offset."""
 
     @property
     def end(self) -> int:
@@ -111,7 +113,7 @@ class PartitionBuilder:
             next_base=stop,
             largest_timestamp_ms=max(header.max_timestamp_ms for _, header in iter_batches(log)),
             node_id=1,
-            written_ms=1,
+            written_ms=self.append_ms.get(stop, 1),
             epochs=(EpochStart(EPOCH, base),),
             chunks=FixedChunks(
                 original_chunk_bytes=1 << 30,  # one chunk

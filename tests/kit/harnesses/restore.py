@@ -84,7 +84,7 @@ class RestoreHarness:
             self.journal,
             self.threads,
             self.seen.append,
-            existing_ends,
+            lambda _: existing_ends,
             self.cache,
         ).run()
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
+from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
 from kit.harnesses.restore import RestoreHarness
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote import crc
@@ -18,10 +18,11 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.restore.archived_metadata import find_offsets_backup
 from tierd.tiering.restore.generated_partition import make_partition
-from tierd.tiering.restore.group_offsets import clamp_offsets, find_offsets_backup
+from tierd.tiering.restore.group_offsets import clamp_offsets
 
-COMMITTED = GroupOffset("t", None, 0, 3, 1, "why", 1_000)
+COMMITTED = GroupOffset("t", None, 0, 3, EPOCH, "why", 1_000)
 NEW = Uuid(b"\x09" * 16)
 
 

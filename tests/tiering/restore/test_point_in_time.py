@@ -24,7 +24,7 @@ from tierd.storage.format.txn_index import parse_txn_index
 from tierd.storage.log.log import Log
 from tierd.storage.recovery.txn_index_rebuild import find_aborted
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
-from tierd.tiering.restore.point_in_time import CutPointUnreadable
+from tierd.tiering.restore.point_in_time import CutPointFinder, CutPointUnreadable
 
 
 def recorded(root: Path, variant: str) -> RestoreHarness:
@@ -233,3 +233,22 @@ def test_overlapping_segments_are_restored_as_one_log(tmp_path: Path) -> None:
         assert log.log_end == part.end
     (plan,) = restoring.plan(until_ms=104).partitions
     assert plan.log_end == 8
+
+
+@pytest.mark.parametrize("overlapping", [False, True])
+def test_many_small_segments_are_read_in_few_rounds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overlapping: bool
+) -> None:
+    """An offset gives no time at which to stop reading, and overlapping transactions move the cut to the start."""
+    one, two = PartitionBuilder("one"), PartitionBuilder("two")
+    for part in (one, two):
+        for step in range(64):
+            part.data(step * 600_000, producer=(step % 2, step))
+            ended = step - overlapping
+            part.marker(step * 600_000 + 1, (ended % 2, ended + 1))
+    bucket = bucket_of([(part, [(base, base + 2) for base in range(0, 128, 2)]) for part in (one, two)])
+    rounds, find_needed = [], CutPointFinder._needed
+    monkeypatch.setattr(CutPointFinder, "_needed", lambda *args: rounds.append(1) or find_needed(*args))
+    plans = RestoreHarness(bucket, tmp_path).plan(ends={"one-0": 64}).partitions
+    assert [plan.log_end for plan in plans] == [0 if overlapping else 64] * 2
+    assert len(rounds) < 20

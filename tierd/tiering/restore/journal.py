@@ -39,17 +39,46 @@ class RestoreRequest:
     keep_ids: bool = False
     kafka: bool = False
     """Whether the target is a log directory formatted by Kafka."""
+    zookeeper_broker: int | None = None
+    """The id of the broker, if the target is for a Kafka that uses ZooKeeper."""
+    consistent: bool = False
+    assumed_archived: tuple[str, ...] = ()
+    """The topics that a consistent restore treats as archived completely."""
+    apply_retention: bool = False
+
+    @property
+    def is_for_kafka(self) -> bool:
+        return self.kafka or self.zookeeper_broker is not None
 
     @property
     def cuts(self) -> bool:
-        return self.until_ms is not None or bool(self.ends)
+        return self.consistent or self.until_ms is not None or bool(self.ends)
 
     def __str__(self) -> str:
         what = f"topics {', '.join(self.wanted)}" if self.wanted else "all topics"
         until = "" if self.until_ms is None else f", until {self.until_ms} ms"
         ends = ", to given offsets" if self.ends else ""
         how = f"{', keeping topic ids' if self.keep_ids else ''}{', for Kafka' if self.kafka else ''}"
-        return f"{self.url}, {what}{until}{ends}{how}"
+        flags = [
+            *(["--consistent"] if self.consistent else []),
+            *(f"--assume-archived {topic}" for topic in self.assumed_archived),
+            *([] if self.zookeeper_broker is None else [f"--zookeeper-broker {self.zookeeper_broker}"]),
+            *(["--apply-retention"] if self.apply_retention else []),
+        ]
+        return ", ".join([f"{self.url}, {what}{until}{ends}{how}", *flags])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsistentTime:
+    """The time at which a consistent restore cuts the logs."""
+
+    time_ms: int
+    partition: str | None
+    """The partition with the earliest recovery point, or None if an earlier time was requested."""
+    newest_ms: int
+    """The latest recovery point of the selected partitions."""
+    is_estimate: bool = False
+    """Whether the logs did not show for certain which markers belong to the same transaction."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +89,14 @@ class RestoreJournal:
     groups_id: Id | None = None
     """The topic id of the restored `__consumer_offsets` topic."""
     ends: tuple[EndOffset, ...] = ()
-    """The computed cuts of all partitions. They must not move if the bucket has grown by the next run."""
+    """The end offsets of all partitions, if they are cut or get markers appended. They must not move if the bucket has
+    grown by the next run."""
+    consistent: ConsistentTime | None = None
+
+    @property
+    def cut_ms(self) -> int | None:
+        """The time at which the logs are cut, if any."""
+        return self.asked.until_ms if self.consistent is None else self.consistent.time_ms
 
     def new_id(self, source: Uuid) -> Uuid:
         return next(mapping.topic_id for mapping in self.topics if mapping.source == source)

@@ -5,6 +5,7 @@ batch. Each record starts with three varints: frame version 1, the record type a
 the directories of a topic that is missing from its metadata as stray.
 """
 
+import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -19,6 +20,8 @@ _FRAME = 1
 _TOPIC = 2
 _PARTITION = 3
 _CONFIG = 4
+_PRODUCER_IDS = 15
+_PRODUCER_IDS_FIELDS = struct.Struct(">iqq")  # broker id, broker epoch, next producer id
 _PARTITION_VERSION = 1
 """The first PartitionRecord version that has the replica's directory id."""
 _TOPIC_CONFIG = 2
@@ -35,16 +38,27 @@ class BootstrapTopic:
     """For each partition, an epoch higher than any in its log."""
 
 
-def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics: Sequence[BootstrapTopic]) -> bytes:
+def with_topics(
+    raw: bytes,
+    where: str,
+    node_id: int,
+    directory_id: Uuid,
+    topics: Sequence[BootstrapTopic],
+    next_producer_id: int | None = None,
+) -> bytes:
     """Return the file *raw* with its topics replaced by *topics*. Raises CorruptFile if it is not a bootstrap file.
-    Each partition gets one replica, in *directory_id* on *node_id*."""
+
+    Each partition gets one replica, in *directory_id* on *node_id*. Kafka assigns producer ids from *next_producer_id*.
+    """
     batches = [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw, where)]
     if len(batches) < 2 or not (batches[0][0].control and batches[-1][0].control):
         raise CorruptFile(where, 0, "not a Kafka bootstrap file: the header or footer batch is missing")
     (_, head), *middle, (_, foot) = batches
     records = (record for header, batch in middle for record in iter_records(batch, header, where))
-    kept = [record for record in records if not _is_topic_record(record)]
+    kept = [record for record in records if not _is_restored_record(record)]
     added = [record for topic in topics for record in _records(topic, node_id, directory_id)]
+    if next_producer_id is not None:
+        added.append(_framed(_PRODUCER_IDS, 0, _PRODUCER_IDS_FIELDS.pack(node_id, 0, next_producer_id) + _NO_TAGS))
     values = [*(existing.value for existing in kept), *added]
     timestamp_ms = kept[0].timestamp_ms if kept else parse_header(head).max_timestamp_ms
     out, offset = bytearray(head), parse_header(head).next_offset
@@ -57,9 +71,10 @@ def with_topics(raw: bytes, where: str, node_id: int, directory_id: Uuid, topics
     return bytes(out + end)
 
 
-def _is_topic_record(record: Record) -> bool:
-    """Return whether this is a topic, partition or config record, which an earlier restore must have added."""
-    return record.value is not None and record.value[:1] == b"\x01" and record.value[1] in (_TOPIC, _PARTITION, _CONFIG)
+def _is_restored_record(record: Record) -> bool:
+    """Return whether the record is of a type that an earlier restore must have added."""
+    types = (_TOPIC, _PARTITION, _CONFIG, _PRODUCER_IDS)
+    return record.value is not None and record.value[:1] == b"\x01" and record.value[1] in types
 
 
 def _records(topic: BootstrapTopic, node_id: int, directory_id: Uuid) -> Iterator[bytes]:

@@ -35,11 +35,13 @@ from tierd.storage.format.file_names import (
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.format.offset_index import ENTRY_BYTES as OFFSET_ENTRY_BYTES
 from tierd.storage.format.segment_scan import scan_segment
-from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
+from tierd.storage.format.txn_index import encode_txn_index
 from tierd.storage.segment.aborted_transactions import abort_open_transactions
 from tierd.storage.segment.log_reader import iter_batch_positions
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
+from tierd.tiering.restore.abort_markers import AbortMarkerWriter, read_txn_index
+from tierd.tiering.restore.dropped_transactions import DroppedTransaction, read_dropped, read_last_snapshot
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.segment_prefix import SegmentPrefix
 from tierd.tiering.verify.findings import Finding, Verdict
@@ -60,7 +62,7 @@ def find_missing_offsets(directory: Path, plan: PartitionPlan) -> Iterator[Findi
 def _measure(directory: Path, prefix: SegmentPrefix) -> Coverage:
     base, coverage = prefix.base, Coverage(prefix.base, prefix.stop)
     path = directory / file_names.log_file(base)
-    size_bytes = path.stat().st_size
+    size_bytes = min(path.stat().st_size, prefix.size_bytes)  # without appended markers
     with path.open("rb", buffering=0) as file:
         for _, header in scan_segment(file.fileno(), size_bytes, base, str(path)):
             coverage.add(header)
@@ -95,6 +97,11 @@ class RestoredPartition:
     lost: tuple[LostRange, ...]
     warnings: tuple[Finding, ...] = ()
     """Offsets without a record that compaction removed or could have removed."""
+    markers: int = 0
+    """The number of ABORT markers that were appended at the end. `log_end` includes them."""
+    dropped: tuple[DroppedTransaction, ...] = ()
+    largest_producer_id: int | None = None
+    """Of the producers that had not expired at the end of the log."""
 
     @property
     def has_unaccepted_loss(self) -> bool:
@@ -114,6 +121,8 @@ class PartitionDirectory:
     root: Path
     plan: PartitionPlan
     topic_id: Uuid
+    writes_markers: bool = False
+    """Whether open transactions get ABORT markers. Kafka needs them; tierd writes its own at startup."""
     failed: dict[int, str] = field(default_factory=dict)
     """The error of each segment that could not be restored, by base offset."""
 
@@ -127,17 +136,21 @@ class PartitionDirectory:
 
     def finish(self, disk: Disk) -> None:
         """Make the directory complete and durable, and rename it. The caller syncs *root*. Raises DiskFull, OSError."""
-        ends = [item.stop for item in self.plan.prefixes if item.base not in self.failed]
-        bases = [item.base for item in self.plan.prefixes if item.base not in self.failed]
-        if not bases or _end(self.path, bases[-1]) != self.plan.log_end:
+        prefixes = [item for item in self.plan.prefixes if item.base not in self.failed]
+        bases, ends = [item.base for item in prefixes], [item.stop for item in prefixes]
+        self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
+        markers = AbortMarkerWriter(disk, self.path, self.plan, prefixes)
+        has_marker_segment = self.writes_markers and markers.abort_at_end()
+        if not has_marker_segment and (not bases or _end(self.path, bases[-1]) != self.plan.log_end):
             # Add an empty active segment, so that the offsets of lost or compacted records are not reused.
             bases.append(self.plan.log_end)
             for suffix in (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.LOG):
                 disk.write_new(self.path / segment_file(self.plan.log_end, suffix), b"")
-        self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
-        for base, stop, following in zip(bases, ends, bases[1:], strict=False):
-            if stop < following:
-                self._abort_open_transactions(disk, base, stop, following)
+        for at, (stop, following) in enumerate(zip(ends, bases[1:], strict=False)):
+            if stop < following and not self.writes_markers:
+                self._abort_open_transactions(disk, bases[at], stop, following)
+            elif stop < following and at + 1 < len(prefixes):
+                markers.abort_at_gap(at)
         epochs = LeaderEpochCache(self.path, disk, [EpochEntry(item.epoch, item.start) for item in self.plan.epochs])
         epochs.cut_start(max(self.plan.log_start, bases[0]))
         disk.write_new(self.path / LEADER_EPOCH_CHECKPOINT, encode_epochs(epochs.entries))
@@ -154,8 +167,7 @@ class PartitionDirectory:
             return
         if aborted := abort_open_transactions(snapshot.read_bytes(), stop, str(snapshot))[: following - stop]:
             index = self.path / segment_file(base, Suffix.TXN_INDEX)
-            existing = parse_txn_index(index.read_bytes(), str(index)) if index.exists() else []
-            earlier = [entry for entry in existing if entry.marker_offset < stop]
+            earlier = [entry for entry in read_txn_index(index) if entry.marker_offset < stop]
             write_atomically(disk, index, encode_txn_index([*earlier, *aborted]))
 
     def _remove_stale_files(self, disk: Disk, bases: Set[int], ends: Set[int]) -> None:
@@ -179,6 +191,10 @@ class PartitionDirectory:
         sizes = _log_sizes(self.final)
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))
+        markers = max(0, end - self.plan.log_end) if self.writes_markers else 0
+        prefixes = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
+        producers = read_last_snapshot(self.final, [*(prefix.stop for prefix in prefixes), end - markers])
+        lost = self._lost(sizes, end - markers, accepted)
         return RestoredPartition(
             plan=self.plan,
             topic_id=self.topic_id,
@@ -186,8 +202,11 @@ class PartitionDirectory:
             log_end=end,
             size_bytes=sum(sizes.values()),
             indexes_bytes=sum(prefix.segment.indexes_bytes for prefix in self.plan.prefixes if sizes.get(prefix.base)),
-            lost=tuple(sorted([*self._lost(sizes, end, accepted), *inside], key=lambda lost: lost.start)),
+            lost=tuple(sorted([*lost, *inside], key=lambda item: item.start)),
             warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
+            markers=markers,
+            dropped=read_dropped(self.final, prefixes, producers),
+            largest_producer_id=max((entry.producer_id for entry in producers), default=None),
         )
 
     def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[LostRange]:

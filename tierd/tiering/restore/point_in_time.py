@@ -7,8 +7,10 @@ the marker of a transaction that another partition keeps, and earlier ones may h
 
 import logging
 import threading
+from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress, islice
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId
@@ -152,12 +154,25 @@ class _PartitionState:
     @property
     def cut_index(self) -> int:
         """The index of the first segment with offsets at or after the cut."""
-        return next((i for i, prefix in enumerate(self.prefixes) if prefix.stop > self.cut), len(self.prefixes))
+        return bisect_right(self.prefixes, self.cut, key=lambda prefix: prefix.stop)
+
+    @property
+    def is_lowered_into_unread(self) -> bool:
+        return self.cut < self.requested and self.cut_index not in self.scans
 
     @property
     def pending(self) -> list[int]:
-        """The unread segments that follow a scan which ended with open transactions."""
-        return [i + 1 for i, scan in self.scans.items() if scan.open and self._next_is_unknown(i)]
+        """The unread segments that follow a scan which ended with open transactions.
+
+        If such scans follow each other, as many further segments are included, so that a long run takes few rounds.
+        """
+        found: list[int] = []
+        for at in (at for at, scan in self.scans.items() if scan.open and self._next_is_unknown(at)):
+            first = at
+            while first - 1 in self.scans and self.scans[first - 1].open:
+                first -= 1
+            found += range(at + 1, at + 2 + at - first)
+        return found
 
     def _next_is_unknown(self, at: int) -> bool:
         return at + 1 < len(self.prefixes) and at + 1 not in self.scans
@@ -203,6 +218,8 @@ class CutPointFinder:
         }
         with use_priority(Priority.BULK), stoppable_group(self.bucket, self.threads) as (self.bucket, group):
             list(group.imap(self._find_initial_cut, self._partitions.values()))
+            if not settled:
+                list(group.imap(self._find_hanging, self._partitions.values()))
             while not settled:
                 while needed := self._needed(group):
                     list(group.imap(lambda arguments: self._scan(*arguments), needed))
@@ -227,12 +244,21 @@ class CutPointFinder:
             return
         if state.bound.offset is not None:
             state.cut = state.requested = min(state.bound.offset, state.plan.log_end)
+
+    def _find_hanging(self, state: _PartitionState) -> None:
         if state.cut_index == len(state.prefixes) and state.prefixes:
             scan = CutScan(_NO_TARGET).run(self._snapshot(state, len(state.prefixes) - 1), ())
             state.hanging = dict(scan.transactions)
 
     def _find_cut(self, state: _PartitionState, suspects: Container[int]) -> int | None:
         """Scan the segments that may reach the target, and those whose base offset is in *suspects*, until one does."""
+        reaching = (at for at, prefix in enumerate(state.prefixes) if _may_reach(prefix, state.bound))
+        earlier = enumerate(state.prefixes[: next(reaching, None)])
+        unread = [at for at, prefix in earlier if prefix.base in suspects and at not in state.scans]
+        with self.bucket.transfers.group(max_running=self.threads) as group:
+            for at, _ in zip(unread, group.imap(lambda at: self._scan(state, at, False), unread), strict=True):
+                if state.scans[at].cut is not None:
+                    break
         for at, prefix in enumerate(state.prefixes):
             may_reach = _may_reach(prefix, state.bound)
             if not may_reach and prefix.base not in suspects:
@@ -281,6 +307,9 @@ class CutPointFinder:
 
         def needed_indexes(state: _PartitionState) -> set[int]:
             found = {state.cut_index, *state.pending} if state.cut < state.plan.log_end else set(state.pending)
+            if state.is_lowered_into_unread:  # the cut may move further, through as many segments again
+                moved = bisect_right(state.prefixes, state.requested, key=lambda prefix: prefix.stop) - state.cut_index
+                found.update(range(max(0, state.cut_index - moved + 1), state.cut_index))
             if not alone:
                 found |= {*self._needed_after_cut(state), *self._needed_before_cut(state, split)}
             return {at for at in found if at < len(state.prefixes) and at not in state.scans}
@@ -293,18 +322,24 @@ class CutPointFinder:
         ]
 
     def _needed_after_cut(self, state: _PartitionState) -> list[int]:
-        """Return the next segment after the cut that may end a transaction which another partition keeps."""
+        """Return the next segments after the cut that may end a transaction which another partition keeps.
+
+        It returns as many as were already read, so that the number of rounds is logarithmic.
+        """
         if state.cut >= state.plan.log_end:
             return []
+        unread, read = list[int](), 0
         for at in range(state.cut_index, len(state.prefixes)):
-            scan = state.scans.get(at)
-            if scan is None and self._has_transactions(state, at):
-                return [at]
-            if scan is not None and state.bound.until_ms is not None:
-                last_ms = max((txn.ended_ms for txn in scan.ended), default=-1)
-                if last_ms >= state.bound.until_ms + SPREAD_MS:
-                    return []
-        return []
+            if (scan := state.scans.get(at)) is None:
+                unread.append(at)
+                continue
+            read += 1
+            last_ms = max((txn.ended_ms for txn in scan.ended), default=-1)
+            if state.bound.until_ms is not None and last_ms >= state.bound.until_ms + SPREAD_MS:
+                break
+        with self.bucket.transfers.group(max_running=self.threads) as group:
+            checks = group.imap(lambda at: self._has_transactions(state, at), unread)
+            return list(islice(compress(unread, checks), max(1, read)))
 
     def _has_transactions(self, state: _PartitionState, at: int) -> bool:
         if state.prefixes[at].segment.layout.transaction is not None:
@@ -322,15 +357,20 @@ class CutPointFinder:
                     found[txn.producer_id] = min(time_ms, found.get(txn.producer_id, time_ms))
         return found
 
-    def _needed_before_cut(self, state: _PartitionState, split: Mapping[int, int]) -> Iterable[int]:
-        """Yield the segments before the cut that may hold part of a transaction that is cut off elsewhere."""
-        for at, prefix in enumerate(state.prefixes[: state.cut_index + 1]):
-            latest_ms = prefix.segment.largest_timestamp_ms
-            if at in state.scans or latest_ms is None:
-                continue
-            producers = {producer_id for producer_id, since_ms in split.items() if latest_ms >= since_ms - SPREAD_MS}
-            if producers and any(entry.producer_id in producers for entry in self._snapshot(state, at)):
-                yield at
+    def _needed_before_cut(self, state: _PartitionState, split: Mapping[int, int]) -> list[int]:
+        """Return the segments before the cut that may hold part of a transaction that is cut off elsewhere."""
+        if not split:
+            return []
+        since_ms = min(split.values()) - SPREAD_MS
+        times = {at: item.segment.largest_timestamp_ms for at, item in enumerate(state.prefixes[: state.cut_index + 1])}
+        unread = {at: ms for at, ms in times.items() if ms is not None and ms >= since_ms and at not in state.scans}
+
+        def is_needed(at: int) -> bool:
+            ended = (split.get(entry.producer_id) for entry in self._snapshot(state, at))
+            return any(ended_ms is not None and unread[at] >= ended_ms - SPREAD_MS for ended_ms in ended)
+
+        with self.bucket.transfers.group(max_running=self.threads) as group:
+            return list(compress(unread, group.imap(is_needed, unread)))
 
 
 def _suspects(state: _PartitionState) -> set[int]:

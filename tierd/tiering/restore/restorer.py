@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -64,8 +64,8 @@ class Restorer:
     threads: int | None
     """Limits the segments that are downloaded at once, and the requests for each. None: the scheduler decides."""
     report: Callable[[RestoreProgress], None]
-    generated_ends: Mapping[TopicPartition, int] = field(default_factory=dict)
-    """The log end offsets of the partitions that the caller generated itself."""
+    generate: Callable[[Sequence[RestoredPartition]], Mapping[TopicPartition, int]] = lambda _: {}
+    """Durably creates further partitions that depend on the restored ones, and returns their log end offsets."""
     cache: SegmentCache = NO_CACHE
     """What the bucket scan has already read of the segments."""
     _segments: int = 0
@@ -84,14 +84,14 @@ class Restorer:
         with use_priority(Priority.BULK), stoppable_group(self.bucket, self.threads) as (self.bucket, group):
             restored = [result for result in group.imap(lambda step: self._run_step(*step), steps) if result]
         self.disk.fsync_dir(self.root)  # the renamed directories must be durable before the checkpoints
-        self._write_checkpoints(restored)
+        self._write_checkpoints(restored, self.generate(restored))
         return restored
 
     def _find_remaining_work(self) -> list[_PartitionJob]:
         """List the segments that remain to be downloaded, and check the free disk space."""
         jobs, needed, ids = [], 0, self.journal.ids
         for plan in self.plan.partitions:
-            folder = PartitionDirectory(self.root, plan, ids[plan.source.topic_id])
+            folder = PartitionDirectory(self.root, plan, ids[plan.source.topic_id], self.journal.asked.is_for_kafka)
             is_finished = folder.final.exists()
             if is_finished and read_topic_id(folder.final) != folder.topic_id:
                 raise StartRefused(f"{folder.final} belongs to another topic with this name; restore elsewhere")
@@ -170,10 +170,12 @@ class Restorer:
             return ()
         return () if stored is None else stored.head.gaps
 
-    def _write_checkpoints(self, restored: list[RestoredPartition]) -> None:
+    def _write_checkpoints(
+        self, restored: list[RestoredPartition], generated_ends: Mapping[TopicPartition, int]
+    ) -> None:
         """Write the checkpoints of a clean shutdown, so that a broker starts without log recovery."""
-        ends = {result.plan.name: result.log_end for result in restored} | dict(self.generated_ends)
-        starts = dict.fromkeys(self.generated_ends, 0) | {result.plan.name: result.log_start for result in restored}
+        ends = {result.plan.name: result.log_end for result in restored} | dict(generated_ends)
+        starts = dict.fromkeys(generated_ends, 0) | {result.plan.name: result.log_start for result in restored}
         for name, offsets in (
             (file_names.LOG_START_CHECKPOINT, starts),
             (file_names.REPLICATION_CHECKPOINT, ends),

@@ -162,6 +162,8 @@ def _contents(files: IndexFiles) -> dict[Suffix, bytes]:
 
 def _write_files(disk: Disk, folder: Path, prefix: SegmentPrefix, contents: dict[Suffix, bytes]) -> list[Path]:
     """Write *contents* under their final names. They mean nothing until the `.log` has its name too."""
+    if (txn_index := folder / _name(prefix, Suffix.TXN_INDEX)).exists():
+        disk.unlink(txn_index)  # an earlier run may have aborted transactions in it
     paths = [folder / _name(prefix, suffix) for suffix in contents]
     for path, raw in zip(paths, contents.values(), strict=True):
         disk.write_new(path, raw)

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.store_factory import Bucket
@@ -55,16 +54,23 @@ def snapshot_at_end(bucket: Bucket, segment: RemoteSegment) -> list[ProducerEntr
 
 def producers_before(bucket: Bucket, prefixes: Sequence[SegmentPrefix], at: int) -> ProducerStateManager:
     """Return the producer state at the start of `prefixes[at]`; empty after a gap. Raises as `remote_batches` does."""
-    earlier = [number for number in range(at) if prefixes[number].segment.size_bytes]
-    if not earlier or not _are_contiguous(prefixes[earlier[-1] : at + 1]):
+    if at == 0 or prefixes[at - 1].stop != prefixes[at].base:
         return ProducerStateManager()
-    last = earlier[-1]
-    if prefixes[last].is_whole:
-        return ProducerStateManager.from_entries(snapshot_at_end(bucket, prefixes[last].segment), 0)
-    producers = producers_before(bucket, prefixes, last)
-    with remote_batches(bucket, prefixes[last].segment, prefixes[last].size_bytes) as batches:
-        return replay_producers(producers, batches)
+    return producers_after(bucket, prefixes, at - 1)
 
 
-def _are_contiguous(prefixes: Sequence[SegmentPrefix]) -> bool:
-    return all(before.stop == after.base for before, after in pairwise(prefixes))
+def producers_after(bucket: Bucket, prefixes: Sequence[SegmentPrefix], at: int) -> ProducerStateManager:
+    """Return the producer state at the end of `prefixes[at]`. Raises as `remote_batches` does."""
+    first, entries = at, list[ProducerEntry]()
+    while True:
+        if prefixes[first].is_whole and prefixes[first].size_bytes:
+            first, entries = first + 1, snapshot_at_end(bucket, prefixes[first].segment)
+            break
+        if first == 0 or prefixes[first - 1].stop != prefixes[first].base:
+            break
+        first -= 1
+    producers = ProducerStateManager.from_entries(entries, 0)
+    for prefix in prefixes[first : at + 1]:
+        with remote_batches(bucket, prefix.segment, prefix.size_bytes) as batches:
+            replay_producers(producers, batches)
+    return producers

@@ -18,7 +18,7 @@ Part = TypeVar("Part")
 
 SPREAD_MS = 60_000
 """Markers that are further apart than this belong to different transactions."""
-_SIMULTANEOUS_MS = 5
+SIMULTANEOUS_MS = 5
 """Markers that are this close belong to the same transaction, regardless of record timestamps."""
 
 
@@ -160,6 +160,6 @@ def _is_same_transaction(txn: Transaction, own: _EpochTransactions, counterpart:
 def _may_be_same(txn: Transaction, other: Transaction) -> bool:
     earlier, later = (txn, other) if txn.ended_ms <= other.ended_ms else (other, txn)
     apart_ms = later.ended_ms - earlier.ended_ms
-    if _SIMULTANEOUS_MS < apart_ms <= SPREAD_MS:
+    if SIMULTANEOUS_MS < apart_ms <= SPREAD_MS:
         return later.began_ms is None or later.began_ms <= earlier.ended_ms
-    return apart_ms <= _SIMULTANEOUS_MS
+    return apart_ms <= SIMULTANEOUS_MS

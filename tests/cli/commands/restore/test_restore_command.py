@@ -55,6 +55,8 @@ def test_restores_every_topic_without_changing_the_bucket(restore: RestoreComman
     result = restore()
     assert (result.code, result.err) == (0, "")
     assert result.out.splitlines() == [
+        "the bucket has no consumer group offsets for these topics; consumers start at auto.offset.reset",
+        "the bucket has no topic settings for plain, txn; the defaults apply",
         f"restored to {restore.to}: 2 topics, 2 partitions, 51.9 KiB",
         "the restored topics have new ids: they are separate logs from those in the bucket",
     ]
@@ -69,7 +71,8 @@ def test_dry_run_creates_nothing(restore: RestoreCommand) -> None:
     assert result.out.splitlines()[0] == "plain-0: offsets 0 to 240 (exclusive), 4 segments, 30.3 KiB"
     offsets_file = json.loads(restore("--dry-run", "--json", "--topic", "txn").out)
     (partition,) = offsets_file.pop("partitions")
-    assert offsets_file == {"url": restore.remote.url, "dry_run": True, "bytes": partition["bytes"], "groups": None}
+    expected = {"url": restore.remote.url, "dry_run": True, "bytes": partition["bytes"], "groups": None}
+    assert {key: offsets_file[key] for key in expected} == expected
     assert (partition["topic"], partition["log_end"]) == ("txn", 216)
     assert not restore.to.exists()
     assert not restore.state.exists()
@@ -99,7 +102,7 @@ def test_settings_and_new_ids_are_written_to_the_registry(restore: RestoreComman
     )
     result = restore("--topic", "plain")
     assert result.code == 0
-    assert "ignoring a setting: Unknown topic config name: of.a.later.tierd" in result.err
+    assert "topic plain: not applied: of.a.later.tierd=1 (it is unknown" in result.out
     assert {path.name for path in restore.to.iterdir() if path.is_dir()} == {"plain-0", "plain-1", "plain-2"}
     registry = Registry.open(restore.state / "registry.sqlite")
     (row,) = registry.topics()

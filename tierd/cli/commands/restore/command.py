@@ -8,13 +8,28 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
+from tierd.base.disk import write_atomically
 from tierd.base.errors import StartRefused
 from tierd.base.exit_codes import Exit
-from tierd.base.text import counted
-from tierd.cli.commands.restore.end_offsets import check_ids, parse_request, requested_bounds, restore_warnings
+from tierd.base.ids import TopicPartition
+from tierd.cli.commands.restore.end_offsets import (
+    check_ids,
+    check_request,
+    parse_time_ms,
+    read_ends,
+    requested_bounds,
+    restore_warnings,
+)
 from tierd.cli.commands.restore.glacier_thaw import thaw_bucket
-from tierd.cli.commands.restore.group_offsets import format_groups, groups_document, offsets_topic, write_groups
-from tierd.cli.commands.restore.kafka_bootstrap import FORMATTED, check_formatted, write_bootstrap
+from tierd.cli.commands.restore.group_offsets import offsets_topic, write_groups
+from tierd.cli.commands.restore.kafka_bootstrap import (
+    FORMATTED,
+    check_formatted,
+    kafka_topics,
+    next_producer_id,
+    write_bootstrap,
+)
+from tierd.cli.commands.restore.summary import RestoreSummary
 from tierd.cli.commands.restore.topic_registry import register_topics
 from tierd.cli.common.bucket_scan import scan_bucket
 from tierd.cli.common.options import (
@@ -27,11 +42,12 @@ from tierd.cli.common.options import (
     require_bucket_url,
     set_option,
 )
-from tierd.cli.common.output import print_json, progress_bar, size
+from tierd.cli.common.output import print_json, progress_bar
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY, RESTORE
 from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.directory_lock import DirectoryLock
@@ -39,16 +55,22 @@ from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.segment_cache import SegmentCache
 from tierd.tiering.restore import journal
+from tierd.tiering.restore.archived_metadata import read_metadata
+from tierd.tiering.restore.consistent_cut import ConsistentCutFinder
+from tierd.tiering.restore.dropped_transactions import predict_dropped
 from tierd.tiering.restore.glacier_thaw import TIERS
-from tierd.tiering.restore.group_offsets import RestoredOffsets, clamp_offsets, find_offsets_backup
+from tierd.tiering.restore.group_offsets import RestoredOffsets, clamp_offsets
 from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tiering.restore.partition_directory import RestoredPartition
-from tierd.tiering.restore.plan import PartitionPlan, RestorePlan, make_plan
+from tierd.tiering.restore.plan import RestorePlan, make_plan
 from tierd.tiering.restore.point_in_time import CutPointFinder
+from tierd.tiering.restore.recovery_point import choose_time
 from tierd.tiering.restore.restorer import RestoreProgress, Restorer
-from tierd.tiering.verify.missing_offsets import COMPACTED
+from tierd.tiering.restore.topic_settings import plan_settings
+from tierd.tiering.restore.zookeeper_commands import format_commands
 from tierd.tiering.verify.stoppable_group import stoppable_group
 
+ZOOKEEPER_COMMANDS = "zookeeper-commands.txt"
 _SEGMENT_CACHE_BYTES = 16 * 1024 * 1024
 _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
 
@@ -59,8 +81,22 @@ _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
 @click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
 @click.option("--until", metavar="TIME", help="Restore only records before TIME (ISO 8601 or epoch milliseconds).")
 @click.option("--offsets", metavar="FILE", type=READABLE_PATH, help="End partitions at the offsets in this JSON file.")
+@click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
+@click.option(
+    "--assume-archived",
+    metavar="TOPIC",
+    multiple=True,
+    help="With --consistent, ignore this topic's recovery point; may be repeated.",
+)
 @click.option("--keep-ids", is_flag=True, help="Keep the topic ids; refused if the bucket has later offsets.")
 @click.option("--kafka", is_flag=True, help="Restore into a freshly formatted Kafka log directory.")
+@click.option(
+    "--zookeeper-broker",
+    metavar="ID",
+    type=click.IntRange(0, 2**31 - 1),
+    help="Restore for the broker with this id in a new ZooKeeper-mode cluster.",
+)
+@click.option("--apply-retention", is_flag=True, help="Apply Kafka's archived retention, which deletes older records.")
 @click.option("--thaw", is_flag=True, help="Only request readable copies of objects in Glacier.")
 @click.option("--thaw-days", metavar="N", type=click.IntRange(1), default=7, help="Days to keep them. Default: 7.")
 @click.option("--thaw-tier", type=click.Choice(TIERS), default=TIERS[0], help="Glacier retrieval tier.")
@@ -76,22 +112,31 @@ def restore(
     topics: tuple[str, ...],
     until: str | None,
     offsets: Path | None,
+    consistent: bool,
+    assume_archived: tuple[str, ...],
     keep_ids: bool,
     kafka: bool,
+    zookeeper_broker: int | None,
+    apply_retention: bool,
     thaw: bool,
     thaw_days: int,
     thaw_tier: str,
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Restore partition directories from a bucket, byte for byte, as a clean shutdown would leave them.
+    """Restore partition directories from a bucket, with identical batches, as a clean shutdown would leave them.
 
     With --until, a partition ends before the first batch that has a record of that time or later. With --offsets, it
-    ends at the given offset. Either end is lowered if it would split a transaction in any partition. Consumer group
-    offsets are restored too, limited to the new log end offsets.
+    ends at the given offset. Either end is lowered if it would split a transaction in any partition. With
+    --consistent, all partitions end at the earliest recovery point that watch mode has published for them, and each
+    transaction is committed in all of its partitions or in none.
+
+    Consumer group offsets are restored too, limited to the restored logs, and so are topic settings. Kafka's retention
+    and the settings that need several brokers are only printed. Transactions without a marker are aborted and listed.
 
     With --kafka, the topics are added to the bootstrap.checkpoint of a directory that kafka-storage.sh has formatted
     for a combined broker and controller that has never started. Topics without their own retention keep everything.
+    With --zookeeper-broker, commands for zookeeper-shell.sh are written to the state directory instead.
 
     With --thaw, nothing is restored. Objects in Glacier are requested from S3, and the expected wait is printed.
 
@@ -99,49 +144,87 @@ def restore(
     interrupted restore, repeat the command. Restored topics are separate logs and get new ids. Use --keep-ids only if
     the owner of the bucket is permanently gone.
 
-    Exits with 1 if offsets are missing from the bucket; everything else is restored.
+    Exits with 1 if offsets are missing from the bucket or its metadata is unreadable; everything else is restored.
     """
     settings = load(replace(options, data=(to,)))
     if thaw:
         return thaw_bucket(settings, topics, days=thaw_days, tier=thaw_tier, dry_run=dry_run, as_json=as_json)
     url = require_bucket_url(settings)
-    request = parse_request(url, topics, until, offsets, keep_ids=keep_ids, kafka=kafka)
+    request = RestoreRequest(
+        url=url,
+        wanted=tuple(sorted(set(topics))),
+        until_ms=None if until is None else parse_time_ms(until),
+        ends=() if offsets is None else read_ends(offsets),
+        keep_ids=keep_ids,
+        kafka=kafka,
+        zookeeper_broker=zookeeper_broker,
+        consistent=consistent,
+        assumed_archived=tuple(sorted(set(assume_archived))),
+        apply_retention=apply_retention,
+    )
+    check_request(request)
     job = _open_journal(settings, settings.data_dirs[0], request)
     with scan_bucket(settings, url) as inventory:
         inventory.segment_cache = SegmentCache(_SEGMENT_CACHE_BYTES)
-        with stoppable_group(inventory.bucket) as (bucket, group):
-            offsets_backup = group.submit(find_offsets_backup, bucket, job.asked.until_ms)
-            plan = _apply_bounds(make_plan(inventory, topics), inventory.bucket, job)
+        summary = _plan(inventory, job, dry_run=dry_run)
+        if not dry_run:
+            summary = _restore(settings, inventory, summary)
+    if as_json:
+        print_json(summary.document())
+    else:
+        summary.print_text(settings.data_dirs[0])
+    if zookeeper_broker is not None and not dry_run:
+        command = f"zookeeper-shell.sh HOST:PORT < {settings.state_dir / ZOOKEEPER_COMMANDS}"
+        click.echo(f"before the broker's first start, create the topics with: {command}", err=as_json)
+    return Exit.FAILED if summary.is_incomplete and not dry_run else Exit.DONE
+
+
+def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> RestoreSummary:
+    request = job.asked
+    with stoppable_group(inventory.bucket) as (bucket, group):
+        if request.consistent and job.consistent is None:
+            # In a running cluster, a report that is read after the listing may cover segments that the listing lacks.
+            reports = list(read_nodes(bucket.store, bucket.keys))
+            plan = make_plan(inventory, request.wanted)
+            job = replace(job, consistent=choose_time(plan, reports, request))
+            reading = group.submit(read_metadata, bucket, job.cut_ms)
+        else:
+            reading = group.submit(read_metadata, bucket, job.cut_ms)
+            plan = make_plan(inventory, request.wanted)
+        plan, job = _apply_bounds(plan, inventory.bucket, job)
         check_ids(plan, job)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
-        for name in plan.without_topic_file:
-            effect = "its settings and its partitions without archived records are not restored"
-            click.echo(f"topic {name}: WARNING: the bucket has no topic file; {effect}", err=True)
-        job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
-        groups = _group_offsets(offsets_backup.result(), plan, job)
-        if dry_run:
-            _print_plan(plan, groups, as_json=as_json)
-            return Exit.DONE
-        restored = _restore(settings, inventory, plan, groups, job)
-    if as_json:
-        print_json(_document(plan, groups, [_restored_row(partition) for partition in restored], dry_run=False))
-    else:
-        _print_report(plan, groups, restored, settings.data_dirs[0])
-        if not keep_ids:
-            click.echo("the restored topics have new ids: they are separate logs from those in the bucket")
-    has_gaps = any(partition.has_unaccepted_loss for partition in restored)
-    return Exit.FAILED if has_gaps or plan.unreadable else Exit.DONE
+        predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
+        dropped = dict(predicted) if dry_run else {}
+    job, metadata = job.with_ids(planned.topic.topic_id for planned in plan.topics), reading.result()
+    return RestoreSummary(
+        plan=plan,
+        job=job,
+        metadata=metadata,
+        settings=plan_settings(plan, metadata.settings, request),
+        groups=_group_offsets(metadata.offsets, plan, job),
+        dropped=dropped,
+        restored=None,
+    )
 
 
-def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> RestorePlan:
-    """Return *plan* with the end offsets that --until or --offsets selects."""
-    if not job.asked.cuts:
-        return plan
-    bounds = requested_bounds(plan, job)
+def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> tuple[RestorePlan, RestoreJournal]:
+    """Cut *plan* at the requested ends, or at those of an interrupted run, and record them in the journal."""
+    if not (job.asked.cuts or job.ends):
+        return plan, replace(job, ends=plan.ends) if job.asked.is_for_kafka else job
     with progress_bar("restore") as update_progress:
-        finder = CutPointFinder(bucket, None, _progress_callback(update_progress))
-        return plan.with_partitions(finder.run(plan.partitions, bounds, settled=bool(job.ends)))
+        report = _progress_callback(update_progress)
+        if job.consistent is not None and not job.ends:
+            cut = ConsistentCutFinder(bucket, job.consistent.time_ms, report).run(plan.partitions)
+            plan = plan.with_partitions(cut.plans)
+            job = replace(job, consistent=replace(job.consistent, is_estimate=cut.is_estimate))
+        else:
+            finder = CutPointFinder(bucket, None, report)
+            plan = plan.with_partitions(
+                finder.run(plan.partitions, requested_bounds(plan, job), settled=bool(job.ends))
+            )
+    return plan, replace(job, ends=plan.ends)
 
 
 def _group_offsets(file: GroupFile | None, plan: RestorePlan, job: RestoreJournal) -> RestoredOffsets | None:
@@ -176,115 +259,51 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
     return saved
 
 
-def _restore(
-    settings: Settings,
-    inventory: BucketInventory,
-    plan: RestorePlan,
-    groups: RestoredOffsets | None,
-    job: RestoreJournal,
-) -> list[RestoredPartition]:
+def _restore(settings: Settings, inventory: BucketInventory, planned: RestoreSummary) -> RestoreSummary:
     disk, to, file = PosixDisk(), settings.data_dirs[0], settings.state_dir / RESTORE
+    plan, job, groups = planned.plan, planned.job, planned.groups
+    offsets = None if groups is None else offsets_topic(settings, job)
+
+    def write_offsets(restored: Sequence[RestoredPartition]) -> Mapping[TopicPartition, int]:
+        """Clamp the offsets to what was really restored, which a lost segment or an earlier run may have changed."""
+        nonlocal groups
+        actual = (
+            replace(item.plan, log_start=item.log_start, log_end=item.log_end - item.markers) for item in restored
+        )
+        groups = _group_offsets(planned.metadata.offsets, plan.with_partitions(actual), job)
+        if groups is None or offsets is None:
+            return {}
+        return write_groups(disk, to, offsets, groups, legacy=job.asked.zookeeper_broker is not None)
+
     make_directory(disk, to)
     make_directory(disk, settings.state_dir)
     lock = DirectoryLock(to)
     try:
-        if job.asked.cuts:
-            job = replace(job, ends=plan.ends)
         journal.save_journal(disk, file, job)
-        offsets = None if groups is None else offsets_topic(settings, job)
-        group_log_ends = {} if groups is None or offsets is None else write_groups(disk, to, offsets, groups)
         with progress_bar("restore") as update_progress:
             report = _progress_callback(update_progress)
             restored = Restorer(
-                inventory.bucket, disk, to, plan, job, None, report, group_log_ends, inventory.segment_cache
+                inventory.bucket, disk, to, plan, job, None, report, write_offsets, inventory.segment_cache
             ).run()
-        if job.asked.kafka:
-            write_bootstrap(disk, to, plan, job, offsets)
+        if job.asked.is_for_kafka:
+            topics = kafka_topics(plan, planned.settings, job, offsets)
+            producer_id = next_producer_id(restored, SystemClock().now_ms())
+            if job.asked.zookeeper_broker is None:
+                write_bootstrap(disk, to, topics, producer_id)
+            else:
+                commands = format_commands(job.asked.zookeeper_broker, topics, producer_id)
+                write_atomically(disk, settings.state_dir / ZOOKEEPER_COMMANDS, commands.encode())
         else:
-            register_topics(settings.state_dir / REGISTRY, plan, job, offsets)
+            register_topics(settings.state_dir / REGISTRY, plan, planned.settings, job, offsets)
         disk.unlink(file)
         disk.fsync_dir(settings.state_dir)
         if job.asked.kafka and not any(settings.state_dir.iterdir()):
             disk.rmdir(settings.state_dir)
-        return restored
     finally:
         lock.release()
+    dropped = {partition.plan.name: partition.dropped for partition in restored}
+    return replace(planned, groups=groups, dropped=dropped, restored=restored)
 
 
 def _progress_callback(update_progress: Callable[[Mapping[str, Any]], None]) -> Callable[[RestoreProgress], None]:
     return lambda progress: update_progress(asdict(progress))
-
-
-def _document(
-    plan: RestorePlan, groups: RestoredOffsets | None, partitions: Sequence[Mapping[str, Any]], *, dry_run: bool
-) -> dict[str, Any]:
-    """Return the --json document. End offsets are exclusive."""
-    return {
-        "url": plan.url,
-        "dry_run": dry_run,
-        "bytes": plan.size_bytes,
-        "groups": groups_document(groups),
-        "partitions": partitions,
-    }
-
-
-def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
-    return {
-        "topic": partition.name.topic,
-        "source_id": str(partition.source.topic_id),
-        "partition": partition.name.partition,
-        "log_start": partition.log_start,
-        "log_end": partition.log_end,
-        "source_end": partition.source_end,
-        "torn": partition.is_end_lowered,
-        "segments": len(partition.segments),
-        "bytes": partition.size_bytes,
-        "missing": partition.missing,
-    }
-
-
-def _restored_row(restored: RestoredPartition) -> dict[str, Any]:
-    offsets = {"log_start": restored.log_start, "log_end": restored.log_end}
-    warnings = [{"start": gap.start, "stop": gap.stop, "reason": gap.reason} for gap in restored.warnings]
-    missing = {"lost": [asdict(lost) for lost in restored.lost], "warnings": warnings}
-    return _planned_row(restored.plan) | offsets | {"topic_id": str(restored.topic_id)} | missing
-
-
-def _print_plan(plan: RestorePlan, groups: RestoredOffsets | None, *, as_json: bool) -> None:
-    if as_json:
-        print_json(_document(plan, groups, [_planned_row(partition) for partition in plan.partitions], dry_run=True))
-        return
-    for partition in plan.partitions:
-        contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
-        reason = ", lowered to keep a transaction complete" if partition.is_end_lowered else ""
-        cut = f"; the bucket ends at {partition.source_end}{reason}" if partition.is_cut else ""
-        click.echo(
-            f"{partition.name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}{cut}"
-        )
-        for start, stop in partition.missing:
-            click.echo(f"{partition.name}: offsets {start} to {stop - 1} are missing from the bucket", err=True)
-    click.echo(f"would be restored: {_format_total(plan, groups, plan.size_bytes)}")
-
-
-def _print_report(
-    plan: RestorePlan, groups: RestoredOffsets | None, restored: Sequence[RestoredPartition], to: Path
-) -> None:
-    for partition in restored:
-        for lost in partition.lost:
-            label = "accepted as lost" if lost.accepted else "LOST"
-            click.echo(f"{partition.plan.name}: {label}: offsets {lost.start} to {lost.stop - 1}: {lost.reason}")
-        if unexplained := [warning for warning in partition.warnings if warning.reason != COMPACTED]:
-            first, *others = unexplained
-            more = f" and {counted(len(others), 'more range')}" if others else ""
-            where = f"offsets {first.start} to {first.stop - 1}{more}"
-            click.echo(f"{partition.plan.name}: WARNING: {where}: {first.reason}", err=True)
-    total = _format_total(plan, groups, sum(partition.size_bytes + partition.indexes_bytes for partition in restored))
-    incomplete = sum(partition.has_unaccepted_loss for partition in restored)
-    losses = f"; offsets are LOST in {counted(incomplete, 'partition')}" if incomplete else ""
-    click.echo(f"restored to {to}: {total}{losses}")
-
-
-def _format_total(plan: RestorePlan, groups: RestoredOffsets | None, size_bytes: int) -> str:
-    offsets = "" if groups is None else f"; {format_groups(groups)}"
-    topics, partitions = counted(len(plan.topics), "topic"), counted(len(list(plan.partitions)), "partition")
-    return f"{topics}, {partitions}, {size(size_bytes)}{offsets}"

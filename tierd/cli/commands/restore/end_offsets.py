@@ -1,7 +1,7 @@
 """Parses and checks where a restore ends: `--until TIME` and `--offsets FILE`."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -18,20 +18,14 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_FORMATS = "a time with its zone, such as 2026-07-01T12:00:00Z, or epoch milliseconds, such as 1782907200000"
 
 
-def parse_request(
-    url: str, topics: Iterable[str], until: str | None, offsets: Path | None, *, keep_ids: bool, kafka: bool
-) -> RestoreRequest:
-    """Build the restore request from the command line. Raise UsageError if it is invalid."""
-    if until is not None and offsets is not None:
-        raise UsageError("--until and --offsets cannot be combined")
-    return RestoreRequest(
-        url=url,
-        wanted=tuple(sorted(set(topics))),
-        until_ms=None if until is None else parse_time_ms(until),
-        ends=() if offsets is None else read_ends(offsets),
-        keep_ids=keep_ids,
-        kafka=kafka,
-    )
+def check_request(request: RestoreRequest) -> None:
+    """Raise UsageError if the options contradict each other."""
+    if request.ends and (request.until_ms is not None or request.consistent):
+        raise UsageError(f"{'--consistent' if request.consistent else '--until'} and --offsets cannot be combined")
+    if request.kafka and request.zookeeper_broker is not None:
+        raise UsageError("--kafka and --zookeeper-broker cannot be combined: --kafka is for KRaft clusters")
+    if request.assumed_archived and not request.consistent:
+        raise UsageError("--assume-archived requires --consistent")
 
 
 def parse_time_ms(text: str) -> int:
@@ -119,7 +113,8 @@ def requested_bounds(plan: RestorePlan, journal: RestoreJournal) -> dict[Partiti
     names = {(planned.name.topic, planned.name.partition): planned for planned in plan.partitions}
     if journal.ends:
         saved = {(end.topic, end.partition): end.offset for end in journal.ends}
-        return {planned.source: CutTarget(offset=saved.get(name, 0)) for name, planned in names.items()}
+        bounded = names if journal.asked.cuts else names.keys() & saved.keys()
+        return {names[name].source: CutTarget(offset=saved.get(name, 0)) for name in bounded}
     if journal.asked.until_ms is not None:
         return {planned.source: CutTarget(until_ms=journal.asked.until_ms) for planned in plan.partitions}
     for end in journal.asked.ends:
@@ -146,17 +141,18 @@ def check_ids(plan: RestorePlan, journal: RestoreJournal) -> None:
 def restore_warnings(plan: RestorePlan, request: RestoreRequest) -> Iterator[str]:
     """Yield warnings about ways in which the result may differ from what the operator expects."""
     yield from (f"cannot parse {key}: records that were deleted may be restored" for key in plan.unreadable)
+    for name in plan.without_topic_file:
+        effect = "its settings and its partitions without archived records are not restored"
+        yield f"topic {name}: WARNING: the bucket has no topic file; {effect}"
+    if request.consistent:
+        return
     if request.until_ms is not None:
         yield f"restoring records before {format_utc(request.until_ms)} ({request.until_ms} ms)"
     emptied = [planned for planned in plan.partitions if planned.is_cut and planned.log_end <= planned.log_start]
-    if emptied:
+    if emptied and request.cuts:
         names = ", ".join(str(planned.name) for planned in emptied)
         yield f"warning: the cut leaves no records in {names}"
     uncut = [planned for planned in plan.partitions if not planned.is_cut]
     if request.until_ms is not None and uncut:
         names = ", ".join(str(planned.name) for planned in uncut)
         yield f"{names}: the archive ends before --until; transactions may be incomplete if records were never copied"
-    remedy = "abort it with kafka-transactions.sh, or use --until" if request.kafka else "tierd aborts it at startup"
-    for planned in uncut:
-        if planned.open_from is not None:
-            yield f"{planned.name}: the transaction at offset {planned.open_from} is still open: {remedy}"

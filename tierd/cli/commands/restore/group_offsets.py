@@ -33,10 +33,13 @@ def offsets_topic(settings: Settings, journal: RestoreJournal) -> TopicRow:
     )
 
 
-def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffsets) -> Mapping[TopicPartition, int]:
+def write_groups(
+    disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffsets, *, legacy: bool
+) -> Mapping[TopicPartition, int]:
     """Write the committed offsets into `__consumer_offsets` partitions, and return their log end offsets.
 
-    Only partitions that hold a group are written. Raise DiskFull or OSError.
+    Only partitions that hold a group are written. *legacy* selects the record version that Kafka before 3.5 can read.
+    Raise DiskFull or OSError.
     """
     from tierd.broker.groups.offset_backup import to_commit  # slow to import
     from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key
@@ -46,7 +49,8 @@ def write_groups(disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffse
     for group in clamped.groups:
         for commit in group.offsets:
             key = encode_commit_key(CommitKey(group.group, commit.topic, commit.partition))
-            records[partition_of(group.group, topic.partitions)].append((key, encode_commit(to_commit(commit))))
+            value = encode_commit(to_commit(commit), legacy=legacy)
+            records[partition_of(group.group, topic.partitions)].append((key, value))
     now_ms = max(times, default=0)
     ends = {}
     for number, rows in sorted(records.items()):

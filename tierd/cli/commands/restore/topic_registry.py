@@ -1,17 +1,16 @@
 """Adds restored topics to the registry, so that tierd can start on the restored directory."""
 
-from collections.abc import Mapping
 from pathlib import Path
 
-import click
-
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
-from tierd.config.topic_definitions import TopicConfigError, check_overrides
 from tierd.tiering.restore.journal import RestoreJournal
 from tierd.tiering.restore.plan import RestorePlan
+from tierd.tiering.restore.topic_settings import SettingsPlan
 
 
-def register_topics(path: Path, plan: RestorePlan, journal: RestoreJournal, groups: TopicRow | None) -> None:
+def register_topics(
+    path: Path, plan: RestorePlan, settings: SettingsPlan, journal: RestoreJournal, groups: TopicRow | None
+) -> None:
     """Add the ids and settings of the restored topics to the registry, with `__consumer_offsets` (*groups*) if given.
 
     A bucket that tierd did not write has no topic settings. Its topics are marked as adopted, so that nothing expires
@@ -27,7 +26,7 @@ def register_topics(path: Path, plan: RestorePlan, journal: RestoreJournal, grou
                     name=topic.name,
                     partitions=len(topic.partitions),
                     created_ms=topic.created_ms,
-                    config=_supported_config(topic.name, topic.config),
+                    config=dict(settings.topics[topic.name].applied),
                     adopted=not plan.is_written_by_tierd,
                 )
             )
@@ -36,14 +35,3 @@ def register_topics(path: Path, plan: RestorePlan, journal: RestoreJournal, grou
         registry.put(INHERITED, "restore")
     finally:
         registry.close()
-
-
-def _supported_config(topic: str, config: Mapping[str, str]) -> dict[str, str]:
-    """Drop the settings that this version does not accept, such as those written by a newer tierd."""
-    known: dict[str, str] = {}
-    for name, text in config.items():
-        try:
-            known |= check_overrides({name: text})
-        except TopicConfigError as error:
-            click.echo(f"topic {topic}: ignoring a setting: {error}", err=True)
-    return known

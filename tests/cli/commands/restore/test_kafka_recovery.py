@@ -1,0 +1,236 @@
+"""`tierd restore` of a watch mode archive: recovery points, open transactions, group offsets and topic settings."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kit.builders.watch_archive import MINUTE_MS, START_MS, WatchArchive
+from kit.harnesses.cli import CliResult, tierd
+from tierd.base.errors import RemoteUnavailable
+from tierd.broker.partitions.registry import Registry
+from tierd.cli.commands.restore import command
+from tierd.remote.object_keys import KafkaSeries
+from tiering.restore.test_kraft_bootstrap import FORMATTED
+
+DAY_MS = 24 * 60 * MINUTE_MS
+
+
+class Restore:
+    """The archive has a transaction whose marker is in `orders` but not in `payments`, and an empty topic."""
+
+    def __init__(self, capsys: pytest.CaptureFixture[str], root: Path) -> None:
+        self.capsys, self.to, self.archive = capsys, root / "data", WatchArchive(root / "bucket")
+        orders, payments, _ = (self.archive.add_topic(name) for name in ("orders", "payments", "idle"))
+        for log in (orders, payments):
+            log.data(START_MS, producer=(7, 0))
+            log.data(START_MS + 1)
+        orders.marker(START_MS + 10, (7, 0))
+        orders.data(START_MS + 2 * MINUTE_MS)
+        self.archive.upload()
+        self.archive.report(1, orders=START_MS + 3 * MINUTE_MS, payments=START_MS + 5, idle=START_MS + 2 * MINUTE_MS)
+        self.archive.report(2, payments=START_MS + 11)
+
+    def __call__(self, *arguments: str) -> CliResult:
+        if "--kafka" in arguments and not self.to.exists():
+            self.to.mkdir()
+            (self.to / "meta.properties").write_text("version=1\nnode.id=5\ndirectory.id=pg2V57h6Q-ieqnbLpTHdaA\n")
+            (self.to / "bootstrap.checkpoint").write_bytes(FORMATTED)
+        return tierd(self.capsys, "restore", "--remote", self.archive.url, "--to", self.to, *arguments)
+
+    def json(self, *arguments: str) -> dict[str, Any]:
+        result = self("--json", *arguments)
+        assert result.code == 0, result
+        return json.loads(result.out)
+
+    def interrupt(self, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> None:
+        """Run a restore that fails at its last step."""
+
+        def fail(*_: object) -> None:
+            raise RemoteUnavailable("interrupted")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(command, "write_bootstrap", fail)
+            assert self(*arguments).code == 5
+
+
+@pytest.fixture
+def restore(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Restore:
+    return Restore(capsys, tmp_path)
+
+
+def ends(document: dict[str, Any]) -> dict[str, int]:
+    return {row["topic"]: row["log_end"] for row in document["partitions"]}
+
+
+def test_dropped_transactions_are_named(restore: Restore) -> None:
+    line = "payments-0: the transaction of producer 7 at offset 0 is still open; "
+    assert f"{line}it would be aborted\n" in restore("--kafka", "--dry-run").out
+    dropped = [{"topic": "payments", "partition": 0, "first_offset": 0, "producer_id": 7}]
+    assert restore.json("--kafka", "--dry-run")["dropped_transactions"] == dropped
+    assert f"{line}it is aborted\n" in restore("--kafka").out
+
+
+def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
+    restore: Restore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restore.interrupt(monkeypatch, "--kafka")
+    restore.archive.logs["payments"].marker(START_MS + 10, (7, 0))
+    restore.archive.upload()
+    document = restore.json("--kafka")
+    assert ends(document) == {"idle": 0, "orders": 4, "payments": 3}
+    assert [(row["markers"], row["lost"]) for row in document["partitions"]] == [(0, []), (0, []), (1, [])]
+    assert len(document["dropped_transactions"]) == 1
+
+
+def test_consistent_restore_cuts_at_the_earliest_recovery_point(restore: Restore) -> None:
+    out = restore("--consistent", "--dry-run").out
+    assert f"({START_MS + 11} ms), the recovery point of payments-0, 2m 59s before the latest" in out
+    assert "each transaction is committed in all of its restored partitions or in none" in out
+    document = restore.json("--consistent")
+    assert ends(document) == {"idle": 0, "orders": 2, "payments": 2}
+    assert [row["topic"] for row in document["dropped_transactions"]] == ["orders", "payments"]
+    assert (document["consistent"]["time_ms"], document["consistent"]["guaranteed"]) == (START_MS + 11, True)
+
+
+def test_empty_partition_can_determine_the_time(restore: Restore) -> None:
+    document = restore.json("--consistent", "--topic", "orders", "--topic", "idle")
+    assert (document["consistent"]["partition"], ends(document)) == ("idle-0", {"idle": 0, "orders": 3})
+
+
+def test_reports_are_read_before_the_segments_are_listed(restore: Restore, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_plan = command.make_plan
+
+    def advance_after_listing(*arguments: Any) -> Any:
+        plan = make_plan(*arguments)
+        restore.archive.report(2, payments=START_MS + MINUTE_MS)
+        return plan
+
+    monkeypatch.setattr(command, "make_plan", advance_after_listing)
+    assert restore.json("--consistent")["consistent"]["time_ms"] == START_MS + 11
+
+
+def test_consistent_restore_resumes_with_the_same_cut(restore: Restore, monkeypatch: pytest.MonkeyPatch) -> None:
+    restore.interrupt(monkeypatch, "--kafka", "--consistent")
+    restore.archive.logs["payments"].marker(START_MS + 10, (7, 0))
+    restore.archive.upload()
+    restore.archive.report(2, payments=START_MS + 3 * MINUTE_MS)
+    assert "--consistent): repeat that command" in restore("--kafka").err
+    document = restore.json("--kafka", "--consistent")
+    assert (document["consistent"]["time_ms"], ends(document)) == (
+        START_MS + 11,
+        {"idle": 0, "orders": 3, "payments": 3},
+    )
+
+
+def test_partition_without_a_recovery_point_is_refused(restore: Restore) -> None:
+    restore.archive.put(restore.archive.keys.node(1), b"{")
+    result = restore("--consistent")
+    assert (result.code, restore.to.exists()) == (4, False)
+    assert "no recovery point is known for idle-0, orders-0" in result.err
+    assert "has no recovery point for the selected topics" in restore("--consistent", "--topic", "idle").err
+    flags = result.err.split("without the guarantee: ")[1].split()
+    assert (
+        "WARNING: transactions may be incomplete: the archive of idle"
+        in restore("--consistent", "--dry-run", *flags).out
+    )
+    assert restore.json("--consistent", *flags)["consistent"]["guaranteed"] is False
+
+
+def test_stale_partition_does_not_silently_move_the_cut(restore: Restore) -> None:
+    restore.archive.report(3, orders=START_MS + 90 * DAY_MS, idle=START_MS + 90 * DAY_MS)
+    result = restore("--consistent")
+    assert (result.code, "payments-0 is archived only through" in result.err) == (4, True)
+    assert (
+        f"--assume-archived payments. To cut all topics at the earlier time, add --until {START_MS + 11}" in result.err
+    )
+    for until_ms, time_ms in ((START_MS + 11, START_MS + 11), (START_MS + DAY_MS, START_MS + 11), (START_MS, START_MS)):
+        assert restore.json("--consistent", "--dry-run", "--until", str(until_ms))["consistent"]["time_ms"] == time_ms
+
+
+def test_gap_below_the_cut_voids_the_guarantee(restore: Restore) -> None:
+    orders = restore.archive.logs["orders"]
+    orders.data(START_MS + 2 * MINUTE_MS)
+    orders.data(START_MS + 2 * MINUTE_MS)
+    orders.upload(restore.archive.store, (5, 6))
+    result = restore("--consistent", "--topic", "orders")
+    assert (result.code, "transactions may be incomplete: offsets are missing in orders-0" in result.out) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [("--assume-archived", "idle"), ("--consistent", "--assume-archived", "x"), ("--kafka", "--zookeeper-broker", "1")],
+)
+def test_contradictory_options_are_refused(restore: Restore, arguments: tuple[str, ...]) -> None:
+    assert restore(*arguments).code == 2
+
+
+def test_group_offsets_are_those_before_the_cut(restore: Restore) -> None:
+    restore.archive.commit(START_MS + 5, orders=1)
+    restore.archive.commit(START_MS + MINUTE_MS, orders=4, payments=3, idle=50)
+    groups = restore.json("--dry-run")["groups"]
+    assert (groups["taken_ms"], groups["offsets"], groups["set_back"]) == (START_MS + MINUTE_MS, 3, 2)
+    assert restore.json("--dry-run", "--consistent")["groups"]["taken_ms"] == START_MS + 5
+    assert "no group offsets from before the cut" in restore("--dry-run", "--until", str(START_MS + 1)).out
+
+
+SETTINGS = {
+    "max.message.bytes": "5000000",
+    "retention.ms": "60000",
+    "min.insync.replicas": "2",
+    "remote.storage.enable": "true",
+    "leader.replication.throttled.replicas": "*",
+    "segment.bytes": "1000",
+    "message.format.version": "2.8\x1b",
+}
+
+
+def test_topic_settings_are_applied_or_printed(restore: Restore) -> None:
+    orders = restore.archive.settings_of("orders", SETTINGS)
+    restore.archive.put_settings(orders, replace(orders, topic="_schemas", topic_id=None, overrides={}))
+    out = restore("--kafka", "--dry-run").out
+    assert [line.split(" (")[0] for line in out.splitlines() if line.startswith("topic ")] == [
+        "topic orders: replication factor was 3; settings: retention.ms=-1 retention.bytes=-1 cleanup.policy=delete "
+        "max.message.bytes=5000000",
+        "topic orders: not applied: retention.ms=60000",
+        "topic orders: not applied: leader.replication.throttled.replicas=* min.insync.replicas=2",
+        "topic orders: not applied: remote.storage.enable=true",
+        'topic orders: not applied: message.format.version="2.8\\u001b" segment.bytes=1000',
+        "topic _schemas: NOT RESTORED, its records were not archived; 1 partition, replication factor 3; settings: "
+        "cleanup.policy=delete",
+    ]
+    assert "the bucket has no topic settings for idle, payments" in out
+    document = restore.json("--kafka", "--apply-retention")
+    assert [row["settings"]["retention.ms"] for row in document["topics"]] == ["-1", "60000", "-1"]
+    assert [row["topic"] for row in document["unarchived_topics"]] == ["_schemas"]
+    assert b"\x12max.message.bytes\x085000000" in (restore.to / "bootstrap.checkpoint").read_bytes()
+
+
+def test_tierd_gets_kafkas_settings_without_its_retention(restore: Restore) -> None:
+    restore.archive.put_settings(restore.archive.settings_of("orders", SETTINGS))
+    assert restore("--topic", "orders").code == 0
+    registry = Registry.open(restore.to.with_name("data.tierd") / "registry.sqlite")
+    assert [row.config for row in registry.topics()] == [{"cleanup.policy": "delete", "max.message.bytes": "5000000"}]
+    registry.close()
+
+
+@pytest.mark.parametrize("series", list(KafkaSeries))
+def test_unreadable_metadata_is_reported(restore: Restore, series: KafkaSeries) -> None:
+    restore.archive.put(restore.archive.keys.kafka_snapshot(series, 1), b"broken")
+    result = restore()
+    assert (result.code, "are in the bucket, but are unreadable" in result.out) == (1, True)
+    assert (restore.to / "orders-0").is_dir()
+
+
+def test_zookeeper_commands_have_the_ids_and_epochs_of_the_directories(restore: Restore) -> None:
+    result = restore("--zookeeper-broker", "4", "--topic", "payments")
+    path = Path(result.out.splitlines()[-1].split(" < ")[1])
+    nodes = {node: data and json.loads(data[0]) for _, node, *data in map(str.split, path.read_text().splitlines())}
+    assert nodes["/brokers/topics/payments"]["topic_id"] in (restore.to / "payments-0/partition.metadata").read_text()
+    state = nodes["/brokers/topics/payments/partitions/0/state"]
+    assert (state["leader"], state["leader_epoch"]) == (4, 4)
+    assert nodes["/config/topics/payments"]["config"]["retention.ms"] == "-1"
+    assert int(nodes["/latest_producer_id_block"]["block_end"]) > 7
+    assert "it is aborted" in result.out

@@ -1,0 +1,80 @@
+"""Builds a `file:` bucket like one that watch mode leaves, with node reports, group offsets and topic settings."""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.own_tierer import KEYS
+from tierd.base.ids import Uuid
+from tierd.remote import crc
+from tierd.remote.metadata.archive_id import Archive, create_archive
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
+from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.object_keys import KafkaSeries
+from tierd.storage.format.batch import parse_header
+
+START_MS = 1_700_000_000_000
+MINUTE_MS = 60_000
+GROUP = "readers"
+
+
+class WatchArchive:
+    """Each topic has one partition."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self.store, self.keys, self.url = in_folder(folder).bucket.store, KEYS, f"file:{folder / KEYS.prefix}"
+        self.logs: dict[str, PartitionBuilder] = {}
+        self._uploaded: dict[str, int] = {}
+        self._sequence = 0
+        create_archive(self.store, self.keys, Archive(archive_id=Uuid(b"\1" * 16), created_ms=1))
+
+    def add_topic(self, name: str) -> PartitionBuilder:
+        log = self.logs[name] = PartitionBuilder(name)
+        file = TopicFile(topic=name, topic_id=log.topic_id, partitions=1, config={}, created_ms=1, epoch=EPOCH)
+        put_topic(self.store, self.keys, file)
+        return log
+
+    def upload(self) -> None:
+        """Upload one segment for each topic with new batches."""
+        for name, log in self.logs.items():
+            if log.end > (base := self._uploaded.get(name, 0)):
+                log.append_ms[log.end] = parse_header(log.batches[-1]).max_timestamp_ms
+                log.upload(self.store, (base, log.end))
+                self._uploaded[name] = log.end
+
+    def report(self, node: int, **times_ms: int) -> None:
+        points = tuple(
+            RecoveryPoint(topic=name, topic_id=self.logs[name].topic_id, partitions=(0,), time_ms=time_ms)
+            for name, time_ms in times_ms.items()
+        )
+        counts = dict.fromkeys(("written_ms", "partitions", "waiting_segments", "waiting_bytes", "only_here_bytes"), 0)
+        report = NodeReport(node=node, host="h", tierd="0", oldest_waiting_ms=None, recovery_points=points, **counts)
+        put_node(self.store, self.keys, report)
+
+    def commit(self, taken_ms: int, **offsets: int) -> None:
+        """Archive offsets of `GROUP`, committed in a later leader epoch than any in the bucket."""
+        rows = (GroupOffset(name, self.logs[name].topic_id, 0, at, EPOCH + 9, "", 1) for name, at in offsets.items())
+        file = KafkaGroupFile(GroupFile(taken_ms, (GroupOffsets(GROUP, tuple(rows)),)))
+        self._sequence += 1
+        self.put(self.keys.kafka_snapshot(KafkaSeries.GROUPS, self._sequence), encode_kafka_groups(file))
+
+    def settings_of(self, name: str, overrides: Mapping[str, str]) -> KafkaTopicSettings:
+        return KafkaTopicSettings(
+            topic=name,
+            topic_id=self.logs[name].topic_id,
+            partitions=1,
+            replication_factor=3,
+            overrides=overrides,
+            inherited={"cleanup.policy": "delete"},
+        )
+
+    def put_settings(self, *topics: KafkaTopicSettings) -> None:
+        self.put(self.keys.kafka_snapshot(KafkaSeries.TOPICS, 1), encode_kafka_topics(KafkaTopicFile(1, topics)))
+
+    def put(self, key: str, raw: bytes) -> None:
+        self.store.put(key, raw, crc32c=crc.crc32c(raw))

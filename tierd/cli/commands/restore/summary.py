@@ -1,0 +1,169 @@
+"""The result of `tierd restore`, or its plan with --dry-run, as text and as JSON."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tierd.base.clock import format_utc
+from tierd.base.ids import TopicPartition
+from tierd.base.text import counted
+from tierd.cli.commands.restore.group_offsets import format_groups, groups_document
+from tierd.cli.commands.restore.topic_settings import describe_settings, settings_document
+from tierd.cli.common.output import age, size
+from tierd.tiering.restore.archived_metadata import ArchivedMetadata
+from tierd.tiering.restore.dropped_transactions import DroppedTransaction
+from tierd.tiering.restore.group_offsets import RestoredOffsets
+from tierd.tiering.restore.journal import RestoreJournal
+from tierd.tiering.restore.partition_directory import RestoredPartition
+from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
+from tierd.tiering.restore.recovery_point import list_names
+from tierd.tiering.restore.topic_settings import SettingsPlan
+from tierd.tiering.verify.missing_offsets import COMPACTED
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreSummary:
+    plan: RestorePlan
+    job: RestoreJournal
+    metadata: ArchivedMetadata
+    settings: SettingsPlan
+    groups: RestoredOffsets | None
+    dropped: Mapping[TopicPartition, Sequence[DroppedTransaction]]
+    restored: Sequence[RestoredPartition] | None
+    """None in a dry run."""
+
+    @property
+    def is_incomplete(self) -> bool:
+        unreadable = self.metadata.are_offsets_unreadable or self.metadata.are_settings_unreadable
+        has_gaps = any(partition.has_unaccepted_loss for partition in self.restored or ())
+        return unreadable or has_gaps or bool(self.plan.unreadable)
+
+    def document(self) -> dict[str, Any]:
+        """Return the --json document. End offsets are exclusive."""
+        restored, consistent, limits = self.restored, self.job.consistent, list(self._consistency_limits())
+        return {
+            "url": self.plan.url,
+            "dry_run": restored is None,
+            "bytes": self.plan.size_bytes,
+            "groups": groups_document(self.groups),
+            "partitions": list(map(_planned_row, self.plan.partitions) if restored is None else map(_row, restored)),
+            "dropped_transactions": [
+                asdict(name) | asdict(txn) for name, dropped in self.dropped.items() for txn in dropped
+            ],
+            "consistent": consistent and asdict(consistent) | {"guaranteed": not limits, "limits": limits},
+            **settings_document(self.settings),
+            "notes": list(self._metadata_notes()),
+        }
+
+    def print_text(self, to: Path) -> None:
+        if self.restored is None:
+            _print_planned_partitions(self.plan)
+        else:
+            _print_losses(self.restored)
+        lines = (self._dropped_lines(), describe_settings(self.settings), self._metadata_notes(), self._cut_lines())
+        for line in (line for part in lines for line in part):
+            click.echo(line)
+        if self.restored is None:
+            click.echo(f"would be restored: {self._format_total(self.plan.size_bytes)}")
+            return
+        total = self._format_total(sum(partition.size_bytes + partition.indexes_bytes for partition in self.restored))
+        incomplete = sum(partition.has_unaccepted_loss for partition in self.restored)
+        losses = f"; offsets are LOST in {counted(incomplete, 'partition')}" if incomplete else ""
+        click.echo(f"restored to {to}: {total}{losses}")
+        if not self.job.asked.keep_ids:
+            click.echo("the restored topics have new ids: they are separate logs from those in the bucket")
+
+    def _dropped_lines(self) -> Iterator[str]:
+        outcome = "it is aborted" if self.job.asked.is_for_kafka else "tierd aborts it at startup"
+        outcome = "it would be aborted" if self.restored is None else outcome
+        for name, dropped in self.dropped.items():
+            for txn in dropped:
+                what = f"the transaction of producer {txn.producer_id} at offset {txn.first_offset}"
+                yield f"{name}: {what} is still open; {outcome}"
+
+    def _metadata_notes(self) -> Iterator[str]:
+        """Yield what is missing from the group offsets and the topic settings."""
+        file, cut_ms = self.metadata.offsets, self.job.cut_ms
+        if self.metadata.are_offsets_unreadable:
+            yield "WARNING: consumer group offsets are in the bucket, but are unreadable and not restored"
+        elif self.groups is None:
+            yield "the bucket has no consumer group offsets for these topics; consumers start at auto.offset.reset"
+        if self.groups is not None and file is not None and cut_ms is not None and file.taken_ms > cut_ms:
+            yield f"WARNING: the bucket has no group offsets from before the cut; those of {file.taken_ms} ms are used"
+        if self.metadata.are_settings_unreadable:
+            yield "WARNING: Kafka's topic settings are in the bucket, but are unreadable and not restored"
+        elif unknown := [name for name, topic in self.settings.topics.items() if not topic.is_known]:
+            yield f"the bucket has no topic settings for {list_names(unknown)}; the defaults apply"
+
+    def _cut_lines(self) -> Iterator[str]:
+        if (cut := self.job.consistent) is None:
+            return
+        reason = "requested with --until" if cut.partition is None else f"the recovery point of {cut.partition}"
+        newest = f"{age(cut.newest_ms - cut.time_ms)} before the latest recovery point"
+        yield f"cut at {format_utc(cut.time_ms)} ({cut.time_ms} ms), {reason}, {newest}"
+        limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._consistency_limits()]
+        yield from limits or ["each transaction is committed in all of its restored partitions or in none"]
+
+    def _consistency_limits(self) -> Iterator[str]:
+        """Yield the reasons why a consistent restore cannot guarantee that no transaction is split."""
+        if self.job.asked.assumed_archived:
+            yield f"the archive of {list_names(self.job.asked.assumed_archived)} is only assumed to be complete"
+        gaps = {partition.name for partition in self.plan.partitions if partition.missing}
+        if gaps := gaps | {partition.plan.name for partition in self.restored or () if partition.lost}:
+            yield f"offsets are missing in {list_names(sorted(gaps))}"
+        if self.job.consistent is not None and self.job.consistent.is_estimate:
+            yield "the markers of a producer without epoch bumps could be matched only by their times"
+
+    def _format_total(self, size_bytes: int) -> str:
+        offsets = "" if self.groups is None else f"; {format_groups(self.groups)}"
+        topics = counted(len(self.plan.topics), "topic")
+        return f"{topics}, {counted(len(list(self.plan.partitions)), 'partition')}, {size(size_bytes)}{offsets}"
+
+
+def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
+    return {
+        "topic": partition.name.topic,
+        "source_id": str(partition.source.topic_id),
+        "partition": partition.name.partition,
+        "log_start": partition.log_start,
+        "log_end": partition.log_end,
+        "source_end": partition.source_end,
+        "torn": partition.is_end_lowered,
+        "segments": len(partition.segments),
+        "bytes": partition.size_bytes,
+        "missing": partition.missing,
+    }
+
+
+def _row(restored: RestoredPartition) -> dict[str, Any]:
+    offsets = {"log_start": restored.log_start, "log_end": restored.log_end, "markers": restored.markers}
+    warnings = [{"start": gap.start, "stop": gap.stop, "reason": gap.reason} for gap in restored.warnings]
+    missing = {"lost": [asdict(lost) for lost in restored.lost], "warnings": warnings}
+    return _planned_row(restored.plan) | offsets | {"topic_id": str(restored.topic_id)} | missing
+
+
+def _print_planned_partitions(plan: RestorePlan) -> None:
+    for partition in plan.partitions:
+        contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
+        reason = ", lowered to keep a transaction complete" if partition.is_end_lowered else ""
+        cut = f"; the bucket ends at {partition.source_end}{reason}" if partition.is_cut else ""
+        click.echo(
+            f"{partition.name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}{cut}"
+        )
+        for start, stop in partition.missing:
+            click.echo(f"{partition.name}: offsets {start} to {stop - 1} are missing from the bucket", err=True)
+
+
+def _print_losses(restored: Sequence[RestoredPartition]) -> None:
+    for partition in restored:
+        for lost in partition.lost:
+            label = "accepted as lost" if lost.accepted else "LOST"
+            click.echo(f"{partition.plan.name}: {label}: offsets {lost.start} to {lost.stop - 1}: {lost.reason}")
+        if unexplained := [warning for warning in partition.warnings if warning.reason != COMPACTED]:
+            first, *others = unexplained
+            more = f" and {counted(len(others), 'more range')}" if others else ""
+            where = f"offsets {first.start} to {first.stop - 1}{more}"
+            click.echo(f"{partition.plan.name}: WARNING: {where}: {first.reason}", err=True)

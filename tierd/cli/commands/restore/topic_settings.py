@@ -1,0 +1,61 @@
+"""Describes the topic settings that a restore applies and omits."""
+
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict
+from typing import Any
+
+from tierd.base.text import counted
+from tierd.tiering.restore.topic_settings import SettingsPlan, SkipReason
+
+_EXPLANATIONS = {
+    SkipReason.RETENTION: "it would delete restored records; --apply-retention applies it",
+    SkipReason.REPLICATION: "it needs several brokers",
+    SkipReason.TIERING: "it configures the tiered storage of the source",
+    SkipReason.UNSUPPORTED: "it is unknown or invalid in Kafka 4.3",
+}
+
+
+def describe_settings(settings: SettingsPlan) -> Iterator[str]:
+    for name, topic in settings.topics.items():
+        if topic.source is not None:
+            applied = _format_settings(topic.applied.items()) or "none"
+            yield f"topic {name}: replication factor was {topic.source.replication_factor}; settings: {applied}"
+        for reason, explanation in _EXPLANATIONS.items():
+            if skipped := [(item.name, item.value) for item in topic.skipped if item.reason is reason]:
+                yield f"topic {name}: not applied: {_format_settings(skipped)} ({explanation})"
+    for other in settings.unarchived:
+        shape = f"{counted(other.partitions, 'partition')}, replication factor {other.replication_factor}"
+        values = _format_settings(sorted(other.effective.items())) or "unknown"
+        yield f"topic {_escape(other.topic)}: NOT RESTORED, its records were not archived; {shape}; settings: {values}"
+
+
+def settings_document(settings: SettingsPlan) -> dict[str, Any]:
+    """Return the `topics` and `unarchived_topics` entries of the --json document."""
+    topics = [
+        {
+            "topic": name,
+            "replication_factor": topic.source and topic.source.replication_factor,
+            "settings": topic.applied,
+            "not_applied": list(map(asdict, topic.skipped)),
+        }
+        for name, topic in settings.topics.items()
+    ]
+    unarchived = [
+        {
+            "topic": other.topic,
+            "partitions": other.partitions,
+            "replication_factor": other.replication_factor,
+            "settings": other.effective,
+        }
+        for other in settings.unarchived
+    ]
+    return {"topics": topics, "unarchived_topics": unarchived}
+
+
+def _format_settings(settings: Iterable[tuple[str, str]]) -> str:
+    return " ".join(f"{_escape(name)}={_escape(value)}" for name, value in settings)
+
+
+def _escape(text: str) -> str:
+    return text if text.isprintable() else json.dumps(text)

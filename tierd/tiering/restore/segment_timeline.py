@@ -1,0 +1,97 @@
+"""Scans a segment for its transactions, and for the batches that were appended after a time on the broker's clock.
+
+Markers and LogAppendTime batches carry that clock. Other timestamps come from clients and may be anything, so they
+end the log only if no earlier timestamp follows in the segment.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.inventory.remote_batches import Batches
+from tierd.tiering.restore.commit_boundaries import Marker, TransactionPart
+from tierd.tiering.restore.transaction_boundaries import SPREAD_MS
+
+
+@dataclass(slots=True)
+class SegmentTimeline:
+    segment: RemoteSegment
+    until_ms: int
+    previous_append_ms: int
+    """The append time of the previous segment, or -1."""
+    broker_cut: int | None = None
+    """The offset of the first batch that a broker dated `until_ms` or later. The scan ignores all from there on."""
+    client_cut: int | None = None
+    """The offset from which clients dated all batches `until_ms` or later."""
+    markers: list[Marker] = field(default_factory=list)
+    open: dict[int, TransactionPart] = field(default_factory=dict)
+    """The transactions that are open at the end of the scan, by producer id."""
+    trimmed: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """For each offset at which the log may end: the offset and byte position before the transactional batches that
+    directly precede it. Without their markers, there is no reason to restore those."""
+
+    def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "SegmentTimeline":
+        """Scan *batches*, starting from the producer state *producers*. Raises whatever *batches* raises."""
+        partition, end = self.segment.part, (self.segment.base, 0)
+        for entry in producers:
+            if entry.txn_first_offset is not None:
+                self.open[entry.producer_id] = TransactionPart(
+                    partition=partition, producer_id=entry.producer_id, epoch=entry.epoch, first=entry.txn_first_offset
+                )
+        broker_ms = self.previous_append_ms - SPREAD_MS  # a file's time may be later than its last archived batch
+        for position, header, batch in batches:
+            if header.control or header.log_append_time:
+                self.trimmed[header.base_offset] = end
+                if header.max_timestamp_ms >= self.until_ms:
+                    self.broker_cut = header.base_offset
+                    break
+            self._note_timestamp(header, end)
+            if header.control:
+                self._end_transaction(header, batch)
+                broker_ms = header.max_timestamp_ms
+            elif header.transactional and header.producer_id not in self.open:
+                self._begin_transaction(header, broker_ms)
+            if header.control or not header.transactional:
+                end = header.next_offset, position + header.size_bytes
+        self.trimmed[self.segment.next_base] = end
+        return self
+
+    def _note_timestamp(self, header: BatchHeader, end: tuple[int, int]) -> None:
+        if header.max_timestamp_ms < self.until_ms or self.segment.append_ms < self.until_ms:
+            self.client_cut = None
+            return
+        # A timestamp after the segment's last append says nothing about the time at which the batch was appended.
+        is_plausible = header.max_timestamp_ms <= self.segment.append_ms
+        if self.client_cut is None and (is_plausible or self.previous_append_ms >= self.until_ms):
+            self.client_cut = header.base_offset
+            self.trimmed[header.base_offset] = end
+
+    def _begin_transaction(self, header: BatchHeader, broker_ms: int) -> None:
+        self.open[header.producer_id] = TransactionPart(
+            partition=self.segment.part,
+            producer_id=header.producer_id,
+            epoch=header.producer_epoch,
+            first=header.base_offset,
+            began_ms=None if header.delete_horizon else min(header.base_timestamp_ms, header.max_timestamp_ms),
+            not_before_ms=broker_ms,
+        )
+
+    def _end_transaction(self, header: BatchHeader, batch: bytes | memoryview) -> None:
+        try:
+            kind, _ = parse_control(next(iter_records(batch, header)))
+        except (CorruptFile, StopIteration):
+            return  # an unreadable control batch ends no transaction, as elsewhere in tierd
+        if kind in (ControlType.ABORT, ControlType.COMMIT) and (part := self.open.pop(header.producer_id, None)):
+            marker = Marker(
+                part=part,
+                offset=header.base_offset,
+                time_ms=header.max_timestamp_ms,
+                is_commit=kind == ControlType.COMMIT,
+                bumps_epoch=header.producer_epoch != part.epoch,
+            )
+            self.markers.append(marker)

@@ -9,10 +9,12 @@ import pytest
 from kit.builders.followed_log import FollowedLogPair
 from kit.builders.logs import TOPIC_ID, TP, DataDirectory, OpenLog, fill, slice_bytes
 from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.topics.watch_mode import WatchedTopics
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.remote.status.gap_holders import GapHolder, HoldState
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.storage.view import FollowedPartition
 
@@ -89,6 +91,16 @@ def test_log_starts_at_the_replica_once_the_bucket_is_known_to_have_nothing(serv
     assert served.ends() == (10, 20, 40)
     served.watched.update_topics([archived(30)], ())  # the leader had more than this follower
     assert served.ends() == (0, 20, 40)
+
+
+def test_missing_range_that_another_node_holds_is_not_reported_as_lost(served: Served) -> None:
+    topic = archived(30)
+    holder = GapHolder(node=2, host="b2", start=5, stop=9, state=HoldState.STABLE, reported_ms=1, stale=False)
+    remote = replace(topic.partitions[0].remote, lost=((5, 9), (20, 25)), holders=(holder,))
+    served.watched.update_topics([replace(topic, partitions=(replace(topic.partitions[0], remote=remote),))], ())
+    held, lost = (problem.detail for problem in list_problems(served.partitions))
+    assert held.startswith("offsets 5 to 8 are not in the bucket yet: node 2 (b2) holds offsets 5 to 8")
+    assert "node" not in lost
 
 
 def test_transaction_without_a_remote_end_marker_is_open(served: Served) -> None:

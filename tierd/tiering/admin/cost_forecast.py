@@ -286,7 +286,8 @@ def _uploads_stored_after(topic: Mapping[str, Any], months: float) -> int:
         months = min(months, topic["retention_ms"] / MONTH_MS)
     if topic["retention_bytes"] is not None and topic["bytes_per_day"]:
         months = min(months, topic["retention_bytes"] * topic["partitions"] / topic["bytes_per_day"] / 30)
-    return round(months * ((topic["segments_per_month"] or 0) + topic["partial_uploads_per_month"]))
+    per_month: int = (topic["segments_per_month"] or 0) + topic["partial_uploads_per_month"]
+    return round(months * per_month)
 
 
 def _stored_bytes_after(topic: Mapping[str, Any], months: int) -> int:

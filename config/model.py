@@ -154,7 +154,7 @@ class RemoteSettings(Section):
         Setting(
             "remote.groups.interval.ms",
             Number(100, DAY_MS, MILLIS),
-            "Maximum delay before committed offsets are backed up to the bucket for `tierd serve --recover`.",
+            "Interval at which committed offsets, and in watch mode Kafka's topic settings, are saved in the bucket.",
         ),
     ] = 60_000
     sweep_interval_ms: Annotated[

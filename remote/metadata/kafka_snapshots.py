@@ -30,9 +30,10 @@ class ListedSnapshot:
     """On the bucket's clock."""
 
 
-def list_snapshots(store: ObjectStore, keys: Keys, series: KafkaSeries) -> list[ListedSnapshot]:
-    """List the files of a series, oldest first."""
-    listed = ((keys.parse(info.key), info) for info in store.list(keys.kafka_folder(series)))
+def list_snapshots(store: ObjectStore, keys: Keys, series: KafkaSeries, first: int = 0) -> list[ListedSnapshot]:
+    """List the files of a series from sequence *first* on, oldest first."""
+    after = keys.kafka_snapshot(series, first - 1) if first else None
+    listed = ((keys.parse(info.key), info) for info in store.list(keys.kafka_folder(series), start_after=after))
     return sorted(
         ListedSnapshot(key.sequence, info.key, info.modified_ms)
         for key, info in listed

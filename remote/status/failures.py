@@ -43,6 +43,7 @@ class Operation(StrEnum):
     TOPIC_FILE = "topic_file"
     GROUP_FILE = "group_file"
     ACCESS_FILE = "access_file"
+    KAFKA_METADATA = "kafka_metadata"
     NODE_REPORT = "node_report"
     CLAIM = "claim"
     RETENTION = "retention"
@@ -60,6 +61,7 @@ _SUMMARIES = {
     Operation.TOPIC_FILE: "cannot write the topic file",
     Operation.GROUP_FILE: "cannot write consumer group offsets",
     Operation.ACCESS_FILE: "cannot write ACLs and quotas",
+    Operation.KAFKA_METADATA: "cannot write Kafka's group offsets and topic settings",
     Operation.NODE_REPORT: "cannot write the node report",
     Operation.CLAIM: "cannot establish bucket ownership",
     Operation.RETENTION: "cannot apply retention",

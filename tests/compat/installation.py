@@ -115,6 +115,17 @@ def _running(daemon):
         daemon.kill()
 
 
+def check_out(release, root):
+    """Extract a release from git, and return the environment in which `python -m tierd` runs it."""
+    archive = subprocess.run(["git", "-C", RELEASES.parents[2], "archive", release], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"needs a git clone that has commit {release}")
+    root.mkdir()
+    subprocess.run(["tar", "-xC", root], input=archive.stdout, check=True)
+    assert (root / "tierd" / "__main__.py").exists()
+    return Installation(root, root).env
+
+
 def unpack(release, mode, root, capsys=None, checkout=None):
     """Unpack an installation so that it looks as if it had been written in *root* on this machine.
 

@@ -2,7 +2,8 @@
 
 from tierd.remote.metadata.acl_quota_files import AccessFile, parse_access
 from tierd.remote.metadata.group_offset_files import GroupFile, parse_groups
-from tierd.remote.object_keys import Series
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, parse_kafka_topics
+from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.views import Claim
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
@@ -25,6 +26,15 @@ class MetadataBackupClient:
         """Return the newest intact group offset backup, or None."""
         raw = await self._tierer.call(m.ReadBackup(Series.GROUPS))
         return None if raw is None else parse_groups(raw, "the newest group file")
+
+    async def newest_kafka_groups(self) -> GroupFile | None:
+        """Return the newest intact group offsets that were archived from Kafka, or None."""
+        raw = await self._tierer.call(m.ReadKafkaSnapshot(KafkaSeries.GROUPS))
+        return None if raw is None else parse_groups(raw, "Kafka's newest group offsets")
+
+    async def newest_kafka_topics(self) -> KafkaTopicFile | None:
+        raw = await self._tierer.call(m.ReadKafkaSnapshot(KafkaSeries.TOPICS))
+        return None if raw is None else parse_kafka_topics(raw, "Kafka's newest topic settings")
 
     async def save_access(self, raw: bytes) -> None:
         await self._tierer.call(m.WriteBackup(Series.ACCESS, raw))

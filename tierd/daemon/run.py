@@ -44,28 +44,37 @@ def run(
     *,
     take_over: bool = False,
     recover: bool = False,
+    apply_retention: bool = False,
     lost: Sequence[Path] = (),
 ) -> int:
     """Serve until SIGTERM or SIGINT and return the exit code. A second signal stops without waiting for clients.
 
-    *load_settings* is called for each reload. *take_over* and *recover* are the flags of `tierd serve`. *lost* has
-    the absolute paths of permanently lost data directories.
+    *load_settings* is called for each reload. The boolean arguments are the flags of `tierd serve`. *lost* has the
+    absolute paths of permanently lost data directories.
 
     Raise StartRefused, or the error of a background task that failed, so that the service manager restarts tierd.
     """
     fd_limits.raise_limit()
     settings = with_adopted_node_id(settings)
     return asyncio.run(
-        _Daemon(settings, lambda: with_adopted_node_id(load_settings()), take_over, recover, lost).main()
+        _Daemon(
+            settings, lambda: with_adopted_node_id(load_settings()), take_over, recover, apply_retention, lost
+        ).main()
     )
 
 
 class _Daemon:
     def __init__(
-        self, settings: Settings, load_settings: SettingsLoader, take_over: bool, recover: bool, lost: Sequence[Path]
+        self,
+        settings: Settings,
+        load_settings: SettingsLoader,
+        take_over: bool,
+        recover: bool,
+        apply_retention: bool,
+        lost: Sequence[Path],
     ) -> None:
         self._settings, self._load_settings = settings, load_settings
-        self._take_over, self._recover = take_over, recover
+        self._take_over, self._recover, self._apply_retention = take_over, recover, apply_retention
         self._notifier = SystemdNotifier()
         self._progress = StartupProgress(self._notifier)
         self._storage = LocalStorage(settings, on_progress=self._progress.update, lost=lost)
@@ -154,7 +163,11 @@ class _Daemon:
         progress = self._progress
         assembling = asyncio.ensure_future(
             assemble_own_mode(
-                self._storage, take_over=self._take_over, recover=self._recover, begin_phase=progress.begin_phase
+                self._storage,
+                take_over=self._take_over,
+                recover=self._recover,
+                apply_retention=self._apply_retention,
+                begin_phase=progress.begin_phase,
             )
         )
         try:

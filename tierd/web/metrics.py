@@ -54,7 +54,8 @@ _PROBLEMS_DOC = (
 )
 _FAILURES_DOC = (
     "Operations that keep failing; see `tierd status`. `archive` counts partitions that cannot be archived, "
-    "`refused_delete` deletes that the server declined (normal under Object Lock), and `head`, `*_file` and "
+    "`refused_delete` deletes that the server declined (normal under Object Lock), and `head`, `*_file`, "
+    "`kafka_metadata` and "
     "`node_report` writes of metadata objects."
 )
 

@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
-from tierd.remote.status.failures import Failure
 from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
 
 
@@ -16,7 +15,6 @@ class FakeClusterClient:
     metadata_requests: int = 0
     queried: list[TopicPartition] = field(default_factory=list)
     """The partitions of all end offset requests so far."""
-    denied: Collection[str] = ()
     led_by: Mapping[int | None, frozenset[TopicPartition]] = field(default_factory=dict)
 
     def lead(self, name: TopicPartition, end: int, *, node: int = 1, epoch: int = 0) -> None:
@@ -39,9 +37,6 @@ class FakeClusterClient:
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
         self.queried += partitions
         return {name: self.end_offsets[name] for name in partitions if name in self.end_offsets}
-
-    def list_failures(self) -> list[Failure]:
-        return []
 
     def notes(self) -> Iterator[str]:
         yield from ()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
@@ -27,7 +28,7 @@ KEYS = Keys("p/")
 
 
 class WatchTiererHarness:
-    """Archives one topic, and fills gaps at once instead of waiting for other nodes."""
+    """Archives one topic's records only, and fills gaps at once instead of waiting for other nodes."""
 
     def __init__(self, root: Path, store: MemoryStore, log_dir: Path, node: int, bootstrap: str, topic: str) -> None:
         state = root / f"state-{node}"
@@ -61,6 +62,7 @@ class WatchTiererHarness:
         )
 
         self.tierer.pipeline.gap_filler.random_between = lambda least, most: 0
+        self.tierer.kafka_metadata.complete_copy = AsyncMock(side_effect=lambda result, _: result)
 
     async def pin(self) -> None:
         """Do only the work that does not need the bucket."""

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon.claim_identity import new_identity
+from tierd.daemon.offline.source_offsets import read_source_offsets
 from tierd.daemon.offline.state_reader import require_directories
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.status.failures import printable
@@ -32,9 +33,10 @@ from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tiering.admin.cost_forecast import count_upload_requests
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.importing.dry_run import plan_import
+from tierd.tiering.importing.group_offsets import SourceOffsets, count_offsets
 from tierd.tiering.importing.importer import run_import
 from tierd.tiering.importing.report import ImportReport
-from tierd.tiering.importing.source_logs import Notice, Sources, find_sources
+from tierd.tiering.importing.source_logs import Notice, Sources, find_sources, is_selected
 from tierd.tiering.importing.staging import Upload
 from tierd.tiering.model.command_results import CommandProgress, Outcome
 from tierd.tiering.model.options import TiererOptions
@@ -64,7 +66,7 @@ def import_logs(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Copy the closed segments of Kafka log directories into a bucket.
+    """Copy the closed segments and group offsets of Kafka log directories into a bucket.
 
     The directories are only read, so Kafka may be running. Segments that are not flushed and replicated, or not before
     every open transaction, are left for a later import. Running the command again, with the same or another replica,
@@ -79,12 +81,12 @@ def import_logs(
     directories = tuple(path.absolute() for path in sources)
     require_directories(directories)
     _check_outside_sources(directories, settings)
-    source_logs = find_sources(
-        directories, topics, replace(settings.topic_defaults, tiering=True), include_active=active
-    )
+    offsets = read_source_offsets(directories, partial(is_selected, topics))
+    defaults, has_offsets = replace(settings.topic_defaults, tiering=True), any(count_offsets(offsets.partitions))
+    source_logs = find_sources(directories, topics, defaults, include_active=active, may_be_empty=has_offsets)
     if dry_run:
-        return _dry_run(settings, source_logs, as_json=as_json)
-    report = _import(settings, source_logs)
+        return _dry_run(settings, source_logs, offsets, as_json=as_json)
+    report = _import(settings, source_logs, offsets)
     if as_json:
         extra = {"outcome": report.outcome.value, "detail": report.detail, "undeleted": report.undeleted}
         print_json(_document(settings, report, dry_run=False) | extra)
@@ -119,7 +121,7 @@ def _open_bucket(settings: Settings, clock: SystemClock) -> Bucket:
     return open_store(remote.url, remote, disk=PosixDisk(), clock=clock, limits=create_limits(remote, clock))
 
 
-def _import(settings: Settings, sources: Sources) -> ImportReport:
+def _import(settings: Settings, sources: Sources, offsets: SourceOffsets) -> ImportReport:
     clock, disk, state_dir = SystemClock(), PosixDisk(), settings.state_dir
     ring = load_key_ring(settings.remote.encryption.key_files, settings.remote.encryption.active)
     make_directory(disk, state_dir)
@@ -134,10 +136,10 @@ def _import(settings: Settings, sources: Sources) -> ImportReport:
         catalog.put(_HOLDER, holder)
         owner = new_identity(Uuid.parse(holder), state_dir.stat().st_ino)
         options = TiererOptions(remote=settings.remote, state_dir=state_dir)
-        return asyncio.run(run_import(options, clock, disk, bucket, catalog, sources, owner, on_progress))
+        return asyncio.run(run_import(options, clock, disk, bucket, catalog, sources, offsets, owner, on_progress))
 
 
-def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
+def _dry_run(settings: Settings, sources: Sources, offsets: SourceOffsets, *, as_json: bool) -> int:
     clock, path = SystemClock(), settings.state_dir / CATALOG
     with ExitStack() as stack:
         catalog = stack.enter_context(closing(Catalog.open(path))) if path.exists() else None
@@ -149,6 +151,9 @@ def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
             return bucket
 
         report = plan_import(sources, open_bucket, catalog, PosixDisk(), clock.now_ms())
+    report.groups, report.group_offsets = count_offsets(offsets.partitions)
+    report.errors += offsets.errors
+    report.warnings += offsets.warnings
     requests: Counter[str] = Counter()
     for upload in (upload for uploads in report.planned.values() for upload in uploads if upload.size_bytes):
         requests += count_upload_requests(upload.size_bytes, settings.remote.part_bytes)
@@ -159,8 +164,8 @@ def _dry_run(settings: Settings, sources: Sources, *, as_json: bool) -> int:
     else:
         for row in rows:
             if row["segments"]:
-                name, offsets = f"{row['topic']}-{row['partition']}", f"offsets {row['start']} to {row['stop'] - 1}"
-                click.echo(f"{name}: {offsets}, {counted(row['segments'], 'segment')}, {size(row['bytes'])}")
+                name, span = f"{row['topic']}-{row['partition']}", f"offsets {row['start']} to {row['stop'] - 1}"
+                click.echo(f"{name}: {span}, {counted(row['segments'], 'segment')}, {size(row['bytes'])}")
         _print_report(report, "would be imported", counted(sum(requests.values()), "request"))
     return Exit.FAILED if report.errors else Exit.DONE
 
@@ -199,6 +204,8 @@ def _document(settings: Settings, report: ImportReport, *, dry_run: bool) -> dic
         "warnings": _notice_rows(report.warnings),
         "active_segments": report.active_segments,
         "active_bytes": report.active_bytes,
+        "groups": report.groups,
+        "group_offsets": report.group_offsets,
     }
 
 
@@ -211,6 +218,9 @@ def _print_report(report: ImportReport, outcome: str, detail: str) -> None:
     if report.active_segments:
         contents = f"{counted(report.active_segments, 'active segment')}, {size(report.active_bytes)}"
         click.echo(f"not imported: {contents}: use --active after Kafka's final shutdown", err=True)
+    if report.groups:
+        offsets = counted(report.group_offsets, "committed offset")
+        click.echo(f"{outcome}: {offsets} of {counted(report.groups, 'consumer group')}")
     replaced = (
         f", {counted(report.replaced, 'of them a replacement', 'of them replacements')}" if report.replaced else ""
     )

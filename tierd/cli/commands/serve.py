@@ -38,6 +38,11 @@ log = logging.getLogger(__name__)
     help="Recover from the bucket alone into an empty data directory, after the host that wrote it was lost.",
 )
 @click.option(
+    "--apply-retention",
+    is_flag=True,
+    help="With --recover: give topics that were archived from Kafka its retention, which deletes older records.",
+)
+@click.option(
     "--mode",
     type=click.Choice((OWN, ARCHIVE, WATCH)),
     help="own (default): be the broker. archive: as `tierd archive`. watch: tier the Kafka logs in --data.",
@@ -51,7 +56,9 @@ log = logging.getLogger(__name__)
 @click.option("--node-id", metavar="N", type=int, help="Node id; in watch mode, that of the Kafka broker.")
 @click.option("--bootstrap", metavar="HOST:PORT", help="Watch mode: bootstrap address of the Kafka cluster.")
 @set_option
-def serve(options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, recover: bool) -> int:
+def serve(
+    options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, recover: bool, apply_retention: bool
+) -> int:
     """Run the daemon until SIGTERM. A second SIGTERM stops it without waiting for clients.
 
     Prints `tierd ready on HOST:PORT` to stdout when clients can connect.
@@ -61,6 +68,8 @@ def serve(options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, 
         raise click.UsageError("--take-over requires a bucket: pass --remote URL")
     if recover and settings.remote.url is None:
         raise click.UsageError("--recover requires a bucket: pass --remote URL")
+    if apply_retention and not recover:
+        raise click.UsageError("--apply-retention requires --recover")
     if recover and lost:
         raise click.UsageError("use --recover if the whole host is lost, or --lost DIR for one directory, not both")
     if settings.is_archive and (take_over or recover or lost):
@@ -69,7 +78,9 @@ def serve(options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, 
         raise click.UsageError("--take-over, --recover and --lost do not apply to watch mode: Kafka owns the logs")
     if not settings.is_watch and (settings.watch.kafka_config or settings.watch.bootstrap):
         raise click.UsageError("--kafka-config and --bootstrap require --mode watch")
-    return run_until_stopped(settings, options, take_over=take_over, recover=recover, lost=lost)
+    return run_until_stopped(
+        settings, options, take_over=take_over, recover=recover, apply_retention=apply_retention, lost=lost
+    )
 
 
 def run_until_stopped(
@@ -78,6 +89,7 @@ def run_until_stopped(
     *,
     take_over: bool = False,
     recover: bool = False,
+    apply_retention: bool = False,
     lost: tuple[Path, ...] = (),
 ) -> int:
     """Log a summary of the settings, run the daemon, and return its exit code. A reload reads *options* again."""
@@ -99,6 +111,7 @@ def run_until_stopped(
         lambda: _with_stored_connection(load(options, need_data=True)),
         take_over=take_over,
         recover=recover,
+        apply_retention=apply_retention,
         lost=[path.absolute() for path in lost],
     )
 

@@ -158,6 +158,7 @@ async def assemble_own_mode(
     *,
     take_over: bool = False,
     recover: bool = False,
+    apply_retention: bool = False,
     begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
 ) -> tuple[Broker, TiererClient | None]:
     """Claim the bucket, start each log at or after its remote end offset, and build the broker.
@@ -165,7 +166,9 @@ async def assemble_own_mode(
     *begin_phase* receives a function that describes the progress of each slow phase. Raise StartRefused.
     """
     settings, registry, clock = storage.settings, storage.registry, storage.clock
-    recovering = disaster_recovery.begin_recovery(registry, storage.directories, settings.remote.url, requested=recover)
+    recovering = disaster_recovery.begin_recovery(
+        registry, storage.directories, settings.remote.url, requested=recover, apply_retention=apply_retention
+    )
     partitions = _load_partitions(storage)
     if take_over and recovering is None:
         _require_partitions(settings, partitions)
@@ -197,7 +200,7 @@ async def assemble_own_mode(
     try:
         await acl_recovery.restore_pending(registry, MetadataBackupClient(tierer), settings.access)
         if recovering is not None:
-            await recovering.create_topics(partitions, report)
+            await recovering.create_topics(partitions, report, tierer)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
             report.claim.epoch, report.remotes, tierer, waiting=report.waiting, diverged=report.diverged

@@ -7,7 +7,7 @@ finally consumer group offsets.
 
 import logging
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import RemoteUnavailable, StartRefused
@@ -16,8 +16,11 @@ from tierd.broker.disaster_recovery import restore_groups, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.startup.kafka_settings import apply_kafka_settings
+from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.status.views import ClaimState
 from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.tiering.metadata.kafka_restore_policy import merge_group_files
 from tierd.tiering.model.options import OpenReport, TopicState
 from tierd.tiering.service.client import TiererClient
 
@@ -31,21 +34,27 @@ class DisasterRecovery:
     """A recovery in progress. Event loop thread only."""
 
     registry: Registry
+    apply_retention: bool = False
+    """Whether topics that were archived from Kafka get its retention limits."""
 
-    async def create_topics(self, partitions: PartitionManager, report: OpenReport) -> None:
+    async def create_topics(self, partitions: PartitionManager, report: OpenReport, tierer: TiererClient) -> None:
         """Create the topics that the bucket has. Raise RemoteUnavailable, DiskFull or OSError."""
         if report.claim.state is not ClaimState.HELD:
             raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
-        await restore_topics(partitions, _live_topics(report.topics))
+        settings = await MetadataBackupClient(tierer).newest_kafka_topics()
+        rows = apply_kafka_settings(_live_topics(report.topics), settings, apply_retention=self.apply_retention)
+        await restore_topics(partitions, rows)
 
     async def finish(self, broker: Broker, tierer: TiererClient) -> None:
         """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
-        partitions = broker.partitions
-        file = await MetadataBackupClient(tierer).newest_groups()
+        partitions, backups = broker.partitions, MetadataBackupClient(tierer)
+        coordinator = broker.components.coordinator
+        from_kafka = _with_commit_time(await backups.newest_kafka_groups(), coordinator.wall_ms())
+        file = merge_group_files(await backups.newest_groups(), from_kafka)
         if file is None:
             log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
         else:
-            restored = await restore_groups(file, broker.components.coordinator, partitions)
+            restored = await restore_groups(file, coordinator, partitions)
             taken = format_utc(file.taken_ms)
             fields = {"groups": restored.groups, "offsets": restored.offsets, "as of": taken}
             log.info("restored consumer group offsets from the bucket", extra=fields)
@@ -61,7 +70,12 @@ class DisasterRecovery:
 
 
 def begin_recovery(
-    registry: Registry, directories: Sequence[LogDirectory], url: str | None, *, requested: bool
+    registry: Registry,
+    directories: Sequence[LogDirectory],
+    url: str | None,
+    *,
+    requested: bool,
+    apply_retention: bool = False,
 ) -> DisasterRecovery | None:
     """Start or resume a recovery, and record it in the registry. Return None if none is requested or unfinished.
 
@@ -77,7 +91,7 @@ def begin_recovery(
         _require_empty(registry, directories)
         registry.put(_MARKER, _IN_PROGRESS)
     log.warning("resuming the recovery from the bucket" if unfinished else "recovering from the bucket")
-    return DisasterRecovery(registry)
+    return DisasterRecovery(registry, apply_retention)
 
 
 def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:
@@ -92,6 +106,17 @@ def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> N
             f"the state directory has topics, such as {topics[0].name}: --recover needs an empty one; if only the "
             "disks are lost, start with --lost DIR for each former data directory"
         )
+
+
+def _with_commit_time(file: GroupFile | None, now_ms: int) -> GroupFile | None:
+    """Restart the expiry of Kafka's offsets. Kafka kept them while their group had members, however old they were."""
+    if file is None:
+        return None
+    groups = (
+        replace(group, offsets=tuple(replace(entry, commit_ms=now_ms, expire_ms=None) for entry in group.offsets))
+        for group in file.groups
+    )
+    return replace(file, groups=tuple(groups))
 
 
 def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:

@@ -7,7 +7,7 @@ from functools import cached_property
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ObjectArchived, RequestRefused
-from tierd.remote.object_keys import Series
+from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.storage.view import LogSeed, PartitionView
@@ -17,6 +17,7 @@ from tierd.tiering.core.bucket_probe import report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.inventory.producer_state import build_seed, load_seed
 from tierd.tiering.metadata.group_and_acl_backups import BackupWriter, read_access_backup, read_groups_backup
+from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 from tierd.tiering.model.options import OpenReport, OpenRequest, TopicState
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
@@ -229,6 +230,10 @@ class OwnTierer(BaseTierer):
         """Return the newest group offset or ACL backup. Raises CorruptFile or RemoteUnavailable."""
         newest = read_groups_backup if series is Series.GROUPS else read_access_backup
         return await self.context.blocking(lambda: newest(self.context.bucket))
+
+    async def read_kafka_snapshot(self, series: KafkaSeries) -> bytes | None:
+        """Raises NewerFormat or RemoteUnavailable."""
+        return await self.context.blocking(lambda: read_newest_snapshot(self.context.bucket, series))
 
     async def seed(self, part: PartitionId) -> LogSeed:
         """Return the producer snapshot and leader epochs at the remote end offset. Raises RemoteUnavailable."""

@@ -35,6 +35,7 @@ from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.claim_ownership import BucketClaimOwnership
 from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.importing.group_offsets import ImportedTopics, SourceOffsets, archive_offsets, count_offsets
 from tierd.tiering.importing.object_check import find_damaged, group_for_listing
 from tierd.tiering.importing.partition_plan import PartitionPlan, plan_partition, read_archived_log
 from tierd.tiering.importing.report import ImportReport
@@ -95,16 +96,19 @@ async def run_import(
     bucket: Bucket,
     catalog: Catalog,
     sources: Sources,
+    offsets: SourceOffsets,
     identity: RunIdentity,
     on_progress: ProgressCallback,
 ) -> ImportReport:
     """Import *sources*, then close the bucket and the catalog. Raises StartRefused if the bucket has another owner, or
     holds a different history of a partition."""
     tierer = OwnTierer(options, clock, bucket, catalog, ExternalLocalTier(), disk=disk, ownership=_ImportOwnership)
-    importer = _Importer(tierer, disk, ImportReport(warnings=list(sources.warnings)))
+    importer = _Importer(
+        tierer, disk, ImportReport(errors=list(offsets.errors), warnings=[*sources.warnings, *offsets.warnings])
+    )
     progress = asyncio.ensure_future(importer.report_progress(on_progress))
     try:
-        await importer.run(group_by_topic(sources.partitions), identity)
+        await importer.run(group_by_topic(sources.partitions), offsets, identity)
     finally:
         progress.cancel()
         await tierer.close()
@@ -152,7 +156,7 @@ class _Importer:
             on_progress(CommandProgress(done, done + len(pending), self._tierer.scheduler.totals.bytes, total_bytes))
             await asyncio.sleep(_PROGRESS_S)
 
-    async def run(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
+    async def run(self, topics: list[SourceTopic], offsets: SourceOffsets, identity: RunIdentity) -> None:
         shutil.rmtree(self._staging, ignore_errors=True)
         self._staging.mkdir()
         await self._claim(topics, identity)
@@ -163,6 +167,7 @@ class _Importer:
             return
         self._retire_superseded()
         partitions = await self._register_topics(topics)
+        imported = self._describe_topics(partitions)
         self._damaged = {row.remote.segment_id for row in await self._find_damaged(partitions)}
 
         async def import_partition(part: PartitionId) -> None:
@@ -172,6 +177,7 @@ class _Importer:
         uploaded = {part: partitions[part] for part in self._uploaded & self._ownership.completed.keys()}
         _, is_published = await asyncio.gather(self._report_missing_objects(uploaded), self._publish())
         if is_published:
+            await self._archive_offsets(offsets, imported)
             await self._delete_superseded()
 
     async def _claim(self, topics: list[SourceTopic], identity: RunIdentity) -> None:
@@ -349,6 +355,27 @@ class _Importer:
                 plan.errors.append(
                     f"only {records} at offsets {start} to {stop - 1}, and cleanup.policy=delete rules out compaction"
                 )
+
+    def _describe_topics(self, partitions: dict[PartitionId, SourcePartition]) -> ImportedTopics:
+        known = sorted(self._catalog.topics(), key=lambda topic: topic.created_ms)
+        return ImportedTopics(
+            all_ids={topic.topic_id for topic in known},
+            by_name={topic.topic: topic.topic_id for topic in known}
+            | {source.name.topic: part.topic_id for part, source in partitions.items()},
+            by_kafka_id={
+                source.kafka_topic_id: part.topic_id for part, source in partitions.items() if source.kafka_topic_id
+            },
+        )
+
+    async def _archive_offsets(self, offsets: SourceOffsets, topics: ImportedTopics) -> None:
+        try:
+            accepted = await self._retried(partial(archive_offsets, self._context.bucket, offsets, topics))
+        except BUCKET_ERRORS as error:
+            self.report.fail(outcome_of(error), f"cannot write the consumer group offsets: {error}")
+            return
+        self.report.groups, self.report.group_offsets = count_offsets(accepted)
+        outdated = {p.name for p in offsets.partitions if p.groups} - {p.name for p in accepted}
+        self.report.warnings += (Notice(name, "the bucket has newer group offsets and keeps them") for name in outdated)
 
     async def _publish(self) -> bool:
         """Write the heads and topic files; False if that fails."""

@@ -20,6 +20,9 @@ class ImportReport:
     """How many of the segments replace an archived one."""
     active_segments: int = 0
     active_bytes: int = 0
+    groups: int = 0
+    """The consumer groups whose offsets in the bucket are now those of the source."""
+    group_offsets: int = 0
     errors: list[Notice] = field(default_factory=list)
     """Records that are not archived and need the user's attention."""
     deferred: list[Notice] = field(default_factory=list)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -62,18 +63,24 @@ class Sources:
     warnings: tuple[Notice, ...]
 
 
+def is_selected(patterns: Sequence[str], topic: str) -> bool:
+    return topic not in LOCAL_ONLY_TOPICS and (not patterns or any(fnmatchcase(topic, p) for p in patterns))
+
+
 def find_sources(
-    log_dirs: Sequence[Path], patterns: Sequence[str], defaults: TopicDefaults, *, include_active: bool
+    log_dirs: Sequence[Path],
+    patterns: Sequence[str],
+    defaults: TopicDefaults,
+    *,
+    include_active: bool,
+    may_be_empty: bool = False,
 ) -> Sources:
     """List the partitions of the topics that match one of *patterns*, or of all topics.
 
     Raises StartRefused if active segments are requested without a clean shutdown, UsageError if a partition is in two
     directories or nothing matches, CorruptFile if a checkpoint that limits the import is damaged, OSError.
     """
-
-    def wanted(topic: str) -> bool:
-        return topic not in LOCAL_ONLY_TOPICS and (not patterns or any(fnmatchcase(topic, p) for p in patterns))
-
+    wanted = partial(is_selected, patterns)
     found: dict[TopicPartition, SourcePartition] = {}
     ignored: list[Notice] = []
     for log_dir in log_dirs:
@@ -88,7 +95,7 @@ def find_sources(
             if (other := found.setdefault(partition.name, partition)) is not partition:
                 raise UsageError(f"{other.name} is in {other.directory.parent} and in {log_dir}: import one at a time")
         ignored += (notice for notice in _without_directory(log_dir, listing) if wanted(notice.name.topic))
-    if not found:
+    if not found and not may_be_empty:
         raise UsageError(f"{', '.join(map(str, log_dirs))}: there is no partition to import")
     warnings = [notice for notice in ignored if notice.name not in found]
     for name in [name for name, partition in found.items() if not partition.settings.remote_storage_enable]:

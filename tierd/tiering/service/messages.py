@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.rpc import Notification, Request, StreamingRequest
 from tierd.remote.metadata.node_reports import NodeReport
-from tierd.remote.object_keys import Series
+from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.failures import Failure
 from tierd.remote.status.views import ArchivedTopic, Claim, RemotePartition, RemoteStatus
 from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, PartitionView, TimestampOffset
@@ -365,6 +365,13 @@ class ReadBackup(Request[bytes | None]):
     """A request for the newest file in a series of group offset or ACL backups, if there is one."""
 
     series: Series
+
+
+@dataclass(frozen=True)
+class ReadKafkaSnapshot(Request[bytes | None]):
+    """A request for the newest readable file of the group offsets or topic settings that were archived from Kafka."""
+
+    series: KafkaSeries
 
 
 # --- own mode: tierer to broker (see `LocalTier`) --------------------------------------------------------------------

@@ -66,6 +66,7 @@ class OwnModeHandlers:
             m.VerifyRange.handled_by(self._verify_range),
             m.WriteBackup.handled_by(lambda request, _: tierer.write_backup(request.series, request.raw)),
             m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
+            m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.read_kafka_snapshot(request.series)),
         )
 
     async def _open(self, message: m.Open, _: Call) -> OpenReport:

@@ -74,6 +74,7 @@ class WatchModeHandlers:
                 break
         tierer.context.failures.succeeded(Operation.CLAIM)
         self._process.spawn(poller.run(incremental=True))
+        self._process.spawn(tierer.kafka_metadata.run())
         self._pipeline.polled.set()
 
     async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:
@@ -96,13 +97,16 @@ class WatchModeHandlers:
         if not request.wait:
             await pipeline.run_once()
             return await tierer.commands.copy(wait=False, timeout_ms=request.timeout_ms, report=call.send_progress)
-        segments, size_bytes = totals.segments, totals.bytes
+        segments, size_bytes, clock = totals.segments, totals.bytes, tierer.context.clock
+        started_ms = clock.monotonic_ms()
         await pipeline.catch_up()
         await pipeline.gap_filler.fill_now()
         result = await self._copy_and_wait(request.timeout_ms, call.send_progress)
         if result.outcome is Outcome.DONE and pipeline.poller.error and tierer.pin_manager.pins.unconfirmed_ends:
             detail = f"closed segments cannot be uploaded yet: {pipeline.poller.error}"
             result = replace(result, outcome=Outcome.PINNED, detail=detail)
+        left_ms = None if request.timeout_ms is None else started_ms + request.timeout_ms - clock.monotonic_ms()
+        result = await tierer.kafka_metadata.complete_copy(result, left_ms)
         return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
 
     async def _copy_and_wait(self, timeout_ms: int | None, report: ProgressCallback) -> CommandResult:

@@ -6,6 +6,7 @@ that it was replaced. Until then it responds with its old epoch.
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
@@ -15,7 +16,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ListOffsetsResult
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
-from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.failures import printable
 from tierd.tiering.watch.deletion_evidence import TopicLookup
 from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
 
@@ -23,9 +24,13 @@ TIMEOUT_S: Final = 10.0
 """The timeout of one request."""
 TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
 """How long topic ids and settings are cached. Refreshing them costs about half a millisecond per topic."""
+_DENIED_TTL_MS: Final = 60_000
+"""How soon a granted DescribeConfigs permission is noticed."""
 _PIN_MS: Final = 5_000
 """On a busy machine, pinning a segment that is rolled and deleted at once can take this long."""
-_DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
+_VANISHED: Final = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+"""The errors for a topic that was deleted or hidden from this client after the listing."""
+DEFAULT_PROPERTIES: Final = {"client.id": "tierd", "log_level": "0"}
 
 
 class ClusterUnavailable(TierdError): ...
@@ -38,8 +43,9 @@ _Assignment = list[int]
 class _Details(NamedTuple):
     fetched_ms: int
     id: Uuid
-    cleanup_policy: str
-    delete_delay_ms: int
+    cleanup_policy: str | None
+    """None, like `delete_delay_ms`, if this client may not read the topic's settings."""
+    delete_delay_ms: int | None
 
 
 class ClusterClient:
@@ -54,14 +60,12 @@ class ClusterClient:
         self._clock = clock
         self._timeout_s = timeout_s
         self._last_error = ""
-        self.denied: Collection[str] = ()
-        """Topics whose settings this client may not read."""
         self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
         """All partitions of the cluster by leader, as of the last successful call of `topics`."""
         self._details: dict[str, _Details] = {}
         self._assignments: dict[str, _Assignment] = {}
         self._placements: dict[str, Mapping[int, Placement]] = {}
-        settings: dict[str, Any] = {**_DEFAULT_PROPERTIES, **properties, "error_cb": self._on_error}
+        settings: dict[str, Any] = {**DEFAULT_PROPERTIES, **properties, "error_cb": self._on_error}
         try:
             self._client = AdminClient(settings)
         except KafkaException as error:
@@ -78,7 +82,7 @@ class ClusterClient:
             metadata = self._client.list_topics(timeout=self._timeout_s).topics
             existing = {name: metadata[name] for name in on_disk if name in metadata and metadata[name].error is None}
             due = [name for name in existing if name in stale or self._needs_refresh(name, on_disk[name])]
-            self.denied = frozenset(self._fetch_details(due))
+            self._fetch_details(due)
         except KafkaException as error:
             raise self._explain(error) from error
         self._update_placements(metadata)
@@ -88,8 +92,9 @@ class ClusterClient:
         return {
             name: ClusterTopic(
                 id=cached.id,
-                compacted="compact" in cached.cleanup_policy,
-                deletes="delete" in cached.cleanup_policy,
+                compacted="compact" in (cached.cleanup_policy or ""),
+                deletes=cached.cleanup_policy is None or "delete" in cached.cleanup_policy,
+                is_policy_known=cached.cleanup_policy is not None,
                 partitions=self._placements[name],
             )
             for name, cached in self._details.items()
@@ -142,13 +147,13 @@ class ClusterClient:
         cached = self._details.get(name)
         if cached is None or (cached.id != NO_ID and on_disk not in (None, cached.id)):
             return True
-        return self._clock.monotonic_ms() - cached.fetched_ms >= TOPIC_DETAILS_TTL_MS
+        ttl_ms = _DENIED_TTL_MS if cached.cleanup_policy is None else TOPIC_DETAILS_TTL_MS
+        return self._clock.monotonic_ms() - cached.fetched_ms >= ttl_ms
 
-    def _fetch_details(self, names: Sequence[str]) -> list[str]:
-        """Refresh the ids and settings of the topics, and return those for which authorization failed."""
-        denied: list[str] = []
+    def _fetch_details(self, names: Sequence[str]) -> None:
+        """Refresh the ids and settings of the topics."""
         if not names:
-            return denied
+            return
         described = self._client.describe_topics(TopicCollection(list(names)), request_timeout=self._timeout_s)
         resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
         settings = self._client.describe_configs(resources, request_timeout=self._timeout_s)
@@ -156,26 +161,22 @@ class ClusterClient:
             self._details.pop(name, None)
             try:
                 topic_id = Uuid.parse(str(described[name].result().topic_id))
-                found = settings[resource].result()
+                policy, delay_ms = _read_settings(settings[resource])
             except KafkaException as error:
-                if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                    denied.append(name)
-                elif error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # deleted meanwhile
+                if error.args[0].code() not in _VANISHED:
                     raise
                 continue
-            policy, delay_ms = found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value)
             self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, policy, delay_ms)
-        return denied
-
-    def list_failures(self) -> list[Failure]:
-        reason = "the Kafka user in watch.client lacks the DescribeConfigs permission on this topic"
-        return [Failure(operation=Operation.ARCHIVE, error=reason, topic=topic) for topic in sorted(self.denied)]
 
     def notes(self) -> Iterator[str]:
-        """Yield warnings about topic settings that put records at risk."""
-        if at_risk := [name for name, details in self._details.copy().items() if details.delete_delay_ms < _PIN_MS]:
-            topics = _describe_topics(at_risk)
+        """Yield warnings about topic settings that put records at risk or cannot be read."""
+        delays = {name: details.delete_delay_ms for name, details in self._details.copy().items()}
+        if at_risk := [name for name, delay_ms in delays.items() if delay_ms is not None and delay_ms < _PIN_MS]:
+            topics = describe_names("topic", at_risk)
             yield f"{topics}: Kafka may delete a segment before it is pinned; raise file.delete.delay.ms"
+        if denied := [name for name, delay_ms in delays.items() if delay_ms is None]:
+            topics = describe_names("topic", denied)
+            yield f"{topics}: archived even if compacted, because the DescribeConfigs permission is missing"
 
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
         """Query the end offsets with two requests per leader. Partitions without a responding leader are omitted."""
@@ -213,8 +214,20 @@ class ClusterClient:
         }
 
 
-def _describe_topics(names: Sequence[str]) -> str:
-    return f"topic {names[0]}" + (f" and {len(names) - 1} more" if names[1:] else "")
+def _read_settings(response: Future[Any]) -> tuple[str | None, int | None]:
+    """Return the topic's cleanup policy and delete delay, or None twice if access is denied."""
+    try:
+        found = response.result()
+    except KafkaException as error:
+        if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            return None, None
+        raise
+    return found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value)
+
+
+def describe_names(kind: str, names: Collection[str]) -> str:
+    """Name the first of several topics or groups, and count the others."""
+    return f"{kind} {printable(min(names))}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
 
 
 def _group_by_leader(topics: Mapping[str, TopicMetadata]) -> dict[int | None, frozenset[TopicPartition]]:

@@ -151,7 +151,7 @@ class LeadershipManager:
         replica = self.broker.replicas.get(part, builder.replica)
         topic = self.broker.topics.get(replica.name.topic)
         try:
-            view = await builder.view(ends, replica.bases[0], compacted=topic is None or topic.compacted)
+            view = await builder.view(ends, replica.bases[0], compacted=topic is None or topic.may_be_compacted)
         except (TierdError, OSError) as error:
             self._record_blocker(builder.replica, error)
             return

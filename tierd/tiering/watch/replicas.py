@@ -135,6 +135,13 @@ class ClusterTopic:
     id: Uuid
     """NO_ID if the cluster has no topic ids."""
     compacted: bool
+    is_policy_known: bool = True
+    """False without the DescribeConfigs permission. The topic is then archived like one that is not compacted, but
+    missing offsets are not taken for losses."""
     partitions: Mapping[int, Placement]
     deletes: bool = True
     """Whether its cleanup policy includes `delete`."""
+
+    @property
+    def may_be_compacted(self) -> bool:
+        return self.compacted or not self.is_policy_known

@@ -56,7 +56,7 @@ class UnarchivedPartitions:
             for name, reason, is_transient in self.refresh()
             if not is_transient or self._report_at_ms[name] <= now_ms
         ]
-        return [*self.poller.cluster.list_failures(), *self.pin_manager.list_failures(), *partitions]
+        return [*self.pin_manager.list_failures(), *partitions]
 
     def has_unreported(self) -> bool:
         """Whether a partition is not archived but still within its grace period."""
@@ -78,7 +78,7 @@ class UnarchivedPartitions:
     def _update_findings(self) -> None:
         """Check the partitions that have changed, or all of them if a shared input has."""
         broker, cluster = self.broker, self.poller.cluster
-        shared = (cluster.denied, self.poller.error, self.leadership.context.held, self.ids.state)
+        shared = (self.poller.error, self.leadership.context.held, self.ids.state)
         with self._changes.take() as parts:
             replicas = broker.last_scan.replicas
             if shared != self._shared_inputs:
@@ -98,7 +98,7 @@ class UnarchivedPartitions:
             self._missing, self._missing_inputs = list(self._find_missing()), inputs
 
     def _check_replica(self, replica: Replica) -> _Finding | None:
-        if not self.broker.is_wanted(replica) or replica.name.topic in self.poller.cluster.denied:
+        if not self.broker.is_wanted(replica):
             return None
         if self.broker.is_in_sync(replica) and not self.ids.is_confirmed(replica):
             return self._check_unconfirmed(replica)
@@ -155,6 +155,6 @@ class UnarchivedPartitions:
         for name in sorted(led - found):
             topic = self.broker.topics.get(name.topic)
             is_excluded = topic is not None and topic.compacted and not self.broker.include_compacted
-            if self.broker.is_selected(name.topic) and not is_excluded and name.topic not in self.poller.cluster.denied:
+            if self.broker.is_selected(name.topic) and not is_excluded:
                 reason = "this broker leads it, but no watched log directory has its log; check watch.log.dirs"
                 yield _Finding(name, reason, is_transient=True)

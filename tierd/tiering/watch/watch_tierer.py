@@ -36,6 +36,9 @@ from tierd.tiering.watch.gap_filler import GapFiller, GapFillScheduler
 from tierd.tiering.watch.inotify_trigger import InotifyTrigger
 from tierd.tiering.watch.leader_ownership import LeaderOwnership
 from tierd.tiering.watch.leadership import LeadershipManager
+from tierd.tiering.watch.metadata_archiver import MetadataArchiver
+from tierd.tiering.watch.metadata_client import MetadataClient
+from tierd.tiering.watch.metadata_reader import MetadataReader
 from tierd.tiering.watch.node_reporter import NodeReporter
 from tierd.tiering.watch.pin_manager import DroppedPins, PinManager
 from tierd.tiering.watch.pin_space_monitor import PinSpaceMonitor
@@ -110,6 +113,9 @@ class WatchTierer(BaseTierer):
         self.reporter = NodeReporter(
             self.context, self.scheduler, self.pipeline, self._waiting_segments, self.pin_space.warnings
         )
+        assert options.watch is not None
+        reader = MetadataReader(MetadataClient(options.watch.client), clock, options.watch.is_selected)
+        self.kafka_metadata = MetadataArchiver(self.context, reader, self.pipeline.ids)
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
@@ -241,7 +247,12 @@ class WatchTierer(BaseTierer):
             for part, view in (views.items() if sizes else ())
             if part.topic_id in lagging_topics
         ]
-        return [*self.pipeline.notes(), *describe_backlog(waiting, self._upload_rate.bytes_s), *super().notes()]
+        return [
+            *self.pipeline.notes(),
+            *self.kafka_metadata.notes(),
+            *describe_backlog(waiting, self._upload_rate.bytes_s),
+            *super().notes(),
+        ]
 
     def _on_uploaded(self, part: PartitionId) -> None:
         """Refresh the view at once, so that the segment after a partial upload or a gap becomes eligible."""
@@ -249,4 +260,5 @@ class WatchTierer(BaseTierer):
 
     async def close(self) -> None:
         self._watch_threads.shutdown(wait=False, cancel_futures=True)
+        self.kafka_metadata.close()
         await super().close()

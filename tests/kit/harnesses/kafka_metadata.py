@@ -1,0 +1,56 @@
+"""Reads the Kafka group offsets and topic settings in a bucket, and commits offsets to a broker."""
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from confluent_kafka import Consumer, TopicPartition
+
+from kit.harnesses.bucket import in_folder
+from tierd.remote.metadata.group_offset_files import GroupOffset
+from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
+from tierd.remote.store_factory import Bucket
+
+
+@dataclass(frozen=True)
+class ArchivedMetadata:
+    bucket: Bucket
+    folder: Path | None = None
+
+    @classmethod
+    def in_folder(cls, folder: Path) -> "ArchivedMetadata":
+        folder.mkdir(exist_ok=True)
+        return cls(in_folder(folder).bucket, folder)
+
+    def entries(self, group: str) -> list[GroupOffset]:
+        file = read_kafka_group_offsets(self.bucket.store, self.bucket.keys)
+        return [entry for found in (file.groups if file else ()) if found.group == group for entry in found.offsets]
+
+    def offsets(self, group: str) -> dict[str, int]:
+        """Return the group's offset by topic, for groups that read one partition of each."""
+        return {entry.topic: entry.offset for entry in self.entries(group)}
+
+    def topics(self, name: str) -> list[KafkaTopicSettings]:
+        file = read_kafka_topic_settings(self.bucket.store, self.bucket.keys)
+        return [topic for topic in (file.topics if file else ()) if topic.topic == name]
+
+    def files(self) -> list[str]:
+        return sorted(info.key for info in self.bucket.store.list(f"{self.bucket.keys.own_folder}kafka/"))
+
+    def backdate(self) -> list[str]:
+        """Make the files older than the sweep's age guard, and return them."""
+        for key in self.files():
+            os.utime(self.folder / key, (1e9, 1e9))
+        return self.files()
+
+
+def commit(address: str, group: str, offsets: Mapping[str, int]) -> None:
+    """Commit an offset in partition 0 of each topic, without joining the group."""
+    consumer = Consumer({"bootstrap.servers": address, "group.id": group})
+    try:
+        partitions = [TopicPartition(topic, 0, offset) for topic, offset in offsets.items()]
+        assert not any(partition.error for partition in consumer.commit(offsets=partitions, asynchronous=False))
+    finally:
+        consumer.close()

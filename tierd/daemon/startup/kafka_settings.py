@@ -1,0 +1,55 @@
+"""Gives recovered topics the settings that watch mode archived from Kafka, and logs those that are not applied."""
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from tierd.broker.partitions.registry import TopicRow
+from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
+from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported, split_settings
+
+log = logging.getLogger(__name__)
+
+
+def apply_kafka_settings(
+    rows: Sequence[TopicRow], file: KafkaTopicFile | None, *, apply_retention: bool
+) -> list[TopicRow]:
+    if file is None:
+        return list(rows)
+    by_id, recovered = file.by_id(), {row.id for row in rows}
+    for topic in file.topics:
+        if topic.deleted_ms is None and topic.topic_id not in recovered:
+            fields = {"topic": topic.topic, "partitions": topic.partitions, "settings": _format(topic.overrides or {})}
+            log.warning("a Kafka topic is not recovered, because the bucket has no records of it", extra=fields)
+    return [
+        _apply(row, by_id[row.id], apply_retention) if row.id in by_id and not _is_configured(row) else row
+        for row in rows
+    ]
+
+
+def _is_configured(row: TopicRow) -> bool:
+    """Whether the topic file has settings from tierd, which are newer. Watch mode records only compaction."""
+    return dict(row.config) not in ({}, {"cleanup.policy": "compact"})
+
+
+def _apply(row: TopicRow, settings: KafkaTopicSettings, apply_retention: bool) -> TopicRow:
+    split = split_settings(settings, row.config)
+    config = {**row.config, **split.applied, **(split.retention if apply_retention else {})}
+    if settings.overrides is None:
+        log.warning(
+            "Kafka's settings are unknown: watch mode was not permitted to read them", extra={"topic": row.name}
+        )
+    elif config:
+        log.info("applying Kafka's topic settings", extra={"topic": row.name, "settings": _format(config)})
+    if not apply_retention and (limits := {name: text for name, text in split.retention.items() if text != "-1"}):
+        fields = {"topic": row.name, "settings": _format(limits)}
+        log.warning("not applying Kafka's retention, which would delete records (see --apply-retention)", extra=fields)
+    for name, text in split.unsupported.items():
+        fields = {"topic": row.name, "setting": f"{name}={text}", "why": str(explain_unsupported(name, text))}
+        log.warning("not applying a Kafka topic setting", extra=fields)
+    return replace(row, config=config, partitions=max(row.partitions, min(settings.partitions, MAX_PARTITIONS)))
+
+
+def _format(config: Mapping[str, str]) -> str:
+    return " ".join(f"{name}={text}" for name, text in sorted(config.items())) or "defaults"

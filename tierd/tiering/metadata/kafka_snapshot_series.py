@@ -1,0 +1,108 @@
+"""One writer's view of a series of Kafka snapshots (remote/LAYOUT.md, "Kafka snapshots"). Blocking."""
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.metadata.kafka_snapshots import ListedSnapshot, list_snapshots, put_snapshot, read_snapshots
+from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
+from tierd.remote.object_keys import KafkaSeries
+from tierd.remote.status.failures import BUCKET_ERRORS
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.metadata.group_and_acl_backups import BackupFile, select_obsolete
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+PRUNE_EVERY = 20
+"""The writer of each file whose sequence is a multiple of this deletes the obsolete ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded(Generic[T]):
+    """The state of a series at one moment."""
+
+    next_sequence: int = 0
+    content: T | None = None
+    """Of the newest readable file."""
+    is_damaged: bool = False
+    """Whether the newest file is unreadable, so that it needs a successor even without a change."""
+
+
+class SnapshotSeries(Generic[T]):
+    """Reads the current file of a series and writes its successor.
+
+    Call `load` before querying Kafka and `write` afterwards, so that a successful write is never stale. The fields are
+    only a cache, so this holds even if an abandoned call is still running. All methods raise the bucket's errors.
+    """
+
+    def __init__(
+        self, bucket: Bucket, series: KafkaSeries, parse: Callable[[bytes, str], T], encode: Callable[[T], bytes]
+    ) -> None:
+        self._bucket = bucket
+        self._series = series
+        self._parse = parse
+        self._encode = encode
+        self._listed: int | None = None
+        """The highest sequence seen so far."""
+        self._loaded: Loaded[T] = Loaded()
+
+    def poll(self) -> bool:
+        """Return whether another writer has added a file since the last call of any method."""
+        before = self._listed
+        self._find_newest()
+        return self._listed != before
+
+    def load(self) -> Loaded[T]:
+        """An unchanged series costs one LIST. Raises NewerFormat."""
+        newest, store, loaded = self._find_newest(), self._bucket.store, self._loaded
+        if newest is None:
+            loaded = Loaded()
+        elif newest.sequence + 1 != loaded.next_sequence:
+            loaded = Loaded(newest.sequence + 1, next(read_snapshots(store, [newest], self._parse), None))
+            if loaded.content is None:
+                older = [file for file in list_snapshots(store, self._bucket.keys, self._series) if file < newest]
+                loaded = Loaded(loaded.next_sequence, next(read_snapshots(store, older, self._parse), None), True)
+        self._loaded = loaded
+        return loaded
+
+    def write(self, previous: Loaded[T], content: T) -> None:
+        """Write the successor of *previous*. Raises PreconditionFailed if another writer was first."""
+        sequence = previous.next_sequence
+        put_snapshot(self._bucket.store, self._bucket.keys, self._series, sequence, self._encode(content))
+        self._listed, self._loaded = sequence, Loaded(sequence + 1, content)
+        if sequence and sequence % PRUNE_EVERY == 0:
+            try:
+                self._prune()
+            except BUCKET_ERRORS as error:  # costs only space, and the next pruning includes these files
+                log.warning("cannot delete old snapshots of Kafka's metadata: %s", error, extra={"of": self._series})
+
+    def _find_newest(self) -> ListedSnapshot | None:
+        store, keys = self._bucket.store, self._bucket.keys
+        listed = list_snapshots(store, keys, self._series, self._listed or 0)
+        if self._listed and not listed:  # files were removed by another client
+            listed = list_snapshots(store, keys, self._series)
+        self._listed = listed[-1].sequence if listed else None
+        return listed[-1] if listed else None
+
+    def _prune(self) -> None:
+        listed = list_snapshots(self._bucket.store, self._bucket.keys, self._series)
+        keys = {BackupFile(0, file.sequence, file.modified_ms): file.key for file in listed}
+        obsolete = select_obsolete(keys, max((file.modified_ms for file in listed), default=0))
+        outcomes = self._bucket.store.delete([keys[file] for file in obsolete]) if obsolete else ()
+        if refused := [outcome.refused for outcome in outcomes if outcome.refused is not None]:
+            fields = {"of": self._series, "files": len(refused)}
+            log.warning("the bucket refused to delete old snapshots of Kafka's metadata: %s", refused[0], extra=fields)
+
+
+def read_newest_snapshot(bucket: Bucket, series: KafkaSeries) -> bytes | None:
+    """Return the newest file that can be parsed, or None. Raises NewerFormat, RemoteUnavailable."""
+
+    def validate(raw: bytes, where: str) -> bytes:
+        (parse_kafka_groups if series is KafkaSeries.GROUPS else parse_kafka_topics)(raw, where)
+        return raw
+
+    return next(read_snapshots(bucket.store, list_snapshots(bucket.store, bucket.keys, series), validate), None)

@@ -32,7 +32,7 @@ from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.importing.source_logs import SourceLog, SourceSegment
 from tierd.tiering.restore.segment_download import fetch_segment
 from tierd.tiering.restore.segment_prefix import whole_segment
-from tierd.tiering.upload.index_files import snapshot_at
+from tierd.tiering.upload.index_files import read_snapshot, snapshot_at
 
 _COPY_BYTES = 1 << 20
 
@@ -149,7 +149,7 @@ class Workspace:
     def locate(self, upload: Upload) -> tuple[Path, SegmentView]:
         """Like `stage`, for an upload that `is_unchanged`. Thread-safe."""
         source = self._log.files.directory
-        if self._is_tidy and _read_snapshot(source, upload.stop) is not None:
+        if self._is_tidy and read_snapshot(source, upload.stop) is not None:
             return source, upload.sources[0].view()
         with self._linking:
             self._link_source()
@@ -181,17 +181,17 @@ class Workspace:
 
     def _snapshot(self, offset: int) -> bytes:
         """The producer state at *offset*. Rebuilt snapshots are kept, so that no segment is replayed twice."""
-        if self._is_tidy and (raw := _read_snapshot(self._log.files.directory, offset)) is not None:
+        if self._is_tidy and (raw := read_snapshot(self._log.files.directory, offset)) is not None:
             return raw
         self._link_source()
-        if (raw := _read_snapshot(self._links, offset)) is not None:
+        if (raw := read_snapshot(self._links, offset)) is not None:
             return raw
         segments, views = self._log.segments, list[SegmentView]()
         for segment in reversed(segments[: bisect_left(segments, offset, key=lambda segment: segment.base)]):
             views.append(segment.view())
             if segment.next_base > offset:
                 views[-1] = replace(views[-1], next_base=offset, size_bytes=segment.byte_range(0, offset)[1])
-            if _read_snapshot(self._links, segment.base) is not None:
+            if read_snapshot(self._links, segment.base) is not None:
                 break
         views.reverse()
         for view, following in pairwise(views):
@@ -238,14 +238,6 @@ def _size(ranges: Iterable[ByteRange]) -> int:
 def _recreate(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
-
-
-def _read_snapshot(directory: Path, offset: int) -> bytes | None:
-    try:
-        parse_snapshot(raw := (directory / file_names.snapshot_file(offset)).read_bytes())
-    except (FileNotFoundError, CorruptFile):
-        return None
-    return raw
 
 
 def _aborted(path: Path) -> list[AbortedEntry]:

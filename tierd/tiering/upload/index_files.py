@@ -27,6 +27,7 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator, PositionedBatch, validate_file
+from tierd.tiering.upload.segment_slice import SegmentSlice
 
 _READ_BYTES = 64 * 1024
 
@@ -50,6 +51,22 @@ def load_indexes(view: PartitionView, segment: SegmentView, validator: BatchVali
         transaction=_transaction_index(view.directory, segment, validator),
     )
     return SegmentIndexes(files, _clip(entries, segment))
+
+
+def build_slice_indexes(
+    view: PartitionView, segment: SegmentSlice, validator: BatchValidator, entries: "IndexEntryBuilder"
+) -> SegmentIndexes:
+    """Build the indexes of a slice whose batches *validator* has passed to *entries*. Blocking. Raises OSError."""
+    entries.close()
+    epochs = _leader_epochs(view.directory, segment, validator, view.log_start)
+    files = IndexFiles(
+        offset=bytes(entries.offsets),
+        timestamp=bytes(entries.times),
+        producer_snapshot=segment.snapshot,
+        leader_epoch=encode_epochs(epochs),
+        transaction=encode_txn_index(list(segment.aborted)) or None,
+    )
+    return SegmentIndexes(files, _clip(epochs, segment))
 
 
 def _read_file(path: Path) -> bytes:
@@ -97,7 +114,7 @@ def _entry_after_log(time_index: Path, segment: SegmentView, validator: BatchVal
     return encode_time_entry(*last, segment.base)
 
 
-class _IndexBuilder:
+class IndexEntryBuilder:
     """Builds the same index entries as the log writer."""
 
     def __init__(self, base: int, interval_bytes: int) -> None:
@@ -129,7 +146,7 @@ class _IndexBuilder:
 def rebuild_indexes(directory: Path, segment: SegmentView, interval_bytes: int) -> tuple[bytes, bytes]:
     """Build the offset and time indexes from the segment's batches."""
     path = directory / file_names.log_file(segment.base)
-    builder = _IndexBuilder(segment.base, interval_bytes)
+    builder = IndexEntryBuilder(segment.base, interval_bytes)
     validator = BatchValidator(segment.base, segment.next_base, str(path), builder.add)
     with path.open("rb", buffering=0) as file:
         validate_file(file.fileno(), segment.size_bytes, validator)
@@ -219,15 +236,18 @@ def snapshot_at(directory: Path, closed: Iterable[SegmentView], offset: int) -> 
 
     If its file is missing, replay the batches since the previous snapshot. Raise CorruptFile if that fails.
     """
-    stored = _read_snapshot(directory, offset)
+    stored = read_snapshot(directory, offset)
     if stored is not None:
         return stored
     below = [segment for segment in sorted(closed, key=lambda candidate: candidate.base) if segment.next_base <= offset]
     replayed: list[SegmentView] = []
     producers = ProducerStateManager()
     while below:
-        replayed.insert(0, below.pop())
-        before = _read_snapshot(directory, replayed[0].base)
+        if isinstance(last := below.pop(), SegmentSlice):
+            before: bytes | None = last.snapshot
+        else:
+            replayed.insert(0, last)
+            before = read_snapshot(directory, last.base)
         if before is not None:
             producers = ProducerStateManager.from_entries(parse_snapshot(before), seen_ms=0)
             break
@@ -245,7 +265,7 @@ def replay(directory: Path, segment: SegmentView, producers: ProducerStateManage
         validate_file(file.fileno(), segment.size_bytes, validator)
 
 
-def _read_snapshot(directory: Path, offset: int) -> bytes | None:
+def read_snapshot(directory: Path, offset: int) -> bytes | None:
     """Return the snapshot file's content, or None if it is missing or corrupt."""
     path = directory / file_names.snapshot_file(offset)
     try:

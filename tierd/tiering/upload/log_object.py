@@ -7,6 +7,7 @@ the validated bytes. Blocking.
 import os
 from array import array
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from tierd.storage.view import SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator
 from tierd.tiering.upload.encoded_parts import ChunkEncoder
 from tierd.tiering.upload.multipart import ObjectUpload, Part, even_part_bytes
+from tierd.tiering.upload.segment_slice import SegmentSlice, locate_data
 
 SAMPLES = 256
 """The number of batches to sample, spread evenly over the segment's bytes."""
@@ -44,22 +46,21 @@ def is_worth_compressing(directory: Path, segment: SegmentView) -> bool:
 
     Compressing batches that the producer has already compressed costs time and gains nothing.
     """
-    with (directory / file_names.log_file(segment.base)).open("rb", buffering=0) as file:
+    with (directory / file_names.log_file(locate_data(segment)[0])).open("rb", buffering=0) as file:
         plain = [header.codec == 0 for header in _sample(file.fileno(), directory, segment)]
     return 2 * sum(plain) >= len(plain)
 
 
 def _sample(fd: int, directory: Path, segment: SegmentView) -> Iterator[BatchHeader]:
     """Yield the batch headers at positions from the offset index, or the first ones if there is no index."""
-    path = directory / file_names.index_file(segment.base)
-    try:
-        known = OffsetEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.size_bytes).positions
-    except (FileNotFoundError, CorruptFile):
-        known = array("I")
+    path, known = directory / file_names.index_file(segment.base), array("I")
+    if not isinstance(segment, SegmentSlice):
+        with suppress(FileNotFoundError, CorruptFile):
+            known = OffsetEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.size_bytes).positions
     for position in known[:: max(1, len(known) // SAMPLES)]:
         if (header := _header(fd, position)) is not None:
             yield header
-    position = 0
+    _, position = locate_data(segment)
     for _ in range(0 if known else SAMPLES):
         if (header := _header(fd, position)) is None:
             return
@@ -77,16 +78,18 @@ def _header(fd: int, position: int) -> BatchHeader | None:
 
 @dataclass(slots=True)
 class ValidatingLogReader:
-    """Reads a closed segment sequentially and validates its batches. Not thread-safe. Methods raise CorruptFile."""
+    """Reads a segment sequentially and validates its batches. Not thread-safe. Methods raise CorruptFile."""
 
     path: Path
     fd: int
     size_bytes: int
     validator: BatchValidator
+    file_position: int = 0
+    """Where the segment starts in the file. The positions that methods take are relative to it."""
 
     def read(self, position: int, size_bytes: int) -> memoryview:
         """Return the next *size_bytes*, which begin at *position*."""
-        data = memoryview(os.pread(self.fd, size_bytes, position))
+        data = memoryview(os.pread(self.fd, size_bytes, self.file_position + position))
         self._validate(data, position, size_bytes)
         return data
 
@@ -98,10 +101,10 @@ class ValidatingLogReader:
         crc, buffer = 0, memoryview(bytearray(STEP_BYTES))
         for position in range(start, stop, STEP_BYTES):
             wanted = buffer[: stop - position]
-            step = wanted[: os.preadv(self.fd, [wanted], position)]
+            step = wanted[: os.preadv(self.fd, [wanted], self.file_position + position)]
             self._validate(step, position, len(wanted))
             crc = crc32c(step, crc)
-        return Part(FileRange(self.fd, start, stop), stop - start, crc)
+        return Part(FileRange(self.fd, self.file_position + start, self.file_position + stop), stop - start, crc)
 
     def _validate(self, data: memoryview, position: int, expected_bytes: int) -> None:
         if len(data) != expected_bytes:
@@ -114,7 +117,7 @@ class ValidatingLogReader:
 def send_log(
     reader: ValidatingLogReader, upload: ObjectUpload, encoding: StorageEncoding, memory: MemoryBudget
 ) -> ChunkIndex:
-    """Add the whole file to *upload*. The file must stay open until the upload has ended. Raises CorruptFile."""
+    """Add the whole segment to *upload*. The file must stay open until the upload has ended. Raises CorruptFile."""
     size_bytes, chunk_bytes = reader.size_bytes, encoding.chunk_bytes
     if encoding.transform.nothing:
         _send_plain(reader, upload)

@@ -1,4 +1,4 @@
-"""Uploads one closed segment and commits it (remote/LAYOUT.md, "Writing a segment"). Blocking; runs in a thread.
+"""Uploads one segment and commits it (remote/LAYOUT.md, "Writing a segment"). Blocking; runs in a thread.
 
 1. Record COPY_STARTED in the catalog, under a new segment id for each attempt.
 2. Upload `.log` and `.indexes` concurrently, validating every batch and the sizes and checksums in the responses.
@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from tierd.base.clock import Clock
@@ -43,6 +44,7 @@ from tierd.tiering.upload import index_files
 from tierd.tiering.upload.batch_validator import BatchValidator
 from tierd.tiering.upload.log_object import StorageEncoding, ValidatingLogReader, is_worth_compressing, send_log
 from tierd.tiering.upload.multipart import ObjectUpload, check_response, is_definite_refusal
+from tierd.tiering.upload.segment_slice import SegmentSlice, locate_data
 from tierd.tiering.upload.upload_window import UploadWindow
 
 
@@ -108,7 +110,8 @@ class SegmentUploader:
         self._staged: tuple[CatalogSegment, bytes] | None = None
         """The completed row and its manifest, once `.log` and `.indexes` are stored."""
         self._stored_nothing = False
-        self._path = view.directory / file_names.log_file(segment.base)
+        file_base, self._position = locate_data(segment)
+        self._path = view.directory / file_names.log_file(file_base)
         self._segment_id = Uuid(os.urandom(16))
         name = SegmentName(view.name.topic, view.id.topic_id, view.id.partition, segment.base, self._segment_id)
         self._stem = resources.keys.stem(name)
@@ -202,15 +205,16 @@ class SegmentUploader:
     # --- the objects -------------------------------------------------------------------------------------------------
     def _upload(self, row: CatalogSegment) -> tuple[CatalogSegment, bytes]:
         """Upload `.indexes` while the last parts of `.log` are in flight. Return the completed row and its manifest."""
-        validator = BatchValidator(self._segment.base, self._segment.next_base, str(self._path))
+        segment, (validator, load_indexes) = self._segment, self._create_validator()
         encoding, transfers = self._choose_encoding(), self._resources.transfers
-        with _open_log(self._path, self._segment.size_bytes) as fd, transfers.group() as tasks:
+        with _open_log(self._path, segment) as fd, transfers.group() as tasks:
             upload = self._create_log_upload(tasks)
             try:
-                reader = ValidatingLogReader(self._path, fd, self._segment.size_bytes, validator)
+                reader = ValidatingLogReader(self._path, fd, segment.size_bytes, validator, self._position)
                 chunks = send_log(reader, upload, encoding, transfers.memory)
-                largest_offset = _largest_timestamp_offset(validator, fd, str(self._path))
-                ready = self._send_indexes(_as_stored(row, upload, encoding), validator, encoding, largest_offset)
+                largest_offset = _largest_timestamp_offset(reader)
+                stored = _as_stored(row, upload, encoding)
+                ready = self._send_indexes(stored, load_indexes(), validator, encoding, largest_offset)
                 log_info = upload.finish()
             except (TierdError, OSError) as error:
                 upload.abort()
@@ -228,6 +232,16 @@ class SegmentUploader:
         )
         raw = encode_manifest(manifest)
         return replace(ready, manifest_bytes=len(raw)), raw
+
+    def _create_validator(self) -> tuple[BatchValidator, Callable[[], index_files.SegmentIndexes]]:
+        """Return the validator, and a function that returns the indexes once the validator has seen all batches."""
+        view, segment, where = self._view, self._segment, str(self._path)
+        if not isinstance(segment, SegmentSlice):
+            validator = BatchValidator(segment.base, segment.next_base, where)
+            return validator, partial(index_files.load_indexes, view, segment, validator)
+        entries = index_files.IndexEntryBuilder(segment.base, view.settings.index_interval_bytes)
+        validator = BatchValidator(segment.base, segment.next_base, f"{where} from byte {self._position}", entries.add)
+        return validator, partial(index_files.build_slice_indexes, view, segment, validator, entries)
 
     def _choose_encoding(self) -> StorageEncoding:
         compress = self._resources.compress and is_worth_compressing(self._view.directory, self._segment)
@@ -249,9 +263,13 @@ class SegmentUploader:
         )
 
     def _send_indexes(
-        self, row: CatalogSegment, validator: BatchValidator, encoding: StorageEncoding, largest_offset: int | None
+        self,
+        row: CatalogSegment,
+        indexes: index_files.SegmentIndexes,
+        validator: BatchValidator,
+        encoding: StorageEncoding,
+        largest_offset: int | None,
     ) -> CatalogSegment:
-        indexes = index_files.load_indexes(self._view, self._segment, validator)
         body, layout = join_indexes(indexes.files, encoding.transform.store_index)
         crc = crc32c(body)
         remote = replace(
@@ -296,29 +314,40 @@ def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: StorageEncoding
 
 
 @contextmanager
-def _open_log(path: Path, size_bytes: int) -> Iterator[int]:
+def _open_log(path: Path, segment: SegmentView) -> Iterator[int]:
+    """Open the segment's file, and raise CorruptFile if it has changed. A slice is checked again after the block."""
     fd = os.open(path, os.O_RDONLY)
     try:
-        actual = os.fstat(fd).st_size
-        # Kafka's preallocated files have zeros after the last batch; anything else there means that the file changed.
-        if actual < size_bytes or (actual > size_bytes and any(os.pread(fd, HEADER_BYTES, size_bytes))):
-            raise CorruptFile(str(path), min(actual, size_bytes), f"file has {actual} bytes, expected {size_bytes}")
+        _require_unchanged(fd, str(path), segment)
         yield fd
+        if isinstance(segment, SegmentSlice):
+            _require_unchanged(fd, str(path), segment)
     finally:
         os.close(fd)
+
+
+def _require_unchanged(fd: int, where: str, segment: SegmentView) -> None:
+    if isinstance(segment, SegmentSlice) and segment.end is not None:
+        segment.end.require_in(fd, where)
+        return
+    actual, size_bytes = os.fstat(fd).st_size, segment.size_bytes
+    # Kafka's preallocated files have zeros after the last batch; anything else there means that the file changed.
+    if actual < size_bytes or (actual > size_bytes and any(os.pread(fd, HEADER_BYTES, size_bytes))):
+        raise CorruptFile(where, min(actual, size_bytes), f"file has {actual} bytes, expected {size_bytes}")
 
 
 def _largest_ms(validator: BatchValidator) -> int | None:
     return None if validator.largest_ms is None or validator.largest_ms < 0 else validator.largest_ms
 
 
-def _largest_timestamp_offset(validator: BatchValidator, fd: int, where: str) -> int | None:
+def _largest_timestamp_offset(reader: ValidatingLogReader) -> int | None:
     """Return the offset of the first record with the largest timestamp, or None if its batch cannot be decoded."""
-    largest_ms = _largest_ms(validator)
+    largest_ms = _largest_ms(reader.validator)
     if largest_ms is None:
         return None
-    header = parse_header(os.pread(fd, HEADER_BYTES, validator.largest_at), 0, where)
-    raw = os.pread(fd, header.size_bytes, validator.largest_at)
+    where, position = str(reader.path), reader.file_position + reader.validator.largest_at
+    header = parse_header(os.pread(reader.fd, HEADER_BYTES, position), 0, where)
+    raw = os.pread(reader.fd, header.size_bytes, position)
     try:
         records = iter_records(raw, header, where)
         return next((record.offset for record in records if record.timestamp_ms == largest_ms), None)

@@ -32,6 +32,10 @@ def _describe_watch_mode(settings: Settings) -> Iterator[str]:
     yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
     yield f"Kafka log directories (read-only): {', '.join(map(str, watch.log_dirs))}; state: {settings.state_dir}"
     yield f"bucket: {settings.remote.url}; topics: {topics}; {excluded} topics are skipped"
+    if (age_ms := settings.topic_defaults.resolve_watched("").tierd_archive_max_age_ms) is None:
+        yield "active segments: uploaded only when Kafka closes them (tierd.archive.max.age.ms=-1)"
+    else:
+        yield f"active segments: uploaded when their oldest unarchived record is {show_ms(age_ms)} old"
     if settings.listener.address.is_fallback:
         yield f"listening on {settings.listener.address} because the Kafka broker uses the default address"
 

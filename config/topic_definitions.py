@@ -164,7 +164,8 @@ RULES: tuple[TopicRule, ...] = (
     _rule(
         "tierd.archive.max.age.ms",
         _NO_LIMIT_MS,
-        "Age at which the active segment rolls so that it can be uploaded. Limits the data lost with the host.",
+        "Age at which the active segment rolls so that it can be uploaded; in watch mode, at which its stable part is "
+        "uploaded. Limits the data lost with the host.",
     ),
     _rule(
         "tierd.copy.lag.ms",

@@ -5,7 +5,7 @@ The precedence, from highest to lowest, is: client overrides (CreateTopics, Alte
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Any
@@ -97,6 +97,14 @@ class TopicDefaults:
             total = values.get(f"retention_{unit}")
             values[local] = _cap_local_limit(values.get(local, getattr(_BUILT_IN, local)), total)
         return TopicSettings(**values)
+
+    def resolve_watched(self, topic: str) -> TopicSettings:
+        """Return the settings of a topic in watch mode.
+
+        It counts as adopted, except that the age limit for uploads applies, because that leaves Kafka's log unchanged.
+        """
+        max_age_ms = self.resolve(topic).tierd_archive_max_age_ms
+        return replace(self.resolve(topic, adopted=True), tierd_archive_max_age_ms=max_age_ms)
 
     def check(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False

@@ -60,6 +60,8 @@ class PartitionView:
     """Offsets [start, stop) that the log is known to have lost and that the bucket did not have either."""
     reserved_end: int = 0
     """If above `log_end`, the log has lost its end, and the next append gets this offset."""
+    is_external: bool = False
+    """Whether a Kafka broker writes the log. Uploads can then start and end inside its segments."""
     unarchived_since_ms: int | None = None
     """In watch mode, when the oldest record that is not in the bucket was appended; None if there is none."""
 

@@ -77,6 +77,14 @@ def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:
     NODE.put(store, keys.node(report.node), report)
 
 
+def read_node(store: ObjectStore, keys: Keys, node: int) -> NodeReport | None:
+    """Return the node's report, or None if it has no readable one. Raise RemoteUnavailable."""
+    try:
+        return NODE.get(store, keys.node(node))[0]
+    except (NotFound, CorruptFile):
+        return None
+
+
 def read_nodes(
     store: ObjectStore, keys: Keys, on_unreadable: Callable[[int, str], None] | None = None
 ) -> Iterator[NodeReport]:

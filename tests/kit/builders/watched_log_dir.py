@@ -12,7 +12,7 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.watch.log_dir_scanner import ScanResult, scan_log_dirs
 from tierd.tiering.watch.pin_directory import HardLinkHolder, PinHolder
 from tierd.tiering.watch.pin_store import PinStore
-from tierd.tiering.watch.replicas import PinnedSegments, Replica
+from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments, Replica
 
 FAR_MS = 2**45
 
@@ -75,6 +75,10 @@ class WatchedLogDir:
 
 
 PART = PartitionId(TOPIC_ID, 0)
+
+
+def stable_to(offset: int, epoch: int = 2**30) -> EndOffsets:
+    return EndOffsets(high_watermark=offset, last_stable=offset, leader_epoch=epoch)
 
 
 def pinned_segments(pins: PinStore) -> PinnedSegments:

@@ -2,14 +2,14 @@
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 from itertools import pairwise
-from pathlib import Path
 from unittest.mock import AsyncMock
 
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.config.model import RemoteSettings
-from tierd.remote.memory_store import MemoryStore
+from tierd.config.topic_precedence import TopicDefaults
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
@@ -30,9 +30,9 @@ KEYS = Keys("p/")
 class WatchTiererHarness:
     """Archives one topic's records only, and fills gaps at once instead of waiting for other nodes."""
 
-    def __init__(self, root: Path, store: MemoryStore, log_dir: Path, node: int, bootstrap: str, topic: str) -> None:
+    def __init__(self, root, store, log_dir, node, bootstrap, topic, *, clock=None, defaults=None):
         state = root / f"state-{node}"
-        state.mkdir(parents=True)
+        state.mkdir(parents=True, exist_ok=True)
         watch = WatchOptions(
             log_dirs=(log_dir,),
             pin_dirs=(root / f"pins-{node}",),
@@ -45,11 +45,13 @@ class WatchTiererHarness:
             client={"bootstrap.servers": bootstrap},
         )
         options = TiererOptions(remote=RemoteSettings(url="file:/memory"), state_dir=state, node_id=node, watch=watch)
+        if defaults is not None:
+            options = replace(options, topics=TopicDefaults(tiering=True, defaults=defaults))
         self.store = store
         self.bucket = Bucket(store, KEYS, "memory:")
         self.inventory_catalog = Catalog.open(state / "catalog.sqlite")
         self.inventory = BucketInventory(self.bucket, self.inventory_catalog)
-        disk, clock = PosixDisk(), SystemClock()
+        disk, clock = PosixDisk(), clock or SystemClock()
         self.tierer = WatchTierer(
             options,
             clock,
@@ -73,6 +75,7 @@ class WatchTiererHarness:
         """Scan, upload all eligible segments, and release the pins of uploaded ones."""
         tierer = self.tierer
         await tierer.pipeline.run_once()
+        await tierer.leadership.wait_for_slices()
         copied = await tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
         assert copied.outcome in (Outcome.DONE, Outcome.PINNED), copied
         await asyncio.to_thread(self.inventory.scan, incremental=True)

@@ -20,7 +20,7 @@ from kit.builders.kafka_log_dirs import (
     write_segment,
 )
 from kit.builders.logs import SMALL, DataDirectory, log_bytes
-from kit.builders.watched_log_dir import FAR_MS
+from kit.builders.watched_log_dir import FAR_MS, stable_to
 from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import tree
 from tierd.storage.format import file_names
@@ -116,7 +116,7 @@ def pinned(log_dir, pin_dir):
     for part, replica in scan_log_dirs(
         ScanResult(), [log_dir], wanted=lambda _: True, now_ms=FAR_MS
     ).replicas.by_id.items():
-        pins.pin(replica, stable_to=2**62)
+        pins.pin(replica, ends=stable_to(2**62))
         stock = pins.segments(part).stable
         assert all(segment.next_base == following.base for segment, following in pairwise(stock.closed))
         logs = ((stock.directory / file_names.log_file(s.base)).read_bytes()[: s.size_bytes] for s in stock.closed)

@@ -7,6 +7,7 @@ import pytest
 
 from kit.builders.logs import SMALL, DataDirectory, slice_bytes
 from kit.builders.logs_without_topic_id import START_MS, make_batch, make_v1_message, recreate, write_segments
+from kit.builders.watched_log_dir import stable_to
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.storage.external.followed_log import FollowedLog, FollowedLogPool
 from tierd.storage.format import file_names
@@ -116,7 +117,7 @@ def test_provisional_pins_move_to_the_assigned_id(directory, pins, holder):
     (directory / file_names.log_file(0)).unlink()
     replica = scan_assigned(directory)
     pins.transfer(provisional.id, replica)
-    pins.pin(replica, stable_to=35)
+    pins.pin(replica, ends=stable_to(35))
     pinned = pins.segments(replica.id)
     assert (pins.parts, pinned.unconfirmed) == ((replica.id,), frozenset())
     assert read_pins(pinned) == encode(0, 30)
@@ -155,7 +156,7 @@ def test_every_record_is_pinned_and_served(directory, pins, read_followed, chang
     change(directory)
     replica = scan_assigned(directory)
     for _ in range(2):
-        pins.pin(replica, stable_to=35)
+        pins.pin(replica, ends=stable_to(35))
         pinned = pins.segments(replica.id)
         assert (read_pins(pinned), pinned.unconfirmed, pinned.lost) == (encode(0, 30), frozenset(), ())
     assert read_followed(replica) == encode(0, 35)
@@ -178,5 +179,5 @@ def test_loss_that_indexes_prove_is_recorded(directory, pins, remaining, indexed
     else:
         (directory / file_names.log_file(10)).write_bytes(encode(10, 10 + remaining))
     replica = scan_assigned(directory)
-    pins.pin(replica, stable_to=35)
+    pins.pin(replica, ends=stable_to(35))
     assert pins.segments(replica.id).lost == (() if lost is None else (lost,))

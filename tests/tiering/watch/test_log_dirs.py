@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.builders.watched_log_dir import PART, WatchedLogDir, bases_of
+from kit.builders.watched_log_dir import PART, WatchedLogDir, bases_of, stable_to
 from tierd.base.errors import StartRefused
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.watch.log_dirs import WatchedLogDirs
@@ -40,7 +40,7 @@ def test_pins_are_unloaded_and_reloaded_with_their_disk(tmp_path: Path) -> None:
 def test_deleted_pin_directory_is_filled_again(tmp_path: Path) -> None:
     watched = disk(tmp_path / "disk")
     log_dirs, replica = opened(watched), watched.scan()
-    log_dirs.pins.pin(replica, stable_to=replica.bases[-1])
+    log_dirs.pins.pin(replica, ends=stable_to(replica.bases[-1]))
     shutil.rmtree(watched.pin_dir)
     assert log_dirs.refresh()
     log_dirs.pins.pin(replica)

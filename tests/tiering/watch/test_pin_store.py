@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.builders.watched_log_dir import PART, WatchedLogDir, bases_of, pinned_segments
+from kit.builders.watched_log_dir import PART, WatchedLogDir, bases_of, pinned_segments, stable_to
 from tierd.base.ids import Uuid
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import index_file, log_file, snapshot_file
@@ -159,7 +159,7 @@ def test_pins_of_a_truncated_log_are_replaced_by_the_new_segments(watched: Watch
 
 def test_compaction_does_not_change_stable_pins(watched: WatchedLogDir) -> None:
     pins, replica = watched.pins(), watched.scan()
-    pins.pin(replica, stable_to=replica.bases[-1])
+    pins.pin(replica, ends=stable_to(replica.bases[-1]))
     before = contents(replica.directory, *replica.bases[:-1])
     shutil.copy2(replica.directory / log_file(replica.bases[1]), watched.root / "clean")
     os.replace(watched.root / "clean", replica.directory / log_file(replica.bases[0]))
@@ -173,7 +173,7 @@ def test_pins_follow_a_move_to_another_log_directory(watched: WatchedLogDir) -> 
     pins, replica = watched.pins(), watched.scan()
     other = watched.root / "other"
     pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
-    pins.pin(replica, stable_to=replica.bases[1])
+    pins.pin(replica, ends=stable_to(replica.bases[1]))
     before = contents(replica.directory, *replica.bases[:-1])
     watched.delete(replica.bases[0])
     other.mkdir()
@@ -200,7 +200,7 @@ def test_oldest_sole_copies_are_selected_for_dropping(watched: WatchedLogDir) ->
 
 def test_pins_stay_stable_after_the_partition_is_removed(watched: WatchedLogDir) -> None:
     pins, replica = watched.pins(), watched.scan()
-    pins.pin(replica, stable_to=replica.bases[2] + 1)
+    pins.pin(replica, ends=stable_to(replica.bases[2] + 1))
     assert pins.unconfirmed_ends == {PART: replica.bases[3]}
     shutil.rmtree(watched.directory)
     assert [item.base for item in pinned_segments(watched.pins()).stable.closed] == list(replica.bases[:2])
@@ -210,13 +210,13 @@ def test_last_pin_of_a_discarded_log_never_becomes_stable(watched: WatchedLogDir
     """The replica lagged so far that it restarted its log, so its last records may be unacknowledged."""
     pins, replica = watched.pins(), watched.scan()
     bases = replica.bases
-    pins.pin(replace(replica, bases=bases[:3]), stable_to=bases[1])
-    watched.delete(*bases[:3])
-    pins.pin(watched.scan(), stable_to=bases[-1])
-    assert pinned_segments(pins).unconfirmed == {bases[1]}
+    pins.pin(replace(replica, bases=bases[:3]), ends=stable_to(bases[1]))
+    watched.delete(*bases[:4])
+    pins.pin(watched.scan(), ends=stable_to(bases[-1]))
+    assert pinned_segments(pins).unconfirmed == {bases[1], bases[2]}  # the second was its active segment
     assert pins.unconfirmed_ends == {}
     pins.unpin(PART, [(bases[3], bases[-1])])
-    assert bases_of(pins) == list(bases[:2])
+    assert bases_of(pins) == list(bases[:3])
 
 
 def test_empty_initial_segment_of_a_new_replica_is_not_pinned(watched: WatchedLogDir) -> None:
@@ -231,7 +231,7 @@ def test_empty_initial_segment_of_a_new_replica_is_not_pinned(watched: WatchedLo
 def test_stable_pins_survive_a_move_that_merges_them_into_the_active_segment(watched: WatchedLogDir) -> None:
     pins, replica, other = watched.pins(), watched.scan(), watched.root / "other"
     pins.pin_dirs = {**pins.pin_dirs, other: watched.root / "other.tierd-pins"}
-    pins.pin(replica, stable_to=replica.bases[-1])
+    pins.pin(replica, ends=stable_to(replica.bases[-1]))
     before = pinned_segments(pins).closed
     moved = shutil.copytree(watched.directory, other / watched.directory.name)
     pins.pin(replace(replica, directory=moved, bases=replica.bases[:1]))
@@ -241,13 +241,13 @@ def test_stable_pins_survive_a_move_that_merges_them_into_the_active_segment(wat
 def test_compacted_segment_extends_to_the_next_one(watched: WatchedLogDir) -> None:
     bases = watched.scan().bases
     watched.delete(bases[1])
-    watched.pins().pin(watched.scan(), stable_to=bases[-1])
+    watched.pins().pin(watched.scan(), ends=stable_to(bases[-1]))
     assert pinned_segments(watched.pins()).stable.spans[0] == (bases[0], bases[2])
 
 
 def test_stable_pins_are_removed_if_an_election_discarded_their_records(watched: WatchedLogDir) -> None:
     pins, replica = watched.pins(), watched.scan()
-    pins.pin(replica, stable_to=replica.bases[-1])
+    pins.pin(replica, ends=stable_to(replica.bases[-1]))
     (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {replica.bases[2]}\n")
     pins.pin(replace(replica, bases=replica.bases[:3]))
     assert bases_of(pins) == list(replica.bases[:2])
@@ -255,7 +255,7 @@ def test_stable_pins_are_removed_if_an_election_discarded_their_records(watched:
 
 def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: WatchedLogDir) -> None:
     pins, replica = watched.pins(), watched.scan()
-    pins.pin(replica, stable_to=replica.bases[-1])
+    pins.pin(replica, ends=stable_to(replica.bases[-1]))
     diverged = replica.bases[1]
     (whole,) = contents(replica.directory, diverged)
     position, first_discarded = list(iter_batches(whole))[2]

@@ -29,11 +29,9 @@ def pinned_segments(*ranges: tuple[int, int]) -> PinnedSegments:
     return PinnedSegments(Path("/pins/orders-0"), tuple(closed))
 
 
-@pytest.mark.parametrize(
-    ("copied_to", "base"), [(None, None), (0, None), (10, None), (11, 10), (19, 10), (20, None), (99, None)]
-)
-def test_segment_spanning_the_remote_end_is_found(copied_to: int | None, base: int | None) -> None:
-    found = segment_spanning(pinned_segments((0, 10), (10, 20)), copied_to)
+@pytest.mark.parametrize(("copied_to", "base"), [(0, None), (10, None), (11, 10), (19, 10), (20, None), (99, None)])
+def test_segment_spanning_the_remote_end_is_found(copied_to: int, base: int | None) -> None:
+    found = segment_spanning(pinned_segments((0, 10), (10, 20)).closed, copied_to)
     assert (None if found is None else found.base) == base
 
 
@@ -58,22 +56,24 @@ def test_leadership_requires_the_same_topic_id() -> None:
 def test_upload_view_excludes_overlapping_and_unconfirmable_segments() -> None:
     pinned = pinned_segments((0, 10), (10, 20), (15, 30), (30, 40))
     assert uploadable_prefix(pinned, 0).spans == [(0, 10), (10, 20)]
-    assert uploadable_prefix(pinned, 5).spans == []
+    assert uploadable_prefix(pinned, 5).spans == [(0, 10), (10, 20)]
     assert uploadable_prefix(pinned, 30).spans[-1] == (30, 40)
     dropped = replace(pinned_segments((0, 10), (10, 20), (30, 40)), unconfirmed=frozenset({10, 30}), contiguous_from=30)
     assert uploadable_prefix(dropped, 0).spans == [(0, 10), (30, 40)]
 
 
-def test_end_offsets_are_polled_during_writes_and_once_afterwards() -> None:
+def test_end_offsets_are_polled_until_the_whole_log_is_stable() -> None:
     cache = EndOffsetCache()
     first, second = (0, 100, 1), (0, 200, 2)
+    assert (cache.due({PART: first}), cache.find_quiet({PART: first})) == ({PART}, set())
+    cache.record_response({PART: first}, {PART: ENDS}, {})
+    assert (cache.due({PART: first}), cache.find_quiet({PART: first})) == ({PART}, {PART})
+    cache.record_response({PART: first}, {PART: ENDS}, {PART: ENDS.last_stable + 1})  # a follower is slow
     assert cache.due({PART: first}) == {PART}
-    cache.record_response({PART: first}, {PART: ENDS})
-    assert cache.due({PART: first}) == {PART}
-    cache.record_response({PART: first}, {PART: ENDS})
+    cache.record_response({PART: first}, {PART: ENDS}, {PART: ENDS.last_stable})
     assert cache.due({PART: first}) == set()
     assert cache.due({PART: second}) == {PART}
-    cache.record_response({PART: second}, {})  # its leader did not respond
+    cache.record_response({PART: second}, {}, {})  # its leader did not respond
     assert cache.due({PART: second}) == {PART}
     cache.forget(PART)
     assert (cache.by_partition, cache.due({PART: first})) == ({}, {PART})

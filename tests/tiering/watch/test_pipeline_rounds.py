@@ -16,20 +16,18 @@ from kit.builders.kafka_log_dirs import write_partition, write_segment
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
-from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.config.state_files import CUTS
 from tierd.remote.memory_store import MemoryStore
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.service import messages
 from tierd.tiering.service.watch_handlers import WatchModeHandlers
 from tierd.tiering.watch import broker_state
-from tierd.tiering.watch.gap_filler import GapFiller
 from tierd.tiering.watch.rounds import Depth, Round
 
 PARTITIONS = 6
 FIRST = TopicPartition("orders", 0)
+NO_AGE_LIMIT = {"tierd.archive.max.age.ms": "-1"}
 
 
 class Watched(WatchTiererHarness):
@@ -39,8 +37,8 @@ class Watched(WatchTiererHarness):
         self.log_dir, self.cluster = root / "data", FakeClusterClient()
         for name in (TopicPartition("orders", number) for number in range(PARTITIONS)):
             write_partition(self.log_dir, str(name), (0, 4, 6))
-            self.cluster.lead(name, 5)
-        super().__init__(root, MemoryStore(SystemClock()), self.log_dir, 1, "127.0.0.1:1", "*")
+            self.cluster.lead(name, 6)
+        super().__init__(root, MemoryStore(SystemClock()), self.log_dir, 1, "127.0.0.1:1", "*", defaults=NO_AGE_LIMIT)
         self.pipeline = self.tierer.pipeline
         self.pipeline.poller.cluster = self.cluster  # type: ignore[assignment]
         self.terms = self.pipeline.leadership.ownership.terms
@@ -53,7 +51,8 @@ class Watched(WatchTiererHarness):
         return None if row is None else row.copied_to
 
     def roll(self, name: TopicPartition) -> Round:
-        write_segment(self.log_dir / str(name), 6, range(6, 7))
+        write_segment(self.log_dir / str(name), 4, range(4, 7))
+        write_segment(self.log_dir / str(name), 7, range(7, 8))
         return Round(Depth.ROLLED, [str(self.log_dir / str(name))])
 
     async def run_round(self, scope: Round) -> None:
@@ -138,9 +137,9 @@ def test_roll_examines_only_its_partition(tmp_path: Path, monkeypatch: pytest.Mo
         async with watching(tmp_path) as watched:
             cluster, examined = watched.cluster, record_examined(monkeypatch)
             cluster.queried, cluster.metadata_requests = [], 0
-            cluster.lead(FIRST, 7)
+            cluster.lead(FIRST, 8)
             await watched.run_round(watched.roll(FIRST))
-            await until(lambda: watched.copied_to(FIRST) == 6)
+            await until(lambda: watched.copied_to(FIRST) == 7)
             assert (examined, cluster.queried, cluster.metadata_requests) == ({FIRST}, [FIRST], 0)
 
     asyncio.run(run())
@@ -158,8 +157,8 @@ def test_rolled_segment_is_uploaded_when_it_becomes_stable_without_another_round
             rounds.put_nowait(watched.roll(FIRST))
             await until(lambda: FIRST in watched.cluster.queried)
             assert watched.copied_to(FIRST) == 4
-            watched.cluster.lead(FIRST, 7)
-            await until(lambda: watched.copied_to(FIRST) == 6)
+            watched.cluster.lead(FIRST, 8)
+            await until(lambda: watched.copied_to(FIRST) == 7)
             running.cancel()
 
     asyncio.run(run())
@@ -284,24 +283,6 @@ def test_replica_found_by_a_partial_round_refreshes_the_metadata(tmp_path: Path)
             watched.cluster.metadata_requests = 0
             await watched.run_round(Round(Depth.RETRY, [str(directory)]))
             assert watched.cluster.metadata_requests == 1
-
-    asyncio.run(run())
-
-
-def test_failed_gap_fill_leaves_no_partial_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(filler: GapFiller, *_: object) -> None:
-        filler.folder.mkdir(parents=True)
-        raise RemoteUnavailable("the bucket is full")
-
-    async def run() -> None:
-        async with watching(tmp_path, archived=False) as watched:
-            await watched.pin()
-            watched.cluster.leaders.clear()
-            await watched.pin()
-            monkeypatch.setattr(GapFiller, "_fill_batch", fail)
-            with pytest.raises(RemoteUnavailable):
-                await watched.pipeline.gap_filler.fill_now()
-            assert not list((watched.tierer.context.options.state_dir / CUTS / "filling").iterdir())
 
     asyncio.run(run())
 

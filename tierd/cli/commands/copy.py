@@ -14,7 +14,7 @@ from tierd.config.load import CommandLineOptions, load
 @location_options
 @click.option("--wait", is_flag=True, help="Wait until every segment that can be copied is in the bucket.")
 @click.option("--timeout", "timeout_s", metavar="S", type=click.FloatRange(min=0), help="With --wait: seconds to wait.")
-@click.option("--roll", is_flag=True, help="Roll active segments first, so that they are copied too.")
+@click.option("--roll", is_flag=True, help="Also copy active segments; in watch mode, their stable part.")
 @dry_run_option
 @json_option
 def copy(
@@ -24,6 +24,7 @@ def copy(
 
     Without --wait, the uploads are queued and the command returns. With --wait, the exit code is 0 only if all closed
     segments and all metadata are in the bucket; failed deletes do not affect it. --dry-run neither rolls nor copies.
+    In watch mode, run it on every node: each copies the partitions that its broker leads.
 
     Exits with 3 if some segments cannot be copied yet; they are listed with the reason.
     """

@@ -105,8 +105,7 @@ def _watched_partitions(settings: Settings, directories: Iterable[Path]) -> Iter
     defaults = replace(settings.topic_defaults, tiering=True)
     for path in directories:
         for name, local in scan_data_directory(path):
-            max_age_ms = defaults.resolve(name.topic).tierd_archive_max_age_ms
-            limits = replace(defaults.resolve(name.topic, adopted=True), tierd_archive_max_age_ms=max_age_ms)
+            limits = defaults.resolve_watched(name.topic)
             if settings.watch.wants(name.topic) and limits.remote_storage_enable:
                 yield replace(_measure_partition(name.topic, local, limits, adopted=True), history=_read_history(local))
 

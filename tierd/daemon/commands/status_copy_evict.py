@@ -66,20 +66,18 @@ class ControlCommands:
 
     async def _copy(self, request: Request, progress: Progress) -> Response:
         tierer = self._require_tierer()
-        if request.get("roll") and self._broker.settings.is_watch:
-            raise UsageError("--roll does not apply to watch mode: Kafka rolls by segment.ms and segment.bytes")
+        roll = bool(request.get("roll"))
         if request.get("dry_run"):
-            roll = bool(request.get("roll"))
             await self._broker.housekeeping.catch_up()
-            if roll:
+            if roll and not self._broker.settings.is_watch:
                 self._broker.housekeeping.report_active_segments()
             return await _respond(tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
-        if request.get("roll"):
+        if roll and not self._broker.settings.is_watch:
             await self._broker.housekeeping.roll()
         await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
         timeout_ms = request.get("timeout_ms")
         wait = bool(request.get("wait"))
-        work = tierer.run_command(m.Copy(wait, timeout_ms), _reporter(progress))
+        work = tierer.run_command(m.Copy(wait, timeout_ms, roll), _reporter(progress))
         if wait:
             work = self._complete_copy(work)
         try:

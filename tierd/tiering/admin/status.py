@@ -10,6 +10,7 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.retention.emergency_drop import describe_all_dropped
 from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
 from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.upload.segment_slice import is_early
 
 _YIELD_EVERY = 50
 """The number of partitions to process before yielding to the event loop."""
@@ -40,12 +41,12 @@ async def partition_statuses(
 
 
 def _oldest_age_ms(context: TiererContext, scheduler: UploadScheduler, part: PartitionId) -> int | None:
-    """Return the age of the oldest record that is not uploaded, or None if there is none."""
+    """Return the age of the oldest record that is not uploaded, or None. Kafka's active segments do not count."""
     view = context.views.get(part)
     if view is None or not view.settings.remote_storage_enable:
         return None
-    closed = scheduler.uncopied(part)
-    since_ms = closed[0].append_ms if closed else view.active_append_ms
+    closed = next((segment for segment in scheduler.uncopied(part) if not is_early(segment)), None)
+    since_ms = view.active_append_ms if closed is None else closed.append_ms
     return None if since_ms is None else max(0, context.clock.now_ms() - since_ms)
 
 

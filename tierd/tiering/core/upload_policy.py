@@ -59,10 +59,12 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
     if blocked is not None:
         return UploadPlan((), blocked)
     ready: list[SegmentView] = []
+    uploaded_to = max(inputs.copied_to or 0, view.log_start)
     for segment in pending[:limit]:
         waiting = (
             _wait_for_expiry(segment, inputs)
             or _wait_for_stability(view, segment)
+            or _wait_for_slice(view, segment, ready[-1].next_base if ready else uploaded_to)
             or _wait_for_compaction(view, segment, inputs.now_ms)
             or _wait_for_lag(view, segment, inputs.now_ms)
         )
@@ -73,19 +75,18 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
 
 
 def as_if_rolled(view: PartitionView, now_ms: int) -> PartitionView:
-    """Return *view* as it will be once its active segment is closed and flushed."""
-    if not view.active_bytes:
+    """Return *view* as it will be once its active segment is closed and flushed, or, for Kafka's log, sliced."""
+    end = view.last_stable if view.is_external else view.log_end
+    if not view.active_bytes or end <= view.active_base:
         return view
     active = SegmentView(
         base=view.active_base,
-        next_base=view.log_end,
+        next_base=end,
         size_bytes=view.active_bytes,
         largest_timestamp_ms=None,
         append_ms=now_ms,
     )
-    return replace(
-        view, closed=(*view.closed, active), active_base=view.log_end, active_bytes=0, recovery_point=view.log_end
-    )
+    return replace(view, closed=(*view.closed, active), active_base=end, active_bytes=0, recovery_point=end)
 
 
 def plan_repairs(
@@ -161,6 +162,13 @@ def _wait_for_stability(view: PartitionView, segment: SegmentView) -> Waiting | 
     if segment.next_base > view.recovery_point:
         return Waiting(WaitReason.UNFLUSHED, f"segment {segment.base} is not flushed beyond {view.recovery_point}")
     return None
+
+
+def _wait_for_slice(view: PartitionView, segment: SegmentView, uploaded_to: int) -> Waiting | None:
+    """Return a reason to wait if the segment would overlap an earlier upload. A later view has the rest of it."""
+    if not view.is_external or segment.base >= uploaded_to:
+        return None
+    return Waiting(WaitReason.COPYING, f"segment {segment.base} is being prepared for upload from offset {uploaded_to}")
 
 
 def _wait_for_compaction(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:

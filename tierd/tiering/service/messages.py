@@ -179,11 +179,13 @@ class CheckTopicName(Request[str | None]):
 class Copy(StreamingRequest[CommandResult, CommandProgress]):
     """The request of `tierd copy`: upload all eligible segments now.
 
-    For `--roll`, the broker first rolls and flushes its logs and sends their new state.
+    For `--roll`, the broker first rolls and flushes its logs and sends their new state. In watch mode, the tierer
+    uploads the stable part of the active segments instead.
     """
 
     wait: bool = True
     timeout_ms: int | None = None
+    roll: bool = False
 
 
 @dataclass(frozen=True)

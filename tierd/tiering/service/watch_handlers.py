@@ -6,15 +6,15 @@ from dataclasses import replace
 from functools import partial
 
 from tierd.base.backoff import Backoff
-from tierd.base.ids import PartitionId
 from tierd.ipc.rpc import Call
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.tiering.inventory.bucket_poller import BucketPoller
-from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback
+from tierd.tiering.model.command_results import CommandResult
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.process import TiererProcess
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.watch.cluster_client import ClusterUnavailable
+from tierd.tiering.watch.watch_copy import WatchCopy
 from tierd.tiering.watch.watch_tierer import WatchTierer
 
 log = logging.getLogger(__name__)
@@ -86,43 +86,13 @@ class WatchModeHandlers:
 
     async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
         await self._pipeline.run_once()
+        await self._pipeline.leadership.wait_for_slices()
         return await self._tierer.commands.plan_copy(roll=request.roll)
 
     async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
-        """Handle `tierd copy`.
-
-        Rescan the log directories first, so that the command includes segments that have just been closed.
-        """
-        tierer, pipeline, totals = self._tierer, self._pipeline, self._tierer.scheduler.totals
-        if not request.wait:
-            await pipeline.run_once()
-            return await tierer.commands.copy(wait=False, timeout_ms=request.timeout_ms, report=call.send_progress)
-        segments, size_bytes, clock = totals.segments, totals.bytes, tierer.context.clock
-        started_ms = clock.monotonic_ms()
-        await pipeline.catch_up()
-        await pipeline.gap_filler.fill_now()
-        result = await self._copy_and_wait(request.timeout_ms, call.send_progress)
-        if result.outcome is Outcome.DONE and pipeline.poller.error and tierer.pin_manager.pins.unconfirmed_ends:
-            detail = f"closed segments cannot be uploaded yet: {pipeline.poller.error}"
-            result = replace(result, outcome=Outcome.PINNED, detail=detail)
-        left_ms = None if request.timeout_ms is None else started_ms + request.timeout_ms - clock.monotonic_ms()
-        result = await tierer.kafka_metadata.complete_copy(result, left_ms)
-        return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
-
-    async def _copy_and_wait(self, timeout_ms: int | None, report: ProgressCallback) -> CommandResult:
-        """Upload what is eligible, including the segments that become so once a partial segment is uploaded."""
-        leadership, clock = self._tierer.leadership, self._tierer.context.clock
-        started_ms, left_ms = clock.monotonic_ms(), timeout_ms
-        ends: dict[PartitionId, int] = {}
-        while True:
-            before, ends = ends, leadership.partial_segment_ends()
-            result = await self._tierer.commands.copy(wait=True, timeout_ms=left_ms, report=report)
-            if result.outcome is not Outcome.DONE or not ends or ends == before:
-                return result
-            for part in ends:
-                await leadership.refresh_view(part)
-            if timeout_ms is not None:
-                left_ms = max(1, started_ms + timeout_ms - clock.monotonic_ms())
+        return await WatchCopy(self._tierer).run(
+            wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
+        )
 
     def _add_health(self, health: m.Health) -> m.Health:
         pipeline = self._pipeline

@@ -58,6 +58,9 @@ class BrokerState:
         placement = self._placement(replica)
         return placement is not None and placement.leader == self.node
 
+    def find_led(self) -> list[Replica]:
+        return list(filter(self.leads, self.replicas.values()))
+
     def is_current(self, replica: Replica) -> bool:
         """Return whether no other replica is known to be ahead of this one."""
         placement = self._placement(replica)
@@ -90,6 +93,18 @@ class BrokerState:
     def is_wanted(self, replica: Replica) -> bool:
         topic = self._get_topic(replica)
         return self.include_compacted or topic is None or not topic.compacted
+
+    def is_led_elsewhere(self, topic: str, part: PartitionId) -> bool:
+        """Return whether the cluster has the partition, with another leader. This broker need not have a replica."""
+        found = self.topics.get(topic)
+        if found is None or (placement := found.partitions.get(part.partition)) is None:
+            return False
+        if found.id == NO_ID:  # only a directory can show that the name was reused
+            local = self.last_scan.replicas.by_topic.get(topic, ())
+            is_same_topic = all(other.topic_id == part.topic_id for other in local)
+        else:
+            is_same_topic = part.topic_id in (found.id, self.assigned_ids.get(found.id))
+        return is_same_topic and placement.leader not in (None, self.node)
 
     def is_leaderless(self, part: PartitionId) -> bool:
         """Return whether no known leader archives the partition: it has none, left this broker, or has no metadata."""

@@ -3,23 +3,35 @@
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Executor
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from tierd.base.ids import PartitionId
+from tierd.base.clock import Clock
+from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.storage.format import file_names
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.cluster_client import ClusterClient, ClusterUnavailable
-from tierd.tiering.watch.kafka_checkpoints import applicable_ends, ends_from_checkpoints, read_high_watermark_files
+from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
+from tierd.tiering.watch.kafka_checkpoints import (
+    applicable_ends,
+    ends_from_checkpoints,
+    read_high_watermark_files,
+    stat_high_watermark_files,
+)
+from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.replicas import EndOffsets, Replica
 
 log = logging.getLogger(__name__)
 ActiveSegmentStat = tuple[int, int, int]
 """The base offset, size and mtime of an active segment."""
+_CHECKPOINT_DELAY_MS = 1_000
+"""The time allowed for Kafka to read the high watermarks before it writes their checkpoint."""
 
 
 class _ActiveSegment(NamedTuple):
@@ -45,6 +57,15 @@ def stat_active_segments(segments: Mapping[PartitionId, _ActiveSegment]) -> dict
     return stats
 
 
+def read_log_ends(segments: Mapping[PartitionId, _ActiveSegment]) -> dict[PartitionId, int]:
+    """Return the offset after the last batch of each segment. Blocking. An unreadable one is omitted."""
+    ends: dict[PartitionId, int] = {}
+    for part, (base, path, _) in segments.items():
+        with suppress(OSError), open_log(Path(path).parent, base) as file:
+            ends[part] = base if (end := file.find_boundary()) is None else end.offset
+    return ends
+
+
 @dataclass(slots=True)
 class EndOffsetCache:
     """The last known end offsets, and the state of each active segment when they were queried."""
@@ -55,22 +76,29 @@ class EndOffsetCache:
     on_change: Callable[..., None] = lambda *_: None
     """Receives the partitions whose end offsets have changed."""
     _queried: dict[PartitionId, tuple[ActiveSegmentStat, bool]] = field(default_factory=dict)
-    """The flag is true if the segment was unchanged between the last two queries."""
+    """The flag is true if the segment was unchanged between the last two queries, and all of it was stable."""
 
     def due(self, stats: Mapping[PartitionId, ActiveSegmentStat]) -> set[PartitionId]:
-        """Return the partitions to query. The high watermark lags, so one more query follows the last write."""
+        """Return the partitions to query. The end offsets lag, so queries continue until they reach the log's end."""
         return {part for part, mark in stats.items() if self._queried.get(part) != (mark, True)}
 
+    def find_quiet(self, stats: Mapping[PartitionId, ActiveSegmentStat]) -> set[PartitionId]:
+        """Return the due partitions that have not been written to since their last query."""
+        return {part for part, mark in stats.items() if self._queried.get(part) == (mark, False)}
+
     def record_response(
-        self, stats: Mapping[PartitionId, ActiveSegmentStat], ends: Mapping[PartitionId, EndOffsets]
+        self,
+        stats: Mapping[PartitionId, ActiveSegmentStat],
+        ends: Mapping[PartitionId, EndOffsets],
+        log_ends: Mapping[PartitionId, int],
     ) -> None:
         """Store the end offsets that a query returned, and the state of the active segments at that query.
 
-        *stats* must have been taken before the query. A partition without a response stays due.
+        *stats*, and the *log_ends* of the quiet partitions, must have been taken before the query. A partition without
+        a response stays due.
         """
-        for part in ends.keys() & stats.keys():
-            before = self._queried.get(part)
-            self._queried[part] = (stats[part], before is not None and before[0] == stats[part])
+        for part in self.due(stats) & ends.keys():
+            self._queried[part] = (stats[part], part in log_ends and log_ends[part] <= ends[part].last_stable)
         self.update(ends)
 
     def update(self, ends: Mapping[PartitionId, EndOffsets]) -> dict[PartitionId, EndOffsets]:
@@ -110,6 +138,10 @@ class ClusterPoller:
     cluster: ClusterClient
     threads: Executor
     """Separate from the threads that wait for the bucket."""
+    clock: Clock
+    history: HighWatermarkHistory = field(default_factory=HighWatermarkHistory)
+    unanswered: Collection[PartitionId] = ()
+    """The replicas that have been written to, and for which the last `poll_written` got no end offsets."""
     end_offsets: EndOffsetCache = field(default_factory=EndOffsetCache)
     error: str | None = None
     """Why the last poll failed, or None."""
@@ -120,6 +152,8 @@ class ClusterPoller:
     _doubtful: dict[PartitionId, str] = field(default_factory=dict)
     """The topic of each replica that suggests that the cached topic settings are out of date."""
     _replicas_at_refresh: object = None
+    _refreshed_ms: int = 0
+    """The monotonic time at which the current metadata was requested."""
 
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
@@ -130,11 +164,13 @@ class ClusterPoller:
         """Whether the last refresh failed, or replicas have since been added or removed."""
         return self.error is not None or self.broker.last_scan.replicas.by_topic is not self._replicas_at_refresh
 
-    async def refresh_metadata(self) -> None:
-        """Update `broker.topics`, or set `error`."""
+    async def refresh_metadata(self, pinned_topics: Iterable[str] = ()) -> None:
+        """Update `broker.topics` for the topics on disk and *pinned_topics*, or set `error`."""
         self._apply_changes()
+        started_ms = self.clock.monotonic_ms()
         replicas, stale = self.broker.last_scan.replicas, set(self._doubtful.values())
-        on_disk = {topic: replicas.by_id[parts[-1]].kafka_topic_id for topic, parts in replicas.by_topic.items()}
+        on_disk: dict[str, Uuid | None] = dict.fromkeys(pinned_topics)
+        on_disk |= {topic: replicas.by_id[parts[-1]].kafka_topic_id for topic, parts in replicas.by_topic.items()}
         known = self.end_offsets.by_partition
         epochs = {part: known[part].leader_epoch for part in self.end_offsets.new_epochs}
         try:
@@ -144,37 +180,54 @@ class ClusterPoller:
             if (times := self._log_throttle.failed("cluster")) is not None:
                 log.warning("%s", self.error, extra={"times": times})
             return
-        self.error, self._replicas_at_refresh = None, replicas.by_topic
+        self.error, self._replicas_at_refresh, self._refreshed_ms = None, replicas.by_topic, started_ms
         self._log_throttle.well("cluster")
         self.end_offsets.new_epochs -= {part for part, epoch in epochs.items() if known[part].leader_epoch == epoch}
 
-    async def poll_written(self, extra_partitions: set[PartitionId], *, trust_checkpoints: bool = False) -> None:
+    async def poll_written(
+        self, extra_partitions: set[PartitionId], scanned_ms: int, *, trust_checkpoints: bool = False
+    ) -> None:
         """Query the end offsets of the replicas that are being written, and of *extra_partitions*.
 
-        With *trust_checkpoints*, new writes are looked for only if Kafka has checkpointed a new high watermark.
+        *scanned_ms* is the monotonic time of the last scan of all directories. With *trust_checkpoints*, new writes are
+        looked for only if Kafka has checkpointed a new high watermark.
         """
         self._apply_changes()
-        stats = await self.run_in_thread(lambda: self._find_written(trust_checkpoints))
-        ends = await self._ends(self.end_offsets.due(stats) | extra_partitions)
-        self.end_offsets.record_response(stats, ends)
-        due = self.end_offsets.due(stats)
+        cache = self.end_offsets
+        stats, checked_ms = await self.run_in_thread(lambda: self._find_written(trust_checkpoints))
+        for part in stats:
+            self.history.end_idle(part)
+        quiet = {part: self._active[part] for part in cache.find_quiet(stats)}
+        log_ends = await self.run_in_thread(lambda: read_log_ends(quiet)) if quiet else {}
+        queried = cache.due(stats)
+        ends = await self._ends(queried | extra_partitions)
+        cache.record_response(stats, ends, log_ends)
+        self.unanswered, settled = queried - ends.keys(), stats.keys() - cache.due(stats)
         for part, stat in stats.items():
-            self._active[part] = self._active[part]._replace(settled=None if part in due else stat)
+            self._active[part] = self._active[part]._replace(settled=stat if part in settled else None)
+        # The high watermark cannot pass the end of an in-sync replica's log.
+        idle = (replica.id for replica in self._replicas(settled) if self.broker.is_in_sync(replica))
+        self.history.confirm_idle(idle, min(checked_ms, scanned_ms, self._refreshed_ms))
 
-    def _find_written(self, trust_checkpoints: bool) -> dict[PartitionId, ActiveSegmentStat]:
-        """Blocking."""
-        before, self._checkpoints = self._checkpoints, read_high_watermark_files(self.broker.last_scan.seen)
+    def _find_written(self, trust_checkpoints: bool) -> tuple[dict[PartitionId, ActiveSegmentStat], int]:
+        """Return the changed active segments, and a monotonic time at which all others were unchanged. Blocking."""
+        log_dirs, started_ms = self.broker.last_scan.seen, self.clock.monotonic_ms()
+        age_ms = self.clock.now_ms() - stat_high_watermark_files(log_dirs)
+        before, self._checkpoints = self._checkpoints, read_high_watermark_files(log_dirs)
         if trust_checkpoints and before is not None and before == self._checkpoints:
-            return stat_active_segments({part: item for part, item in self._active.items() if item.settled is None})
-        return stat_active_segments(self._active)
+            unsettled = {part: item for part, item in self._active.items() if item.settled is None}
+            return stat_active_segments(unsettled), started_ms - max(0, age_ms) - _CHECKPOINT_DELAY_MS
+        return stat_active_segments(self._active), started_ms
 
     def _apply_changes(self) -> None:
         with self._changes.take() as parts:
             for part in parts:
                 self._doubtful.pop(part, None)
+                self.history.end_idle(part)
                 if (replica := self.broker.replicas.get(part)) is None:
                     self._active.pop(part, None)
                     self.end_offsets.forget(part)
+                    self.history.forget(part)
                     continue
                 base = replica.bases[-1]
                 self._active[part] = _ActiveSegment(base, f"{replica.directory}/{file_names.log_file(base)}")
@@ -190,8 +243,11 @@ class ClusterPoller:
     async def _ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         if not (replicas := list(filter(self.broker.is_current, self._replicas(parts)))):
             return {}
-        names = [replica.name for replica in replicas]
-        return await self.run_in_thread(lambda: applicable_ends(replicas, self.cluster.ends(names)))
+        names, started_ms = [replica.name for replica in replicas], self.clock.monotonic_ms()
+        ends = await self.run_in_thread(lambda: applicable_ends(replicas, self.cluster.ends(names)))
+        for part, offsets in ends.items():
+            self.history.record(part, offsets.high_watermark, started_ms)
+        return ends
 
     def _replicas(self, parts: Iterable[PartitionId]) -> Iterable[Replica]:
         return filter(None, map(self.broker.replicas.get, parts))

@@ -8,16 +8,13 @@ import asyncio
 import logging
 import os
 import random
-import shutil
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
-from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
@@ -32,10 +29,11 @@ from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.size_gate import SCRATCH_BYTES, SizeGate
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.upload.segment_slice import locate_data
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.head_coverage import (
     is_divergent,
     missing_ranges,
@@ -44,11 +42,11 @@ from tierd.tiering.watch.head_coverage import (
     with_gaps,
     with_lower_log_start,
 )
-from tierd.tiering.watch.partial_segments import extract_range
-from tierd.tiering.watch.pin_directory import read_last_record
+from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.pin_manager import DroppedPins
 from tierd.tiering.watch.pin_store import PinStore
-from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments
+from tierd.tiering.watch.replicas import ConfirmedPrefix, EndOffsets, PinnedSegments
+from tierd.tiering.watch.segment_slicer import SegmentSlicer
 from tierd.tiering.watch.upload_views import build_view
 
 log = logging.getLogger(__name__)
@@ -66,9 +64,6 @@ class GapFiller:
 
     context: TiererContext
     resources: UploadResources
-    disk: Disk
-    folder: Path
-    """Scratch directory for partial segments."""
     on_copied: Callable[[int], None]
     """Receives the size of each uploaded segment."""
     name: TopicPartition
@@ -77,16 +72,13 @@ class GapFiller:
     def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
         """Upload the offsets of *pinned* that the bucket lacks (see `missing_ranges`).
 
-        All of its segments must be stable, that is, confirmed to be below the last stable offset.
+        It may only have stable segments and confirmed prefixes.
         """
         bucket, part = self.context.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
-        try:
-            while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
-                head = self._fill_batch(head, pinned, missing[0])
-        finally:
-            shutil.rmtree(self.folder, ignore_errors=True)
+        while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
+            head = self._fill_batch(head, pinned, missing[0])
 
     def record(self, head: Head, dropped: Sequence[Gap]) -> None:
         """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""
@@ -97,7 +89,7 @@ class GapFiller:
             return self._update_head(head, lambda current: with_lower_log_start(current, span[0]))
         entries: list[HeadEntry] = []
         for piece in self._trimmed_segments(pinned, span):
-            entries.append(self._copy(piece, head))
+            entries.append(self._copy(pinned.directory, piece, head))
             self.on_copied(entries[-1].size_bytes)
             if len(entries) == _MAX_BATCH_SEGMENTS or sum(entry.size_bytes for entry in entries) >= _MAX_BATCH_BYTES:
                 break
@@ -108,24 +100,21 @@ class GapFiller:
             head, lambda latest: with_entries(latest, entries if latest.epoch == head.epoch else ())
         )
 
-    def _trimmed_segments(self, pinned: PinnedSegments, span: Span) -> Iterator[PinnedSegments]:
-        """Yield the segments that cover *span*, trimmed to fit. Each is valid until the next one is requested."""
+    def _trimmed_segments(self, pinned: PinnedSegments, span: Span) -> Iterator[SegmentView]:
+        """Yield the segments that cover *span*, sliced to fit."""
         start, end = span
         for segment in pinned.closed:
             stop = min(segment.next_base, end)
             if not segment.base <= start < stop:
                 continue
-            if (start, stop) == (segment.base, segment.next_base):
-                yield PinnedSegments(pinned.directory, (segment,))
-            else:
-                trimmed = extract_range(self.disk, pinned.directory, self.folder, segment, start, stop)
-                yield PinnedSegments(self.folder, (trimmed,))
+            is_whole = (start, stop) == (segment.base, segment.next_base) and not isinstance(segment, ConfirmedPrefix)
+            yield segment if is_whole else SegmentSlicer(pinned.directory, segment).slice(start, stop)
             start = stop
 
-    def _copy(self, piece: PinnedSegments, head: Head) -> HeadEntry:
+    def _copy(self, directory: Path, segment: SegmentView, head: Head) -> HeadEntry:
         """Upload without a catalog row. The leader loads committed segments and sweeps incomplete ones."""
-        context, (segment,) = self.context, piece.closed
-        self._require_not_divergent(piece.directory, segment, head)
+        context, piece = self.context, PinnedSegments(directory, (segment,))
+        self._require_not_divergent(directory, segment, head)
         ends = EndOffsets(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
         settings = context.options.topics.resolve(self.name.topic, adopted=True)
         with closing(Catalog.open(Path(":memory:"))) as scratch:
@@ -139,8 +128,13 @@ class GapFiller:
             return to_head_entry(uploader.run())
 
     def _require_not_divergent(self, directory: Path, segment: SegmentView, head: Head) -> None:
-        last = read_last_record(directory, segment)
-        if last is not None and is_divergent(head.lineage, *last):
+        with open_log(directory, locate_data(segment)[0]) as file:
+            last = file.find_boundary(segment.next_base)
+        if (
+            last is not None
+            and last.leader_epoch >= 0
+            and is_divergent(head.lineage, last.offset - 1, last.leader_epoch)
+        ):
             raise TierdError(f"segment {segment.base} has records that an unclean leader election discarded")
 
     def _first_head(self, start: int) -> Head:
@@ -186,12 +180,7 @@ class _Delay(Enum):
 
 _GapKey = tuple[PartitionId, int, _Delay]
 """The partition, the first offset of the gap, and the action."""
-
-
-class _Work(NamedTuple):
-    run: Callable[[], None]
-    scratch_bytes: int = 0
-    """The size of the largest segment that it may have to trim."""
+_Work = Callable[[], None]
 
 
 @dataclass(slots=True)
@@ -207,6 +196,12 @@ class GapFillScheduler:
     random_between: Callable[[float, float], float] = random.uniform
     _due_ms: dict[_GapKey, float] = field(default_factory=dict)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _changes: Subscription = field(init=False)
+    _leaderless: set[PartitionId] = field(default_factory=set)
+    """The partitions that have pins and no known leader. The active pins of all others are left to their leaders."""
+
+    def __post_init__(self) -> None:
+        self._changes = self.broker.changes.subscribe()
 
     async def run_once(self) -> None:
         remote, found = self.context.options.remote, self._to_fill() | self._to_record()
@@ -217,12 +212,12 @@ class GapFillScheduler:
         }
         self.context.failures.retain(Operation.UPLOAD, found)
 
-        async def attempt(gap_key: _GapKey, run: Callable[[], Awaitable[None]]) -> None:
+        async def attempt(gap_key: _GapKey, work: _Work) -> None:
             if not self._may_copy:
                 return
             del self._due_ms[gap_key]
             try:
-                await run()
+                await self.context.blocking(work, Priority.BULK)
             except (TierdError, OSError) as error:
                 fields = {"partition": str(gap_key[0]), "start": gap_key[1]}
                 log.warning("cannot fill a gap in the bucket; will retry: %s", error, extra=fields)
@@ -236,17 +231,17 @@ class GapFillScheduler:
 
     def _record_failure(self, gap_key: _GapKey, error: Exception) -> None:
         part = gap_key[0]
-        name, head = self.pins.names.get(part), self.inventory.heads.get(part)
+        name, head = self.pins.name_of(part), self.inventory.heads.get(part)
         topic = name.topic if name is not None else head.topic if head is not None else None
         self.context.failures.failed(Operation.UPLOAD, error, gap_key, topic=topic, partition=part.partition)
 
     async def fill_now(self) -> None:
         """Fill all gaps without the delay, for `tierd copy --wait`. Raises TierdError, OSError."""
 
-        async def attempt(_: _GapKey, run: Callable[[], Awaitable[None]]) -> None:
+        async def attempt(_: _GapKey, work: _Work) -> None:
             if not self._may_copy:
                 raise TierdError(f"cannot upload pinned records: {self.context.paused}")
-            await run()
+            await self.context.blocking(work, Priority.BULK)
 
         await self._run_all(self._to_fill() if self.context.held else {}, attempt)
 
@@ -260,39 +255,45 @@ class GapFillScheduler:
         return self.context.held and self.context.paused is None
 
     async def _run_all(
-        self, due: Mapping[_GapKey, _Work], attempt: Callable[[_GapKey, Callable[[], Awaitable[None]]], Awaitable[None]]
+        self, due: Mapping[_GapKey, _Work], attempt: Callable[[_GapKey, _Work], Awaitable[None]]
     ) -> None:
         """Pass the work of different partitions to *attempt*, in parallel."""
-        remote = self.context.options.remote
-        scratch = SizeGate(lambda: SCRATCH_BYTES, always=remote.copy_threads)
-
-        async def run(work: _Work) -> None:
-            async with scratch.admit(work.scratch_bytes):
-                await self.context.blocking(work.run, Priority.BULK)
-
         if due:
             async with self._lock:
-                await self.context.bucket.transfers.for_each(
-                    due, lambda key: attempt(key, partial(run, due[key])), remote.copy_limit
-                )
+                limit = self.context.options.remote.copy_limit
+                await self.context.bucket.transfers.for_each(due, lambda key: attempt(key, due[key]), limit)
 
     def _to_fill(self) -> dict[_GapKey, _Work]:
+        with self._changes.take() as parts:
+            self._leaderless -= parts
+            self._leaderless |= {part for part in parts if self.pins.has_pins(part) and self.broker.is_leaderless(part)}
         found: dict[_GapKey, _Work] = {}
-        for part, name in self.pins.names.items():
-            pinned, head = self.pins.segments(part), self.inventory.heads.get(part)
-            if pinned is None or not self.broker.is_selected(name.topic):
+        for part in {*self.pins.parts, *self._leaderless}:
+            name, head = self.pins.name_of(part), self.inventory.heads.get(part)
+            if name is None or not self.broker.is_selected(name.topic):
                 continue
-            pinned, is_leaderless = pinned.stable, self.broker.is_leaderless(part)
+            if (pinned := self._find_confirmed(name, part, head)) is None:
+                continue
+            is_leaderless = self.broker.is_leaderless(part)
             if head is None:
                 missing = pinned.spans if is_leaderless else []
             else:
                 missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless)
             if missing:
                 fill = partial(self.filler(name, part).fill, pinned, beyond_end=is_leaderless)
-                cuts = [offset for span in missing for offset in span]
-                trimmed = (s.size_bytes for s in pinned.closed if any(s.base < cut < s.next_base for cut in cuts))
-                found[part, missing[0][0], _Delay.TO_FILL] = _Work(fill, max(trimmed, default=0))
+                found[part, missing[0][0], _Delay.TO_FILL] = fill
         return found
+
+    def _find_confirmed(self, name: TopicPartition, part: PartitionId, head: Head | None) -> PinnedSegments | None:
+        """Return the stable segments and the confirmed prefixes, except those that a leader has yet to reach."""
+        closed, tail = self.pins.segments(part), self.pins.tail(part)
+        if tail is None:
+            return None
+        prefixes = tail.prefixes
+        if self.broker.is_led_elsewhere(name.topic, part):
+            prefixes = tuple(prefix for prefix in prefixes if head and prefix.next_base <= (head.copied_to or 0))
+        segments = [*(() if closed is None else closed.stable.closed), *prefixes]
+        return PinnedSegments(tail.directory, tuple(sorted(segments, key=lambda segment: segment.base)))
 
     def _to_record(self) -> dict[_GapKey, _Work]:
         found: dict[_GapKey, _Work] = {}
@@ -300,7 +301,7 @@ class GapFillScheduler:
             gaps = self.dropped.of(part)
             if missing := unrecorded_gaps(head, gaps):
                 filler = self.filler(TopicPartition(head.topic, head.partition), part)
-                found[part, missing[0].start, _Delay.TO_RECORD] = _Work(partial(filler.record, head, gaps))
+                found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, head, gaps)
             elif gaps and max(gap.stop for gap in gaps) <= (head.copied_to or 0):
                 self.dropped.forget(part)
         return found

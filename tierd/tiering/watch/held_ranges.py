@@ -9,7 +9,7 @@ from tierd.remote.metadata.node_reports import HeldRange
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.head_coverage import missing_ranges
 from tierd.tiering.watch.pin_store import PinStore
-from tierd.tiering.watch.replicas import PinnedSegments
+from tierd.tiering.watch.replicas import PinnedSegments, PinnedTail
 
 MAX_HELD_RANGES = 1_000
 """Limits their share of a node report to about 100 kB."""
@@ -30,15 +30,22 @@ def list_held_ranges(
             continue
         remote_end = 0 if head is None else max(head.copied_to or 0, head.log_start)
         below = None if replica is None else max(replica.bases[0], remote_end)
-        for held in _missing(part, pinned, head):
+        for held in _missing(part, pinned, pins.tail(part), head):
             if below is None or held.start < below:
                 (gaps if held.start < remote_end else others).append(held)
     found = (*gaps, *others)
     return found[:MAX_HELD_RANGES], len(found[MAX_HELD_RANGES:])
 
 
-def _missing(part: PartitionId, pinned: PinnedSegments, head: Head | None) -> Iterator[HeldRange]:
-    stable = merge_spans(pinned.stable.spans)
+def _missing(
+    part: PartitionId, pinned: PinnedSegments, tail: PinnedTail | None, head: Head | None
+) -> Iterator[HeldRange]:
+    prefixes = [
+        (prefix.base, prefix.next_base)
+        for prefix in (tail.prefixes if tail else ())
+        if prefix.base in pinned.unconfirmed
+    ]
+    stable = merge_spans([*pinned.stable.spans, *prefixes])
     unconfirmed = [rest for span in merge_spans(pinned.spans) for rest in uncovered(stable, *span)]
     for spans, is_stable in ((stable, True), (unconfirmed, False)):
         for start, stop in spans if head is None or not spans else missing_ranges(head, spans, beyond_end=True):

@@ -56,6 +56,15 @@ def read_high_watermark_files(log_dirs: Iterable[Path]) -> list[bytes] | None:
         return None
 
 
+def stat_high_watermark_files(log_dirs: Iterable[Path]) -> int:
+    """Return the modification time of the oldest high watermark checkpoint, or 0 if one is missing."""
+    try:
+        times_ns = [(log_dir / file_names.REPLICATION_CHECKPOINT).stat().st_mtime_ns for log_dir in log_dirs]
+    except OSError:
+        return 0
+    return min(times_ns, default=0) // 1_000_000
+
+
 def ends_from_checkpoints(replicas: Iterable[Replica]) -> dict[PartitionId, EndOffsets]:
     """Return the end offsets according to local files. Replicas without readable checkpoints are omitted."""
     checkpointed = cache(_checkpointed)

@@ -3,11 +3,11 @@
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -16,6 +16,7 @@ from tierd.config.state_files import CUTS
 from tierd.remote.errors import ClaimLost
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
+from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.metadata.publisher import MetadataPublisher
@@ -24,6 +25,7 @@ from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
+from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
 from tierd.tiering.watch.leader_ownership import LeaderOwnership, Term, head_version
 from tierd.tiering.watch.leader_takeover import LeaderTakeover, TakeoverResult
@@ -36,6 +38,10 @@ log = logging.getLogger(__name__)
 _MIN_SHARED_PROBE = 3
 _PARTITIONS_PER_PROBE = 20
 """Listing a topic's heads pays off if at least one in this many of its partitions seems to have none."""
+_MAX_SLICING = 2
+"""Slicing is limited by the CPU, so more threads would only slow down the uploads."""
+_SLICING_RETRY_MS = 15_000
+_CLOCK_JITTER_MS = 100
 
 
 class Blocker(NamedTuple):
@@ -61,6 +67,7 @@ class LeadershipManager:
     ownership: LeaderOwnership
     broker: BrokerState
     ends: Mapping[PartitionId, EndOffsets]
+    history: HighWatermarkHistory
     pins: PinStore
     is_checked: Callable[[PartitionId, EndOffsets], bool]
     """Whether the partition's pins and its leader have been checked since it entered this leader epoch."""
@@ -69,6 +76,8 @@ class LeadershipManager:
     scheduler: UploadScheduler
     is_confirmed: Callable[[Replica], bool]
     """Whether the replica's topic id is confirmed. See `TopicIdResolver`."""
+    spawn: Callable[[Coroutine[Any, Any, None]], None]
+    """Starts a background task that ends with the tierer."""
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
     _view_builders: dict[PartitionId, UploadViewBuilder] = field(default_factory=dict)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
@@ -79,6 +88,14 @@ class LeadershipManager:
     _changed: set[PartitionId] = field(default_factory=set)
     """The led partitions that have changed since the last `acquire_led`."""
     _observed_heads: object = None
+    _topic_settings: object = None
+    _due_ms: dict[PartitionId, int] = field(default_factory=dict)
+    """The monotonic time at which each partition's oldest unarchived record reaches its age limit."""
+    _slicing: dict[PartitionId, asyncio.Event] = field(default_factory=dict)
+    """The partitions whose slice is being prepared. The event is set when their view has it."""
+    _slicing_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_MAX_SLICING))
+    _slice_again_ms: dict[PartitionId, int] = field(default_factory=dict)
+    """The monotonic time before which a failed slicing is not repeated."""
 
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
@@ -89,10 +106,22 @@ class LeadershipManager:
         self.release_lost()
         return self._unacquired | {part for part in self.pins.parts if part in self._view_builders}
 
-    def partial_segment_ends(self) -> dict[PartitionId, int]:
-        """Return the end offset of each view that has only a partial segment. Later segments follow its upload."""
-        views = ((self.context.views.get(part), builder) for part, builder in self._view_builders.items())
-        return {view.id: view.active_base for view, builder in views if view and view.directory == builder.folder}
+    def seconds_until_due(self) -> float | None:
+        """Return when `acquire_led` must run because a record reaches its age limit, or None if none will."""
+        due_ms = min(self._due_ms.values(), default=None)
+        return None if due_ms is None else max(0, due_ms - self.context.clock.monotonic_ms()) / 1000
+
+    def flush(self, targets: Mapping[PartitionId, int]) -> None:
+        """Have the stable records below *targets* uploaded regardless of their age, from the next view on."""
+        for part, offset in targets.items():
+            if (builder := self._view_builders.get(part)) is not None:
+                builder.flush_to = max(builder.flush_to, offset)
+                self._changed.add(part)
+
+    async def wait_for_slices(self) -> None:
+        """Wait until the slices that are now being prepared are in their views."""
+        for done in list(self._slicing.values()):
+            await done.wait()
 
     def release_lost(self) -> None:
         """Release the partitions that the broker no longer leads or whose head another tierd has written."""
@@ -103,7 +132,7 @@ class LeadershipManager:
                 term, ends = self.ownership.terms.get(part), self.ends.get(part)
                 if part in self._view_builders and not (is_led and term and ends and ends.leader_epoch == term.epoch):
                     self._release(part)
-                is_due = is_led and replica is not None and _has_uploads(replica)
+                is_due = is_led and replica is not None and _has_uploads(replica, ends)
                 if not is_due:
                     self._set_blocker(part, None)
                 (self._unacquired.add if is_due and part not in self._view_builders else self._unacquired.discard)(part)
@@ -117,6 +146,7 @@ class LeadershipManager:
         """
         async with self._lock:
             self.release_lost()
+            self._mark_due()
             if not self.context.held:
                 return
             changed, self._changed = self._changed, set()
@@ -138,6 +168,17 @@ class LeadershipManager:
                     self.ownership.observe_head(part, heads.get(part))
                 self._observed_heads = heads
 
+    def _mark_due(self) -> None:
+        """Mark the partitions whose views are out of date although neither Kafka nor the bucket has changed."""
+        now_ms, topic_settings = self.context.clock.monotonic_ms(), self.context.options.topics
+        for part in [part for part, due_ms in self._due_ms.items() if due_ms <= now_ms]:
+            del self._due_ms[part]
+            self._changed.add(part)
+        if topic_settings is not self._topic_settings:
+            self._topic_settings = topic_settings
+            self._changed.update(self._view_builders)
+        self._slice_again_ms = {part: at_ms for part, at_ms in self._slice_again_ms.items() if at_ms > now_ms}
+
     async def _refresh(self, part: PartitionId) -> None:
         await self.refresh_view(part)
         if part in self._view_builders:
@@ -155,12 +196,41 @@ class LeadershipManager:
         except (TierdError, OSError) as error:
             self._record_blocker(builder.replica, error)
             return
-        self._log_throttle.well(part)
-        self._set_blocker(part, None)
-        if view is not None and self._view_builders.get(part) is builder:
+        if view is None or self._view_builders.get(part) is not builder:
+            return
+        if builder.due_ms is None:
+            self._due_ms.pop(part, None)
+        else:
+            self._due_ms[part] = builder.due_ms
+        if builder.request is None:
+            self._log_throttle.well(part)
+            self._set_blocker(part, None)
+        elif part not in self._slicing and part not in self._slice_again_ms:
+            self._slicing[part] = asyncio.Event()
+            self.spawn(self._slice(part, builder))
+        if not _is_same_view(context.views.get(part), view):
             context.views.put(view)
             self.scheduler.wake(part)
             self.broker.changes.mark(part)
+
+    async def _slice(self, part: PartitionId, builder: UploadViewBuilder) -> None:
+        """Prepare the slice that the partition's view lacks, and refresh the view."""
+        done = self._slicing[part]
+        try:
+            async with self._slicing_slots:
+                if (request := builder.request) is not None and self._view_builders.get(part) is builder:
+                    await asyncio.to_thread(builder.prepare_slice, request)
+        except (TierdError, OSError) as error:
+            if self._view_builders.get(part) is builder:
+                pause_ms = 0 if isinstance(error, FileNotFoundError) else _SLICING_RETRY_MS
+                self._slice_again_ms[part] = self.context.clock.monotonic_ms() + pause_ms
+                self._record_blocker(builder.replica, error)
+        finally:
+            del self._slicing[part]
+        try:
+            await self.refresh_view(part)
+        finally:
+            done.set()
 
     async def _acquire_all(self, parts: Iterable[PartitionId]) -> None:
         context = self.context
@@ -209,7 +279,10 @@ class LeadershipManager:
             self._release(part)
             return
         folder = self.context.options.state_dir / CUTS / str(part)
-        self._view_builders[part] = UploadViewBuilder(self.context, self.pins, folder, replica, taken.diverged)
+        created_ms = 0 if epoch else _created_ms(replica, 0)  # a later leader's replica may be newer than its records
+        self._view_builders[part] = UploadViewBuilder(
+            self.context, self.pins, self.history, folder, replica, taken.diverged, created_ms
+        )
         self._unacquired.discard(part)
         self.ownership.observe_head(part, self.inventory.heads.get(part))
         self.broker.changes.mark(part)
@@ -256,6 +329,8 @@ class LeadershipManager:
         self.ownership.terms.pop(part, None)
         self.context.views.remove(part)
         self._view_builders.pop(part, None)
+        self._due_ms.pop(part, None)
+        self._slice_again_ms.pop(part, None)
         self.scheduler.forget(part)
         self.broker.changes.mark(part)
         self.context.catalog.reset_partition(part)
@@ -294,9 +369,17 @@ class LeadershipManager:
         self.broker.changes.mark(part)
 
 
-def _has_uploads(replica: Replica) -> bool:
-    """Return whether the replica has something to upload: a rolled segment or, for partition 0, the topic file."""
-    return bool(replica.bases[-1]) or not replica.id.partition
+def _has_uploads(replica: Replica, ends: EndOffsets | None) -> bool:
+    """Return whether the replica has ever had something to upload: a record or, for partition 0, the topic file."""
+    return bool(replica.bases[-1] or (ends is not None and ends.high_watermark)) or not replica.id.partition
+
+
+def _is_same_view(old: PartitionView | None, new: PartitionView) -> bool:
+    """Compare two views, allowing for the conversion of a monotonic time to the wall clock."""
+    if old is None or old.unarchived_since_ms is None or new.unarchived_since_ms is None:
+        return old == new
+    is_same_age = abs(old.unarchived_since_ms - new.unarchived_since_ms) <= _CLOCK_JITTER_MS
+    return is_same_age and replace(old, unarchived_since_ms=new.unarchived_since_ms) == new
 
 
 def _read_current_epochs(replica: Replica, epoch: int) -> list[EpochStart]:

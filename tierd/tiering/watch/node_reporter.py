@@ -1,21 +1,23 @@
 """Builds this instance's node report and writes it to the bucket. Event loop thread only."""
 
+import asyncio
 import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tierd import __version__
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.log_output import FailureLogThrottle
-from tierd.remote.metadata.node_reports import NodeReport, put_node
+from tierd.remote.metadata.node_reports import NodeReport, put_node, read_node
 from tierd.remote.status.failures import Operation, summarize
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.watch.held_ranges import list_held_ranges
 from tierd.tiering.watch.pipeline import WatchPipeline
+from tierd.tiering.watch.recovery_points import RecoveryPointTracker
 
 log = logging.getLogger(__name__)
 
@@ -33,11 +35,14 @@ class NodeReporter:
     _last_attempt: tuple[int, object] = (0, None)
     """The monotonic time of the last write, and the summary of what it reported."""
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
+    _recovery_points: RecoveryPointTracker | None = None
+    """None until the report of the previous run has been read."""
+    _writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def build_report(self) -> NodeReport:
         """Return the current report, without accessing the bucket."""
         waiting = [segment for segments in self.waiting_segments().values() for segment in segments]
-        pipeline = self.pipeline
+        pipeline, since_ms = self.pipeline, (view.unarchived_since_ms for view in self.context.views.values())
         held, omitted = list_held_ranges(
             pipeline.broker, pipeline.pin_manager.pins, pipeline.leadership.inventory.heads
         )
@@ -54,21 +59,32 @@ class NodeReporter:
             oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
             only_here_bytes=self.pipeline.pin_manager.sole_copy_bytes,
             trouble=self._describe_problems(),
+            unarchived_since_ms=min((time_ms for time_ms in since_ms if time_ms is not None), default=None),
         )
 
     async def write_if_due(self) -> None:
-        """Write the report to the bucket: soon after a change, and otherwise once a minute."""
+        """Write the report to the bucket: soon after a change, and otherwise once a minute.
+
+        Its recovery points should not lag much further than the archive, so a shorter age limit also applies.
+        """
+        options, (last_ms, last) = self.context.options, self._last_attempt
+        max_age_ms = options.topics.resolve_watched("").tierd_archive_max_age_ms or _REPORT_INTERVAL_MS
+        interval_ms = max(options.remote.head_interval_ms, max_age_ms if self._summarize() == last else 0)
+        if self.context.clock.monotonic_ms() - last_ms >= min(_REPORT_INTERVAL_MS, interval_ms):
+            await self.write()
+
+    async def write(self) -> None:
+        """Write the report to the bucket. A failure is recorded, not raised."""
+        async with self._writing:
+            if self.context.held:
+                await self._write()
+
+    async def _write(self) -> None:
         context, now_ms = self.context, self.context.clock.monotonic_ms()
-        led = len(self.pipeline.leadership.ownership.terms)
-        summary = (led, self.scheduler.totals.segments, self._describe_problems())
-        last_ms, last = self._last_attempt
-        after_change_ms = min(_REPORT_INTERVAL_MS, context.options.remote.head_interval_ms)
-        interval_ms = _REPORT_INTERVAL_MS if summary == last else after_change_ms
-        if not context.held or now_ms - last_ms < interval_ms:
-            return
-        self._last_attempt = now_ms, summary
-        report = self.build_report()
+        self._last_attempt = now_ms, self._summarize()
         try:
+            tracker = self._recovery_points or await self._load_recovery_points()
+            report = replace(self.build_report(), recovery_points=tracker.collect())
             await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
         except TierdError as error:
             if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
@@ -78,6 +94,16 @@ class NodeReporter:
         else:
             self._log_throttle.well(Operation.NODE_REPORT)
             context.failures.succeeded(Operation.NODE_REPORT)
+
+    async def _load_recovery_points(self) -> RecoveryPointTracker:
+        context, bucket = self.context, self.context.bucket
+        previous = await context.blocking(lambda: read_node(bucket.store, bucket.keys, context.options.node_id))
+        self._recovery_points = RecoveryPointTracker(context, self.pipeline.broker, self.pipeline.poller.history)
+        self._recovery_points.load(() if previous is None else previous.recovery_points or ())
+        return self._recovery_points
+
+    def _summarize(self) -> object:
+        return len(self.pipeline.leadership.ownership.terms), self.scheduler.totals.segments, self._describe_problems()
 
     def _describe_problems(self) -> str | None:
         failures = [failure for failure in self.context.failures.current() if failure.operation is Operation.ARCHIVE]

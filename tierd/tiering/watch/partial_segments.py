@@ -1,52 +1,23 @@
-"""Builds segment files for a part of a segment. Blocking.
+"""Writes the valid prefix of a segment whose later records an unclean election discarded. Blocking.
 
-This is needed after a leader change, because replicas roll their segments at different offsets. The files are written
-to a scratch directory and are rebuilt after a crash.
+The files are written to a scratch directory and are rebuilt after a crash.
 """
 
-import os
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
-from tierd.storage.format.segment_scan import read_header
 from tierd.storage.format.txn_index import encode_txn_index
-from tierd.storage.segment.aborted_transactions import AbortedTransactions
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.restore.segment_download import fetch_segment
 from tierd.tiering.restore.segment_prefix import prefix_below, whole_segment
-from tierd.tiering.upload.index_files import snapshot_at
+from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.pin_directory import copy_bytes
-
-
-def extract_range(disk: Disk, source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> SegmentView:
-    """Write offsets [start, stop) of *segment*, whose files are in *source*, as a new segment in *folder*. The uploader
-    builds the offset and time indexes. Raises CorruptFile if a batch spans *start* or *stop*, OSError."""
-    _recreate(folder)
-    path = source / file_names.log_file(segment.base)
-    reader = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        position = _position(reader, segment, start, str(path))
-        end = segment.size_bytes if stop == segment.next_base else _position(reader, segment, stop, str(path))
-        copy_bytes(disk, reader, position, end, folder / file_names.log_file(start))
-    finally:
-        os.close(reader)
-    _write_txn_index(source, folder, segment, start, stop)
-    _copy_epochs(source, folder)
-    _write_snapshot(source, folder, segment, stop, end)
-    return SegmentView(
-        base=start,
-        next_base=stop,
-        size_bytes=end - position,
-        largest_timestamp_ms=segment.largest_timestamp_ms,
-        append_ms=segment.append_ms,
-    )
+from tierd.tiering.watch.segment_slicer import SegmentSlicer
 
 
 def truncate_pinned_segment(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:
@@ -57,7 +28,7 @@ def truncate_pinned_segment(disk: Disk, folder: Path, segment: SegmentView, stop
     """
     scratch = folder.with_name(f"{folder.name}{file_names.TMP}")
     try:
-        extract_range(disk, folder, scratch, segment, segment.base, stop)
+        _copy_prefix(disk, folder, scratch, segment, stop)
         disk.set_mtime(scratch / file_names.log_file(segment.base), segment.append_ms)
         files = (file_names.index_file, file_names.time_index_file, file_names.txn_index_file, file_names.log_file)
         for name in (file_names.snapshot_file(stop), *(file(segment.base) for file in files)):
@@ -104,33 +75,15 @@ def _recreate(folder: Path) -> None:
     folder.mkdir(parents=True)
 
 
-def _position(fd: int, segment: SegmentView, start: int, where: str) -> int:
-    """Return the position of the first batch that starts at or after offset *start*."""
-    position = 0
-    while position < segment.size_bytes:
-        header = read_header(fd, position, where)
-        if header.base_offset >= start:
-            return position
-        if header.next_offset > start:
-            raise CorruptFile(where, position, f"a batch spans offset {start}, where a remote segment ends")
-        position += header.size_bytes
-    return position
-
-
-def _write_snapshot(source: Path, folder: Path, segment: SegmentView, stop: int, size_bytes: int) -> None:
-    """Write the producer snapshot for *stop*, at byte *size_bytes*. The partial segment alone would not yield it."""
-    before = replace(segment, next_base=stop, size_bytes=size_bytes)
-    (folder / file_names.snapshot_file(stop)).write_bytes(snapshot_at(source, [before], stop))
-
-
-def _write_txn_index(source: Path, folder: Path, segment: SegmentView, start: int, stop: int) -> None:
-    path = source / file_names.txn_index_file(segment.base)
-    if not path.exists():
-        return
-    entries = AbortedTransactions.from_bytes(path.read_bytes(), segment.base, str(path), segment.next_base)
-    in_range = [entry for entry in entries.since(start) if entry.marker_offset < stop]
-    if in_range:  # Kafka writes no empty transaction index
-        (folder / file_names.txn_index_file(start)).write_bytes(encode_txn_index(in_range))
+def _copy_prefix(disk: Disk, source: Path, folder: Path, segment: SegmentView, stop: int) -> None:
+    """Write the part of *segment* before offset *stop* to *folder*. The uploader builds the offset and time indexes."""
+    _recreate(folder)
+    prefix = SegmentSlicer(source, segment).slice(segment.base, stop)
+    with open_log(source, segment.base) as file:
+        copy_bytes(disk, file.fd, 0, prefix.size_bytes, folder / file_names.log_file(segment.base))
+    (folder / file_names.snapshot_file(stop)).write_bytes(prefix.snapshot)
+    if prefix.aborted:  # Kafka writes no empty transaction index
+        (folder / file_names.txn_index_file(segment.base)).write_bytes(encode_txn_index(list(prefix.aborted)))
 
 
 def _copy_epochs(source: Path, folder: Path) -> None:

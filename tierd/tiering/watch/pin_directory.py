@@ -18,7 +18,7 @@ from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.fs.posix_disk import make_directory
-from tierd.storage.recovery.directory_inspection import SegmentExtent, SegmentFiles, measure_segment
+from tierd.storage.recovery.directory_inspection import SegmentExtent
 from tierd.storage.view import SegmentView
 from tierd.tiering.watch.replicas import Replica
 
@@ -150,6 +150,8 @@ def _explain_link_error(error: OSError, log_dir: Path, pin_dir: Path) -> str:
 
 _STABLE = "stable"
 """This file has a line for each stable segment: base offset, next base offset and size in bytes."""
+CONFIRMED = "confirmed"
+"""This file has a line for each confirmed prefix: the segment's base offset and the fields of a `LogBoundary`."""
 _COPY_BYTES = 4 << 20
 
 
@@ -212,7 +214,11 @@ def transfer_segments(
     """Copy the segments to *target*, or with *link*, hard-link them where possible. Raises DiskFull, OSError."""
     create_partition_folder(disk, target)
     for path in sorted(source.iterdir(), key=lambda path: path.suffix == Suffix.LOG):
-        if path.name != _STABLE and _belongs(path.name, bases, ends) and not (target / path.name).exists():
+        if (
+            path.name not in (_STABLE, CONFIRMED)
+            and _belongs(path.name, bases, ends)
+            and not (target / path.name).exists()
+        ):
             if link and _try_link(disk, path, target / path.name):
                 continue
             temporary, stat = target / f"{path.name}{file_names.TMP}", path.stat()
@@ -267,7 +273,7 @@ def remove_if_empty(disk: Disk, topic: Path) -> None:
 def _belongs(name: str, bases: Collection[int], ends: Collection[int]) -> bool:
     file = file_names.parse_segment_file(name)
     if file is None:
-        return name in (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE) and bool(bases)
+        return name in (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE, CONFIRMED) and bool(bases)
     return file.offset in bases or (file.suffix is Suffix.SNAPSHOT and file.offset in ends)
 
 
@@ -292,8 +298,3 @@ def get_last_record(extent: SegmentExtent) -> tuple[int, int] | None:
     """Return the offset and leader epoch of a segment's last record; None if it is empty, damaged or has no epochs."""
     last = extent.last_batch
     return None if last is None or last.is_legacy or extent.damage else (last.last_offset, last.leader_epoch)
-
-
-def read_last_record(directory: Path, segment: SegmentView) -> tuple[int, int] | None:
-    """Read the segment's file and return its last record's offset and leader epoch, or None. Raises OSError."""
-    return get_last_record(measure_segment(SegmentFiles(directory, segment.base)))

@@ -1,4 +1,4 @@
-"""Pins the segments that Kafka closes, and unpins them once the bucket has them. Never waits for cluster or bucket."""
+"""Pins the segments that Kafka writes, and unpins them once the bucket has them. Never waits for cluster or bucket."""
 
 import logging
 import threading
@@ -18,11 +18,12 @@ from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.gap_records import DroppedOffsets
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.head_coverage import divergence_start
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
 from tierd.tiering.watch.log_dir_scanner import partition_of, rescan_directories, scan_log_dirs
 from tierd.tiering.watch.log_dirs import WatchedLogDirs
-from tierd.tiering.watch.pin_store import PinStore, SoleCopy, oldest
+from tierd.tiering.watch.pin_store import PinStore, SoleCopy, StrandedRecords, oldest
 from tierd.tiering.watch.replicas import EndOffsets, Replica
 from tierd.tiering.watch.rounds import FULL_ROUND, Depth, Round
 
@@ -62,7 +63,7 @@ _FULL_CHECK_INTERVAL_MS = 300_000
 _PIN_THREADS = 8
 """Pinning a segment waits for four fsyncs, which the file system combines if they overlap."""
 _MAX_NAMED_TOPICS = 5
-_CANNOT_PIN = "cannot pin closed segments"
+_CANNOT_PIN = "cannot pin segments"
 _Failures = dict[tuple[str, TopicPartition | None], str]
 """The error by failed action and partition."""
 _DROP_REASON = "dropped for lack of disk space: Kafka deleted the records before they were uploaded"
@@ -70,7 +71,7 @@ _DROP_REASON = "dropped for lack of disk space: Kafka deleted the records before
 
 @dataclass(slots=True)
 class PinManager:
-    """Pins (preserves) the segments that Kafka closes, and unpins them once the bucket has them.
+    """Pins (preserves) the segments that Kafka writes, and unpins them once the bucket has them.
 
     `run_once` blocks and may run in any thread. The next run retries whatever failed.
     """
@@ -85,15 +86,19 @@ class PinManager:
     """See `BucketInventory.durable_ranges`."""
     is_vouched_for: Callable[[str], bool]
     """Whether `watch.pin.vouched` names a topic."""
+    scanned_ms: int = 0
+    """The monotonic time at which the last scan of all directories began."""
     _sole_copies: list[SoleCopy] = field(default_factory=list)
+    _stranded: list[StrandedRecords] = field(default_factory=list)
+    _changes: Subscription = field(init=False)
     _due: set[PartitionId] = field(default_factory=set)
-    """Replicas that may have closed segments without a pin."""
+    """Replicas whose pins may be incomplete or out of date."""
     _skipped: frozenset[PartitionId] = frozenset()
     """Replicas that the last run skipped because their topic is compacted."""
     _rescued: set[Replica] = field(default_factory=set)
     """Removed replicas whose closed segments have been pinned."""
-    _epochs: dict[PartitionId, int] = field(default_factory=dict)
-    """The leader epoch in which each replica was last pinned."""
+    _applied: dict[PartitionId, EndOffsets] = field(default_factory=dict)
+    """The end offsets with which each replica was last pinned."""
     _full_check_at_ms: int = 0
     """The monotonic time of the next check of all replicas, in case the bucket has lost data."""
     _failures: _Failures = field(default_factory=dict)
@@ -101,6 +106,7 @@ class PinManager:
 
     def __post_init__(self) -> None:
         self.pins.on_change = self.broker.changes.mark
+        self._changes = self.broker.changes.subscribe()
 
     @property
     def pins(self) -> PinStore:
@@ -111,8 +117,8 @@ class PinManager:
     ) -> tuple[Replica, ...]:
         """Scan, pin and unpin, and return the replicas whose files have changed.
 
-        *ends* must have been obtained before this call; segments below them become stable. *due* is a result of
-        `needing_update`, which a full round does not need.
+        *ends* must have been obtained before this call; records below them are confirmed. *due* is a result of
+        `needing_update` or `find_written`.
         """
         with self._lock:
             failures = _Failures()
@@ -132,6 +138,7 @@ class PinManager:
             if scope.depth >= Depth.RETRY:
                 with self._recording_errors("cannot enforce the disk space limit for pins", failures):
                     self._enforce_space_limits()
+                self._stranded = self.pins.stranded()
             self._failures = failures if scope.depth is Depth.ALL else self._failures | failures
             return changed
 
@@ -148,6 +155,7 @@ class PinManager:
 
     def _scan_all(self, ends: Mapping[PartitionId, EndOffsets], failures: _Failures) -> None:
         broker, clock = self.broker, self.context.clock
+        started_ms = clock.monotonic_ms()
         if self.log_dirs.refresh():
             self._full_check_at_ms = 0
         broker.set_scan(
@@ -159,10 +167,13 @@ class PinManager:
                 assigned_ids=broker.assigned_ids,
             )
         )
+        self.scanned_ms = started_ms
+        self._check_active_pins(failures)
         self._transfer_pins(failures)
         for replica in broker.last_scan.replicas.gone:
-            self.pins.mark_log_removed(replica.id)
-            self._epochs.pop(replica.id, None)
+            with self._recording_errors(_CANNOT_PIN, failures, replica.name):
+                self.pins.mark_log_removed(replica.id)
+            self._applied.pop(replica.id, None)
         self._skipped -= {replica.id for replica in broker.last_scan.replicas.gone}
         self._rescued.intersection_update(broker.last_scan.replicas.removed)
         for replica in set(broker.last_scan.replicas.removed) - self._rescued:
@@ -175,11 +186,27 @@ class PinManager:
             )
             self._full_check_at_ms = clock.monotonic_ms() + _FULL_CHECK_INTERVAL_MS
 
+    def _check_active_pins(self, failures: _Failures) -> None:
+        """Close the active pins of logs that are gone, and have those that the bucket covers examined again."""
+        replicas = self.broker.replicas
+        for part, active in self.pins.active_pins.items():
+            if part in replicas:
+                _, spans = self.durable_ranges(part)
+                end = active.base if active.end is None else active.end.offset
+                if spans and spans[-1][1] >= end and covers(spans, active.base, end):
+                    self._due.add(part)
+            elif (name := self.pins.name_of(part)) is not None:
+                with self._recording_errors(_CANNOT_PIN, failures, name):
+                    is_selected = self.broker.is_selected(name.topic)
+                    (self.pins.mark_log_removed if is_selected else self.pins.unpin_active)(part)
+
     def _is_archived(self, replica: Replica, ends: EndOffsets | None) -> bool:
         """Return whether pinning the replica would certainly change nothing. This reads no file."""
         if self.pins.segments(replica.id) is not None or not self.broker.is_wanted(replica):
             return False
         start, stop = (replica.expired or replica.bases)[0], replica.bases[-1]
+        if ends is not None and not self.pins.has_pins(replica.id):
+            stop = max(stop, ends.high_watermark)
         head, spans = self.durable_ranges(replica.id)
         is_same_epoch = head is not None and ends is not None and ends.leader_epoch == head.epoch
         return start == stop or (is_same_epoch and covers(spans, start, stop))
@@ -211,7 +238,8 @@ class PinManager:
     ) -> set[PartitionId]:
         """Return those of *parts*, or of all partitions, for which a run with *ends* has work.
 
-        These have pins that can become stable or that an election may have invalidated, or are no longer compacted.
+        These have closed pins that can become stable or that an election may have invalidated, or are no longer
+        compacted.
         """
         skipped = filter(None, map(self.broker.replicas.get, self._skipped if parts is None else ()))
         due = {replica.id for replica in skipped if self.broker.is_wanted(replica)}
@@ -222,9 +250,26 @@ class PinManager:
                     due.add(part)
         return due
 
+    def find_written(self, ends: Mapping[PartitionId, EndOffsets]) -> set[PartitionId]:
+        """Return the partitions whose active pin or confirmed prefix has become out of date since the last call."""
+        with self._changes.take() as parts:
+            replicas = filter(None, map(self.broker.replicas.get, parts))
+            return {replica.id for replica in replicas if self._is_tail_outdated(replica, ends.get(replica.id))}
+
+    def _is_tail_outdated(self, replica: Replica, ends: EndOffsets | None) -> bool:
+        part, base = replica.id, replica.bases[-1]
+        if not self.broker.is_wanted(replica):
+            return (tail := self.pins.tail(part)) is not None and tail.active is not None
+        if ends is None:
+            return False
+        if (tail := self.pins.tail(part)) is not None and (tail.active is not None or self._applied.get(part) != ends):
+            return self._applied.get(part) != ends
+        return ends.high_watermark > base and not covers(self._matching_durable_ranges(part), base, ends.high_watermark)
+
     def is_checked(self, part: PartitionId, ends: EndOffsets) -> bool:
         """Return whether the partition's pins have been compared with the replica in this leader epoch."""
-        return self.pins.segments(part) is None or self._epochs.get(part) == ends.leader_epoch
+        applied = self._applied.get(part)
+        return not self.pins.has_pins(part) or (applied is not None and applied.leader_epoch == ends.leader_epoch)
 
     def _to_pin(self) -> list[PartitionId]:
         replicas = self.broker.replicas
@@ -234,21 +279,26 @@ class PinManager:
         return list(self._due)
 
     def _pin(self, part: PartitionId, ends: EndOffsets | None) -> None:
-        if part not in self._skipped:
-            stable_to = 0 if ends is None else ends.last_stable
-            self.pins.pin(self.broker.replicas[part], self._matching_durable_ranges(part), stable_to)
+        if part in self._skipped:
+            self.pins.unpin_active(part)
+        else:
+            self.pins.pin(self.broker.replicas[part], self._matching_durable_ranges(part), ends)
         if ends is not None:
-            self._epochs[part] = ends.leader_epoch
+            self._applied[part] = ends
         self._due.discard(part)
 
     def _rescue(self, replica: Replica, ends: EndOffsets | None) -> None:
-        """Pin the segments of a removed replica that closed just before its removal, or while tierd was not running.
-        The cluster can no longer be queried about its topic, so it is archived only if it has a head or pins."""
+        """Pin what Kafka wrote to a removed replica just before its removal, or while tierd was not running.
+
+        The cluster can no longer be queried about its topic, so something else must show that it is archived.
+        """
         head, durable = self.durable_ranges(replica.id)
-        if head is None and self.pins.segments(replica.id) is None:
+        first_head, _ = self.durable_ranges(PartitionId(replica.id.topic_id, 0))
+        is_archived = ends is not None or head is not None or first_head is not None
+        if not (is_archived and self.broker.is_wanted(replica)) and not self.pins.has_pins(replica.id):
             return
         try:
-            self.pins.pin(replica, durable, 0 if ends is None else ends.last_stable)
+            self.pins.pin(replica, durable, ends)
         finally:
             self.pins.mark_log_removed(replica.id)
         self._rescued.add(replica)
@@ -313,9 +363,21 @@ class PinManager:
         for path, error in self.broker.last_scan.replicas.failed.items():
             name = None if path in self.pins.pin_dirs else partition_of(path.name)
             yield _make_failure(f"cannot read {path}: {error}", name)
-        for part, folder in dict.fromkeys((copy.part, copy.folder) for copy in self._sole_copies if not copy.stable):
-            reason = f"{folder} has segments that the cluster never confirmed as committed; see watch.pin.vouched"
-            yield _make_failure(reason, TopicPartition(folder.parent.name, part.partition))
+        for stranded in filter(self._is_at_risk, self._stranded):
+            offsets = f"offsets {stranded.start} to {stranded.stop - 1}"
+            reason = (
+                f"{offsets} are kept in {stranded.folder}: Kafka removed them, and the cluster never confirmed them as "
+                "committed; see watch.pin.vouched"
+            )
+            yield _make_failure(reason, TopicPartition(stranded.folder.parent.name, stranded.part.partition))
+
+    def _is_at_risk(self, stranded: StrandedRecords) -> bool:
+        """Return False while a leader can be expected to upload these offsets, as after a reassignment."""
+        part, (head, _) = stranded.part, self.durable_ranges(stranded.part)
+        has_leader = not self.broker.is_leaderless(part) or self.broker.is_led_elsewhere(
+            stranded.folder.parent.name, part
+        )
+        return not has_leader or (head is not None and (head.copied_to or 0) >= stranded.stop)
 
     def notes(self) -> Iterator[str]:
         if self._sole_copies:

@@ -85,7 +85,7 @@ class WatchPipeline:
             self.polled.set(depth)
 
         async def lead() -> None:
-            retry = await self.polled.wait() >= Depth.RETRY
+            retry = await self.polled.wait(self.leadership.seconds_until_due()) >= Depth.RETRY
             with _tolerating_full_disk():
                 if retry:
                     await self.resolve_ids()
@@ -134,8 +134,9 @@ class WatchPipeline:
         async with self._polling:
             if poller.needs_metadata:
                 depth = Depth.ALL
+            scanned_ms = self.pin_manager.scanned_ms
             if depth is Depth.ALL:
-                await poller.refresh_metadata()
+                await poller.refresh_metadata(self._pinned_topics())
             is_partial = depth < Depth.ENDS
             candidates = self._rolled_ms if is_partial else pins.parts
             unconfirmed = {part for part in candidates if pins.unconfirmed_end(part) is not None}
@@ -143,18 +144,24 @@ class WatchPipeline:
                 await poller.poll_changed_ends(unconfirmed)
             elif poller.error is None:
                 extra = unconfirmed | self.leadership.partitions_to_poll() if depth is Depth.ALL else unconfirmed
-                await poller.poll_written(extra, trust_checkpoints=trust_checkpoints or depth is Depth.ENDS)
+                trust_checkpoints = trust_checkpoints or depth is Depth.ENDS
+                await poller.poll_written(extra, scanned_ms, trust_checkpoints=trust_checkpoints)
             # Without a head, only the cluster can tell whether the topic should be archived.
             await poller.read_local_ends(part for part in unconfirmed if part in self.leadership.inventory.heads)
             if ends.new_epochs and poller.error is None:
-                await poller.refresh_metadata()
+                await poller.refresh_metadata(self._pinned_topics())
                 is_partial = False
             self.leadership.release_lost()
-            if due := self.pin_manager.needing_update(ends.by_partition, unconfirmed if is_partial else None):
+            due = self.pin_manager.needing_update(ends.by_partition, unconfirmed if is_partial else None)
+            if due := due if is_partial else due | self.pin_manager.find_written(ends.by_partition):
                 await self.update_pins(Round(Depth.ROLLED), due)
             self._update_followed()
             if depth >= Depth.RETRY:
                 self.unarchived.refresh()
+
+    def _pinned_topics(self) -> set[str]:
+        """Return the topics with closed pins. Their metadata tells a reassigned partition from a deleted one."""
+        return {name.topic for name in self.pin_manager.pins.names.values()}
 
     def _recheck_delay_s(self) -> float | None:
         """Return when to poll again for the segments that have just rolled, or None if all of them are stable."""

@@ -1,13 +1,15 @@
 """Updates the pins of one replica: adds new ones, marks them stable and removes invalid ones. Blocking.
 
 A stable pin has records that the cluster acknowledged. This module removes it only if an election discarded them, or to
-replace it with a longer segment of the same name. Nothing else that Kafka does to its files affects it.
+replace it with a longer segment of the same name. Nothing else that Kafka does to its files affects it. The active
+segment is pinned while it has records that the bucket lacks. Of the segment that contains the last stable offset, only
+a prefix is confirmed.
 """
 
 import logging
 import os
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -20,8 +22,11 @@ from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import SegmentView
+from tierd.tiering.upload.segment_slice import LogBoundary
+from tierd.tiering.watch.active_pin import ActivePin, measure_pinned
 from tierd.tiering.watch.head_coverage import is_divergent
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
+from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.partial_segments import truncate_pinned_segment
 from tierd.tiering.watch.pin_directory import (
     PinHolder,
@@ -31,7 +36,7 @@ from tierd.tiering.watch.pin_directory import (
     log_bases,
     read_stable,
 )
-from tierd.tiering.watch.replicas import Replica, contiguous_start
+from tierd.tiering.watch.replicas import EndOffsets, Replica, contiguous_start
 
 log = logging.getLogger(__name__)
 
@@ -68,13 +73,25 @@ class Pin:
         return replace(self, view=replace(self.view, next_base=next_base), stable=True)
 
 
-def load_pins(folder: Path) -> dict[int, Pin]:
-    """Load the pins of an earlier run, by base offset. Raises OSError."""
-    stable, pins = read_stable(folder), {base: _pin_of(folder, base) for base in log_bases(folder)}
+def load_pins(folder: Path, prefixes: Mapping[int, LogBoundary]) -> tuple[dict[int, Pin], ActivePin | None]:
+    """Load the pins of an earlier run: the closed ones by base offset, and the active one. Raises OSError."""
+    stable, bases, active = read_stable(folder), log_bases(folder), None
+    if bases and not (folder / file_names.index_file(bases[-1])).exists():  # active pins have no index
+        active = measure_pinned(folder, bases[-1], prefixes.get(bases[-1]))
+        if (active.base, active.view.size_bytes) in stable:
+            active = None
+    pins = {base: _pin_of(folder, base) for base in (bases if active is None else bases[:-1])}
     for base, pin in pins.items():
         if (next_base := stable.get((base, pin.view.size_bytes))) is not None:
             pins[base] = pin.confirmed(next_base)
-    return pins
+    return pins, active
+
+
+def close_pin(folder: Path, active: ActivePin) -> Pin:
+    """Return the unconfirmed pin of an active segment that Kafka no longer has. Raises OSError."""
+    final = measure_pinned(folder, active.base, active.end)
+    last = None if final.end is None else (final.end.offset - 1, final.end.leader_epoch)
+    return Pin(final.view, (final.inode, final.mtime_ns), last, final.file_bytes, final.view.next_base, final.base)
 
 
 def _pin_of(folder: Path, base: int, next_base: int | None = None) -> Pin:
@@ -97,18 +114,22 @@ class ReplicaPinner:
     folder: Path
     pins: dict[int, Pin]
     """By base offset. Modified by `run`."""
+    active: ActivePin | None = None
+    prefixes: dict[int, LogBoundary] = field(default_factory=dict)
+    """The end of each confirmed prefix, by the base offset of its segment."""
     has_unused_files: bool = False
-    """Whether the folder has files that belong to none of `pins`."""
+    """Whether the folder has files that belong to none of `pins` and not to `active`."""
+    _added: list[int] = field(default_factory=list)
 
-    def run(self, durable: Sequence[Span], stable_to: int) -> DiskFull | OSError | None:
-        """Remove invalid pins, pin the closed segments that the bucket lacks, and mark those up to *stable_to* stable.
+    def run(self, durable: Sequence[Span], ends: EndOffsets | None) -> DiskFull | OSError | None:
+        """Remove invalid pins, pin the segments that the bucket lacks, and confirm them up to the last stable offset.
 
         *durable* has the ranges that need no pin. Return the error that stopped the update early, if any. See
         `PinStore.pin`.
         """
-        added: list[int] = []
         failure = None
         try:
+            self._follow_active()
             epochs = read_epochs(self.replica.directory) if self.pins else []
             self._truncate_diverged(epochs)
             self._forget(self._find_invalid(epochs))
@@ -116,23 +137,92 @@ class ReplicaPinner:
             if missing:
                 create_partition_folder(self.disk, self.folder)
             for base, next_base in missing:
-                if self._pin_segment(base, next_base):
-                    added.append(base)
-            self._confirm(stable_to)
-            if self.pins:
+                self._pin_segment(base, next_base)
+            self._confirm(0 if ends is None else ends.last_stable)
+            if self.active is not None or ends is not None or self.replica.removed:
+                self._pin_active(durable)
+            self._confirm_prefixes(ends)
+            if self.pins or self.active is not None:
                 self._pin_file(file_names.LEADER_EPOCH_CHECKPOINT)
         except (DiskFull, OSError) as error:
             failure = error
-        if added and not self._is_same_topic():
-            self._forget(added)
-        elif added:
+        if self._added and not self._is_same_topic():
+            self._forget(self._added)
+        elif self._added:
             self.disk.fsync_dir(self.folder)
         return failure
+
+    def _follow_active(self) -> None:
+        """Convert the active pin if Kafka has rolled, and the last closed one if Kafka's log now ends in it."""
+        bases, active = self.replica.bases, self.active
+        if active is not None and active.base != bases[-1]:
+            later = [base for base in (*self.replica.expired, *bases) if base > active.base]
+            if not (later and self._is_same_topic() and self._pin_segment(active.base, later[0])):
+                self.pins[active.base] = close_pin(self.folder, active)
+            self.active = None
+        if (last := self.pins.get(bases[-1])) is not None and not last.stable:
+            self.active = measure_pinned(self.folder, bases[-1], self.prefixes.get(bases[-1]))
+            del self.pins[bases[-1]]
+
+    def _pin_active(self, durable: Sequence[Span]) -> None:
+        """Pin the active segment if it has records that are not *durable*, and unpin it otherwise.
+
+        Its offset and time indexes are preallocated and not needed, so they are not pinned.
+        """
+        base, before = self.replica.bases[-1], self.active
+        if base in self.pins:
+            return  # a stable pin has this name until the bucket has its records
+        try:
+            with open_log(self.replica.directory, base) as file:
+                found = ActivePin.measure(file, base, None if before is None else before.end)
+        except FileNotFoundError:
+            return  # the next scan will show what happened to it
+        is_new = before is None or before.inode != found.inode
+        if is_new and not self._is_same_topic():
+            return
+        if found.end is None or covers(durable, base, found.end.offset):
+            self._forget([] if before is None else [base])
+            return
+        if is_new:
+            self.has_unused_files = True  # until the log is pinned
+            create_partition_folder(self.disk, self.folder)
+            self._pin_file(file_names.snapshot_file(base))
+            if not self._pin_file(file_names.log_file(base)):
+                return
+            self._added.append(base)
+        self.active = found
+        if not self._pin_file(name := file_names.txn_index_file(base)) and is_new and (self.folder / name).exists():
+            self.holder.drop(self.folder / name)  # left from an earlier segment with this name
+
+    def _confirm_prefixes(self, ends: EndOffsets | None) -> None:
+        """Drop the prefixes that their files no longer have, and extend the one that reaches the last stable offset."""
+        unconfirmed = [base for base, pin in self.pins.items() if not pin.stable]
+        unconfirmed += [] if self.active is None else [self.active.base]
+        start = self._find_contiguous_start()
+        before, self.prefixes = self.prefixes, {}
+        for base in sorted(unconfirmed):
+            end = before.get(base)
+            is_confirmable = ends is not None and start <= base < ends.last_stable
+            if end is None and not is_confirmable:
+                continue
+            with open_log(self.folder, base, self.replica.directory) as file:
+                if end is not None and end.is_in(file.fd):
+                    self.prefixes[base] = end
+                found = file.find_boundary(ends.last_stable, end) if ends is not None and is_confirmable else None
+            # Records of a later epoch replaced those that the leader reported on.
+            if ends is not None and found is not None and found.leader_epoch <= ends.leader_epoch:
+                self.prefixes[base] = max(found, self.prefixes.get(base, found), key=lambda item: item.offset)
+
+    def _find_contiguous_start(self) -> int:
+        return contiguous_start([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
 
     def _forget(self, bases: list[int]) -> None:
         self.has_unused_files |= bool(bases)
         for base in bases:
             self.pins.pop(base, None)
+            self.prefixes.pop(base, None)
+        if self.active is not None and self.active.base in bases:
+            self.active = None
 
     def _truncate_diverged(self, epochs: Sequence[EpochStart]) -> None:
         """Truncate a diverged pin if an election made the replica restart its log at an offset inside the pin."""
@@ -185,7 +275,7 @@ class ReplicaPinner:
     def _confirm(self, stable_to: int) -> None:
         """Mark pins as stable, except those before a gap: a lagging replica discards its log, acknowledged or not."""
         following = dict(pairwise(self.replica.bases))
-        start = contiguous_start([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
+        start = self._find_contiguous_start()
         for base, pin in self.pins.items():
             end = following.get(base, pin.view.next_base)
             if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
@@ -215,6 +305,7 @@ class ReplicaPinner:
         for path in filter(Path.exists, absent):  # left from an earlier segment with this name
             self.holder.drop(path)
         self.pins[base] = pin
+        self._added.append(base)
         return True
 
     def _pin_file(self, name: str) -> bool:

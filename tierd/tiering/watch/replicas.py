@@ -12,6 +12,7 @@ from tierd.base.offset_ranges import Span
 from tierd.storage.format.file_names import Mark
 from tierd.storage.fs.directory_identity import DirectoryIdentity, identify_directory
 from tierd.storage.view import SegmentView
+from tierd.tiering.upload.segment_slice import LogBoundary
 
 _PROCESS_SALT = os.urandom(ID_BYTES)
 
@@ -78,6 +79,24 @@ def derive_provisional_id(identity: DirectoryIdentity) -> Uuid:
     """
     salt = b"" if identity.is_unique else _PROCESS_SALT
     return Uuid(hashlib.sha256(salt + identity.digest.encode()).digest()[:ID_BYTES])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConfirmedPrefix(SegmentView):
+    """The part of an active or unconfirmed segment that was seen below the last stable offset."""
+
+    end: LogBoundary
+
+
+@dataclass(frozen=True, slots=True)
+class PinnedTail:
+    """What is pinned of a partition apart from its stable segments."""
+
+    directory: Path
+    prefixes: tuple[ConfirmedPrefix, ...]
+    """In offset order."""
+    active: SegmentView | None
+    """The active segment, confirmed or not."""
 
 
 @dataclass(frozen=True)

@@ -1,43 +1,52 @@
-"""Builds the PartitionView that the uploader sees for a partition that the watched broker leads."""
+"""Builds the PartitionView that the uploader sees for a partition that the watched broker leads.
+
+The view has the pinned closed segments, and at most one slice: either the rest of the stable segment in which the
+archive ends, or the confirmed records of the next segment once the oldest has reached `tierd.archive.max.age.ms`.
+"""
 
 import asyncio
 import logging
 import shutil
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span
+from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import NotFound
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.upload.segment_slice import SegmentSlice
+from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.watch.leader_takeover import DivergedSegment
-from tierd.tiering.watch.partial_segments import download_valid_prefix, extract_range
+from tierd.tiering.watch.log_boundaries import open_log
+from tierd.tiering.watch.partial_segments import download_valid_prefix
 from tierd.tiering.watch.pin_store import PinStore
-from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments, Replica
+from tierd.tiering.watch.replicas import ConfirmedPrefix, EndOffsets, PinnedSegments, PinnedTail, Replica
+from tierd.tiering.watch.segment_slicer import SegmentSlicer
 
 log = logging.getLogger(__name__)
 
 
-def segment_spanning(pinned: PinnedSegments, copied_to: int | None) -> SegmentView | None:
-    """Return the segment that has records on both sides of *copied_to*, of which only the end must be uploaded."""
-    if copied_to is None:
-        return None
-    return next((segment for segment in pinned.closed if segment.base < copied_to < segment.next_base), None)
+def segment_spanning(segments: Sequence[SegmentView], offset: int) -> SegmentView | None:
+    """Return the segment that has records on both sides of *offset*."""
+    return next((segment for segment in segments if segment.base < offset < segment.next_base), None)
 
 
 def uploadable_prefix(pinned: PinnedSegments, copied_to: int) -> PinnedSegments:
-    """Return the segments that can be uploaded unchanged, up to the first one that must be split."""
+    """Return the segments that can be uploaded in order. Only the one that spans *copied_to* needs slicing."""
     segments: list[SegmentView] = []
     end = copied_to
     for segment in pinned.closed:
         if segment.base in pinned.unconfirmed and segment.base < pinned.contiguous_from:
             continue
-        if segment.next_base > copied_to and segment.base < end:
+        if end > copied_to and segment.base < end:
             break
         segments.append(segment)
         end = max(end, segment.next_base)
@@ -57,6 +66,8 @@ def build_view(
     Records below the high watermark are replicated, so no flush is awaited. Local retention is left to Kafka.
     """
     end = pinned.closed[-1].next_base if pinned.closed else log_start
+    sliced_to = max((segment.next_base for segment in pinned.closed if isinstance(segment, SegmentSlice)), default=0)
+    unconfirmed = (s.base for s in pinned.closed if s.base in pinned.unconfirmed and not isinstance(s, SegmentSlice))
     return PartitionView(
         name=name,
         id=part,
@@ -65,61 +76,185 @@ def build_view(
         log_start=log_start,
         local_start=pinned.closed[0].base if pinned.closed else end,
         log_end=max(end, ends.high_watermark),
-        last_stable=min([ends.last_stable, *(base for base, _ in pinned.spans if base in pinned.unconfirmed)]),
-        recovery_point=ends.high_watermark,
+        last_stable=max(sliced_to, min([ends.last_stable, *unconfirmed])),
+        recovery_point=max(sliced_to, ends.high_watermark),
         leader_epoch=ends.leader_epoch,
         closed=pinned.closed,
         active_base=end,
         active_bytes=0,
         active_append_ms=None,
         pinned_by=f"the cluster reports last stable offset {ends.last_stable}",
+        is_external=True,
     )
+
+
+class SliceRequest(NamedTuple):
+    directory: Path
+    segment: SegmentView
+    start: int
+    due_to: int | None = None
+    """For a confirmed prefix, the offset below which records may not wait any longer."""
+
+
+class _FirstUnarchived(NamedTuple):
+    """The batch at the end of the archive, as found in the pinned segment with this base offset."""
+
+    base: int
+    offset: int
+    position: int
+    timestamp_ms: int
+    """At most the file's modification time."""
 
 
 @dataclass(slots=True)
 class UploadViewBuilder:
-    """Builds the uploader's view of a partition during one leader epoch. Event loop only. The view has the pinned
-    segments or, if one must be split first, the partial segment."""
+    """Builds the uploader's view of a partition during one leader epoch. Event loop only.
+
+    Slicing reads a whole segment, so `view` does not wait for it. It sets `request` instead, for `prepare_slice`.
+    """
 
     context: TiererContext
     pins: PinStore
+    history: HighWatermarkHistory
     folder: Path
-    """Scratch directory for the partial segment."""
+    """Scratch directory for the valid prefix of a diverged segment."""
     replica: Replica
     diverged: DivergedSegment | None
     """A remote segment whose valid prefix must still be uploaded again."""
-    _partial: SegmentView | None = None
-    _last_inputs: object = None
+    created_ms: int
+    """A time before which no record was appended."""
+    flush_to: int = 0
+    """Stable records below this offset are uploaded regardless of their age."""
+    request: SliceRequest | None = None
+    """The slice that the last view lacks."""
+    due_ms: int | None = None
+    """The monotonic time at which the oldest unarchived record reaches the age limit, if that is still ahead."""
+    _settings: tuple[TopicDefaults, TopicSettings] | None = None
+    _prepared: tuple[SliceRequest, SegmentSlice | None] | None = None
+    _last_slice: SegmentSlice | None = None
+    _downloaded: SegmentView | None = None
+    _first: _FirstUnarchived | None = None
     _losses: set[Span] = field(default_factory=set)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def view(self, ends: EndOffsets, kafka_start: int, *, compacted: bool) -> PartitionView | None:
-        """Return the partition's current view for the uploader, or None if nothing changed.
+        """Return the partition's current view for the uploader, or None if the partition has been released.
 
         *kafka_start* is the replica's first offset. Raises TierdError, OSError.
         """
         async with self._lock:
             context, replica = self.context, self.replica
-            row = context.catalog.partition(replica.id)
-            pinned = self.pins.segments(replica.id) or PinnedSegments(replica.directory, ())
-            if row is None or self._last_inputs == (
-                inputs := (row.log_start, row.copied_to, pinned, ends, kafka_start)
-            ):
+            if (row := context.catalog.partition(replica.id)) is None:
                 return None
             log_start = row.log_start or 0
             end = max(row.copied_to or 0, log_start)
-            uploadable = await self._next_uploadable(pinned, end)
+            tail = self.pins.tail(replica.id) or PinnedTail(replica.directory, (), None)
+            pinned = self.pins.segments(replica.id) or PinnedSegments(tail.directory, ())
+            downloaded = await self._download_diverged(pinned, end)
+            uploadable = downloaded or uploadable_prefix(pinned, end)
             local_start = pinned.contiguous_from if pinned.closed else kafka_start
             held = [*uploadable.spans, *pinned.stable.spans, (local_start, ends.high_watermark + 1)]
             held_from = min((start for start, stop in held if stop > end), default=end)
             if held_from > end:
                 self._skip_gap(end, held_from)
-            self._last_inputs = inputs
-            settings = context.options.topics.resolve(replica.name.topic, adopted=True)
+                end = held_from
+            settings = self._resolve_settings()
+            since_ms = await self._find_unarchived_since(pinned, tail, end) if ends.high_watermark > end else None
+            self.request = self.due_ms = None
+            if downloaded is None and settings.remote_storage_enable:
+                due_to = self._find_due_offset(since_ms, settings.tierd_archive_max_age_ms, ends)
+                uploadable = self._with_slice(uploadable, tail, end, due_to)
             view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start)
+            view = self._with_active_segment(view, tail.active, end, since_ms)
             # The cleaner replaces a log and its indexes one by one, so a mismatch proves nothing in a compacted topic.
             return view if compacted else self._add_losses(view, pinned, end)
 
+    def prepare_slice(self, request: SliceRequest) -> None:
+        """Make the slice available to the next `view`. Blocking; raises CorruptFile, OSError."""
+        slicer = SegmentSlicer(request.directory, request.segment, self._last_slice)
+        if request.due_to is None:
+            prepared: SegmentSlice | None = slicer.slice(request.start, request.segment.next_base)
+        else:
+            prepared = slicer.slice_between_transactions(request.start, request.due_to)
+        self._prepared = request, prepared
+
+    def _resolve_settings(self) -> TopicSettings:
+        defaults = self.context.options.topics
+        if self._settings is None or self._settings[0] is not defaults:
+            self._settings = defaults, defaults.resolve_watched(self.replica.name.topic)
+        return self._settings[1]
+
+    # --- slices ------------------------------------------------------------------------------------------------------
+    def _find_due_offset(self, since_ms: int | None, max_age_ms: int | None, ends: EndOffsets) -> int:
+        """Return the offset below which stable records must be uploaded now, and set `due_ms`."""
+        if since_ms is None or max_age_ms is None:
+            return self.flush_to
+        now_ms = self.context.clock.monotonic_ms()
+        if now_ms < since_ms + max_age_ms:
+            self.due_ms = since_ms + max_age_ms
+            return self.flush_to
+        younger = self.history.first_offset_after(self.replica.id, now_ms - max_age_ms)
+        return max(self.flush_to, ends.high_watermark if younger is None else younger)
+
+    def _with_slice(self, pinned: PinnedSegments, tail: PinnedTail, start: int, due_to: int) -> PinnedSegments:
+        """Return *pinned* with the slice that starts at *start*, if one is needed and prepared."""
+        request = _choose_slice(pinned, tail, start, due_to)
+        made_for, prepared = self._prepared or (None, None)
+        if prepared is not None and prepared.next_base <= start:
+            self._last_slice, self._prepared = prepared, None
+        if request is None:
+            return pinned
+        if made_for is None or (made_for != request and not (prepared is not None and _continues(made_for, request))):
+            self.request = request
+            return pinned
+        if prepared is None:
+            return pinned
+        kept = (segment for segment in pinned.closed if segment != request.segment)
+        return replace(pinned, closed=tuple(sorted((*kept, prepared), key=lambda segment: segment.next_base)))
+
+    # --- the age of unarchived records -------------------------------------------------------------------------------
+    async def _find_unarchived_since(self, pinned: PinnedSegments, tail: PinnedTail, end: int) -> int | None:
+        """Return the monotonic time at which the record at offset *end* was appended, or a little earlier.
+
+        For a record from before this process started, its timestamp is the only evidence.
+        """
+        since_ms = self.history.last_time_at(self.replica.id, end)
+        segment = next((s for s in filter(None, (*pinned.closed, tail.active)) if s.base <= end < s.next_base), None)
+        if segment is None or (since_ms is not None and (segment is not tail.active or segment.base == end)):
+            return since_ms
+        if self._first is None or self._first[:2] != (segment.base, end):
+            self._first = await asyncio.to_thread(self._read_first_unarchived, tail.directory, segment, end)
+        if since_ms is not None:
+            return since_ms
+        clock = self.context.clock
+        return clock.monotonic_ms() - max(0, clock.now_ms() - max(self._first.timestamp_ms, self.created_ms))
+
+    def _read_first_unarchived(self, directory: Path, segment: SegmentView, offset: int) -> _FirstUnarchived:
+        with open_log(directory, segment.base, self.replica.directory) as file:
+            position = file.find_position(offset)
+            header = file.read_header(position)
+        has_timestamp = header is not None and 0 <= header.max_timestamp_ms <= segment.append_ms
+        timestamp_ms = header.max_timestamp_ms if header is not None and has_timestamp else segment.append_ms
+        return _FirstUnarchived(segment.base, offset, position, timestamp_ms)
+
+    def _with_active_segment(
+        self, view: PartitionView, active: SegmentView | None, end: int, since_ms: int | None
+    ) -> PartitionView:
+        """Add the age of the unarchived records, and the part of the active segment that is in no slice."""
+        if since_ms is not None:
+            clock = self.context.clock
+            view = replace(view, unarchived_since_ms=clock.now_ms() - (clock.monotonic_ms() - since_ms))
+        start = max(end, view.active_base)
+        if active is None or min(active.next_base, view.log_end) <= start:
+            return replace(view, active_base=start)
+        last, first = view.closed[-1] if view.closed else None, self._first
+        if isinstance(last, SegmentSlice) and last.file_base == active.base:
+            position = last.position + last.size_bytes
+        else:
+            position = first.position if first is not None and first[:2] == (active.base, start) else 0
+        return replace(view, active_base=start, active_bytes=max(0, active.size_bytes - position))
+
+    # --- missing and diverged records --------------------------------------------------------------------------------
     def _add_losses(self, view: PartitionView, pinned: PinnedSegments, copied_to: int) -> PartitionView:
         """Add the proven losses to the view. The head records them, so that `verify` reports a failure."""
         missing = tuple(span for span in pinned.lost if span[1] > copied_to)
@@ -136,25 +271,16 @@ class UploadViewBuilder:
         self.context.catalog.set_copied_to(self.replica.id, stop)
         self.context.catalog.mark_head_dirty(self.replica.id)
 
-    async def _next_uploadable(self, pinned: PinnedSegments, copied_to: int) -> PinnedSegments:
-        if self._partial is not None and self._partial.next_base <= copied_to:
+    async def _download_diverged(self, pinned: PinnedSegments, copied_to: int) -> PinnedSegments | None:
+        """Return the valid prefix of the diverged segment until it is uploaded, unless this broker has the records."""
+        if self._downloaded is not None and self._downloaded.next_base <= copied_to:
             await asyncio.to_thread(shutil.rmtree, self.folder, ignore_errors=True)
-            self._partial = None
-        if self._partial is None and (self.diverged or segment_spanning(pinned.stable, copied_to)):
-            self._partial = await self.context.blocking(lambda: self._build_partial(pinned, copied_to), Priority.BULK)
-        if self._partial is None:
-            return uploadable_prefix(pinned, copied_to)
-        return PinnedSegments(self.folder, (self._partial,))
-
-    def _build_partial(self, pinned: PinnedSegments, copied_to: int) -> SegmentView | None:
-        """Build the partial segment that must be uploaded first, if one is needed. Blocking."""
-        first, diverged, partial = segment_spanning(pinned.stable, copied_to), self.diverged, None
-        if first is not None:
-            partial = extract_range(self.pins.disk, pinned.directory, self.folder, first, copied_to, first.next_base)
-        elif diverged is not None and self.replica.bases[0] > diverged.segment.base:
-            partial = self._download_prefix(diverged)  # needed only if the replica lacks the start of the segment
-        self.diverged = None
-        return partial
+            self._downloaded = None
+        if (diverged := self.diverged) is not None:
+            if self.replica.bases[0] > diverged.segment.base and not segment_spanning(pinned.stable.closed, copied_to):
+                self._downloaded = await self.context.blocking(lambda: self._download_prefix(diverged), Priority.BULK)
+            self.diverged = None
+        return None if self._downloaded is None else PinnedSegments(self.folder, (self._downloaded,))
 
     def _download_prefix(self, diverged: DivergedSegment) -> SegmentView | None:
         context, source = self.context, self.replica.directory
@@ -167,3 +293,24 @@ class UploadViewBuilder:
         except (NotFound, CorruptFile) as error:
             log.error("cannot recover the valid prefix of a diverged remote segment: %s", error)
             return None
+
+
+def _choose_slice(pinned: PinnedSegments, tail: PinnedTail, start: int, due_to: int) -> SliceRequest | None:
+    """Return the slice that the next upload needs, if any. The archive ends at *start*."""
+    pending = [segment for segment in pinned.stable.closed if segment.next_base > start]
+    if pending and pending[0].base <= start:
+        return SliceRequest(pinned.directory, pending[0], start) if pending[0].base < start else None
+    prefix = next((prefix for prefix in reversed(tail.prefixes) if prefix.base <= start < prefix.next_base), None)
+    if prefix is None or due_to <= start:
+        return None
+    return SliceRequest(tail.directory, prefix, start, min(due_to, prefix.next_base))
+
+
+def _continues(earlier: SliceRequest, later: SliceRequest) -> bool:
+    """Return whether both requests are for the same growing prefix, so that the earlier slice is still of use."""
+    is_growing = isinstance(earlier.segment, ConfirmedPrefix) and isinstance(later.segment, ConfirmedPrefix)
+    return is_growing and (earlier.directory, earlier.segment.base, earlier.start) == (
+        later.directory,
+        later.segment.base,
+        later.start,
+    )

@@ -7,12 +7,12 @@ the instances of one cluster share a bucket.
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import filterfalse
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.config.state_files import CUTS
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
@@ -25,6 +25,7 @@ from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.model.local_tier import ExternalLocalTier
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.startup.encryption_key_check import require_key_ids
+from tierd.tiering.upload.segment_slice import is_early
 from tierd.tiering.watch.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
 from tierd.tiering.watch.broker_access import BrokerAccess
 from tierd.tiering.watch.broker_state import BrokerState
@@ -33,6 +34,7 @@ from tierd.tiering.watch.change_feed import ChangeFeed
 from tierd.tiering.watch.cluster_gaps import ClusterGaps
 from tierd.tiering.watch.cluster_poller import ClusterPoller
 from tierd.tiering.watch.gap_filler import GapFiller, GapFillScheduler
+from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.watch.inotify_trigger import InotifyTrigger
 from tierd.tiering.watch.leader_ownership import LeaderOwnership
 from tierd.tiering.watch.leadership import LeadershipManager
@@ -128,7 +130,8 @@ class WatchTierer(BaseTierer):
         broker.assigned_ids = load_assigned_ids(context.catalog)
         dropped = DroppedPins(context.catalog)
         ids = TopicIdResolver(context, broker, access.log_dirs, inventory)
-        poller = ClusterPoller(broker, access.cluster, self._watch_threads)
+        history = HighWatermarkHistory(lambda part: (head.copied_to or 0) if (head := inventory.heads.get(part)) else 0)
+        poller = ClusterPoller(broker, access.cluster, self._watch_threads, context.clock, history)
         pin_manager = PinManager(
             context,
             broker,
@@ -143,12 +146,14 @@ class WatchTierer(BaseTierer):
             context.ownership,
             broker,
             poller.end_offsets.by_partition,
+            history,
             pin_manager.pins,
             lambda part, ends: part not in poller.end_offsets.new_epochs and pin_manager.is_checked(part, ends),
             inventory,
             self.publisher,
             self.scheduler,
             ids.is_confirmed,
+            self._spawn,
         )
         unarchived = UnarchivedPartitions(context.clock, broker, pin_manager, poller, ids, leadership)
         gap_filler = GapFillScheduler(context, broker, pin_manager.pins, dropped, inventory, self._create_gap_filler)
@@ -212,10 +217,7 @@ class WatchTierer(BaseTierer):
         (self._has_tailed.set if parts else self._has_tailed.clear)()
 
     def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> GapFiller:
-        folder = self.context.options.state_dir / CUTS / "filling" / str(part)
-        return GapFiller(
-            self.context, self.scheduler.runner.resources(), self._disk, folder, self.scheduler.count_upload, name, part
-        )
+        return GapFiller(self.context, self.scheduler.runner.resources(), self.scheduler.count_upload, name, part)
 
     async def _report_progress(self) -> None:
         self.exclusions.refresh()  # so that the log lists them at startup
@@ -223,8 +225,9 @@ class WatchTierer(BaseTierer):
         await self.reporter.write_if_due()
 
     def _waiting_segments(self) -> dict[PartitionId, Sequence[SegmentView]]:
-        """Return the segments that are not uploaded yet, for the partitions that have any."""
-        return {part: segments for part in self._with_segments if (segments := self.scheduler.uncopied(part))}
+        """Return the closed segments that are not uploaded yet, for the partitions that have any."""
+        pending = ((part, list(filterfalse(is_early, self.scheduler.uncopied(part)))) for part in self._with_segments)
+        return {part: segments for part, segments in pending if segments}
 
     def _on_view_changed(self, before: PartitionView | None, after: PartitionView | None) -> None:
         if after is not None and after.closed:
@@ -255,7 +258,7 @@ class WatchTierer(BaseTierer):
         ]
 
     def _on_uploaded(self, part: PartitionId) -> None:
-        """Refresh the view at once, so that the segment after a partial upload or a gap becomes eligible."""
+        """Refresh the view at once, so that the segment after a slice or a gap becomes eligible."""
         self._spawn(self.leadership.refresh_view(part))
 
     async def close(self) -> None:

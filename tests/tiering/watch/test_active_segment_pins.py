@@ -1,0 +1,135 @@
+"""The pin of an active segment keeps the tail of a deleted topic. Only its confirmed prefix is archived."""
+
+import os
+
+import pytest
+
+from kit.harnesses.watched_replica import with_watched_replica
+from tierd.storage.format.batch_header import HEADER_BYTES
+
+
+@pytest.mark.parametrize("rolled", [False, True])
+@with_watched_replica(max_age_ms=-1)
+async def test_deleted_topic_keeps_its_tail(watched, rolled):
+    watched.replica.append(4)
+    if rolled:
+        watched.replica.roll()
+    watched.replica.append(3)
+    await watched.commit()
+    watched.delete_topic()
+    await watched.cycle()
+    watched.replica.delete()
+    await watched.cycle()
+    assert watched.archived_log == watched.replica.log
+    assert (watched.pinned_logs, watched.failures) == ([], [])
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@with_watched_replica()
+async def test_unconfirmed_rest_is_kept_and_reported(watched, restart):
+    watched.replica.append(4)
+    await watched.commit()
+    confirmed = watched.replica.log
+    if restart:
+        await watched.stop()
+    watched.replica.append(2)
+    watched.delete_topic()
+    if restart:
+        watched.replica.delete()
+        await watched.start()
+    await watched.cycle()
+    assert watched.archived_log == confirmed
+    assert [path.read_bytes() for path in watched.pinned_logs] == [watched.replica.log]
+    (failure,) = watched.failures
+    assert failure.startswith("offsets 4 to 5 are kept in ")
+    watched.tierer.pin_manager.is_vouched_for = lambda topic: True
+    await watched.cycle()
+    assert watched.archived_log == watched.replica.log
+    assert (watched.pinned_logs, watched.failures) == ([], [])
+
+
+@with_watched_replica()
+async def test_records_written_just_before_the_deletion_are_stranded(watched):
+    watched.replica.append(3)
+    watched.delete_topic()
+    await watched.cycle()
+    assert watched.spans == []
+    assert [failure[:14] for failure in watched.failures] == ["offsets 0 to 2"]
+
+
+@pytest.mark.parametrize("running", [True, False])
+@with_watched_replica(max_age_ms=-1)
+async def test_prefix_that_the_follower_has_truncated_is_not_archived(watched, running):
+    watched.replica.append(6)
+    await watched.commit()
+    if not running:
+        await watched.stop()
+    watched.replica.elect(truncate_to=2)
+    watched.replica.append(4)  # the file has its old size again
+    watched.delete_topic()
+    watched.replica.delete()
+    await (watched.cycle() if running else watched.start())
+    assert watched.spans == []
+    assert [failure[:14] for failure in watched.failures] == ["offsets 0 to 5"]
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_records_of_a_later_epoch_are_not_confirmed_by_old_end_offsets(watched):
+    watched.replica.append(6)
+    watched.report_ends()
+    await watched.tierer.pipeline.tail([watched.part])
+    watched.replica.elect(truncate_to=2)
+    watched.replica.append(4)
+    watched.delete_topic()
+    await watched.cycle()
+    assert all(stop <= 2 for _, stop in watched.spans)
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_damaged_prefix_record_confirms_nothing(watched):
+    watched.replica.append(4)
+    await watched.commit()
+    await watched.stop()
+    record = watched.pinned_logs[0].with_name("confirmed")
+    record.write_text(record.read_text().replace("0 4 ", "0 3 "))
+    watched.delete_topic()
+    watched.replica.delete()
+    await watched.start()
+    assert (watched.spans, len(watched.failures)) == ([], 1)
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_torn_last_batch_is_not_part_of_the_tail(watched):
+    watched.replica.append(4)
+    await watched.commit()
+    confirmed = watched.replica.log
+    watched.replica.append(1)
+    os.truncate(watched.pinned_logs[0], len(confirmed) + HEADER_BYTES + 1)
+    watched.delete_topic()
+    await watched.cycle()
+    assert (watched.archived_log, watched.failures) == (confirmed, [])
+
+
+@with_watched_replica()
+async def test_tail_of_a_reassigned_partition_is_left_to_its_leader(watched):
+    watched.replica.append(4)
+    await watched.commit()
+    watched.replica.append(2)
+    watched.replica.rename_for_deletion()
+    watched.report_ends(leader=2)
+    await watched.cycle()
+    assert (watched.spans, watched.failures, len(watched.pinned_logs)) == ([], [], 1)
+    watched.cluster.leaders.clear()  # the topic is deleted before that leader's tierd has uploaded it
+    await watched.cycle()
+    assert (watched.spans, len(watched.failures)) == ([(0, 4)], 1)
+
+
+@with_watched_replica()
+async def test_follower_confirms_its_active_segment_too(watched):
+    watched.replica.append(4)
+    watched.report_ends(leader=2)
+    await watched.cycle(10**7)
+    assert watched.spans == []
+    watched.delete_topic()
+    await watched.cycle()
+    assert watched.spans == [(0, 4)]

@@ -1,0 +1,74 @@
+"""Slices of segments that a real Kafka wrote, and the search for batch boundaries."""
+
+import shutil
+
+import pytest
+
+from kit.fakes.local_tier import view_of
+from kit.golden import golden
+from tierd.base.errors import CorruptFile
+from tierd.config.topic_settings import TopicSettings
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.snapshot_file import parse_snapshot
+from tierd.storage.format.txn_index import parse_txn_index
+from tierd.tiering.watch.log_boundaries import open_log
+from tierd.tiering.watch.segment_slicer import SegmentSlicer
+
+RECORDED = golden("kafka") / "clean" / "txn-0"
+
+
+def segment_with_aborts():
+    closed = view_of(RECORDED, TopicSettings()).closed
+    segment = next(item for item in closed if (RECORDED / file_names.txn_index_file(item.base)).exists())
+    raw = (RECORDED / file_names.log_file(segment.base)).read_bytes()
+    return segment, raw, parse_txn_index((RECORDED / file_names.txn_index_file(segment.base)).read_bytes())
+
+
+def test_suffix_has_the_last_batches_and_their_aborted_transactions():
+    segment, raw, aborts = segment_with_aborts()
+    for position, header in iter_batches(raw):
+        suffix = SegmentSlicer(RECORDED, segment).slice(header.base_offset, segment.next_base)
+        assert (suffix.position, suffix.size_bytes) == (position, len(raw) - position)
+        assert list(suffix.aborted) == [item for item in aborts if item.marker_offset >= header.base_offset]
+        assert suffix.snapshot == (RECORDED / file_names.snapshot_file(segment.next_base)).read_bytes()
+
+
+def test_consecutive_slices_reproduce_the_producer_state_and_aborts_of_kafka(tmp_path):
+    segment, raw, aborts = segment_with_aborts()
+    for name in (file_names.log_file(segment.base), file_names.snapshot_file(segment.base)):
+        if (RECORDED / name).exists():
+            shutil.copy(RECORDED / name, tmp_path)
+    previous, found = None, []
+    for _, header in iter_batches(raw):
+        previous = SegmentSlicer(tmp_path, segment, previous).slice(header.base_offset, header.next_offset)
+        found += previous.aborted
+    recorded = (RECORDED / file_names.snapshot_file(segment.next_base)).read_bytes()
+    assert found == aborts
+    assert set(parse_snapshot(previous.snapshot)) == set(parse_snapshot(recorded))
+
+
+def test_range_that_splits_a_batch_is_rejected():
+    recorded = golden("kafka") / "clean" / "codec-none-0"
+    segment = view_of(recorded, TopicSettings()).closed[0]
+    raw = (recorded / file_names.log_file(segment.base)).read_bytes()
+    long = next(header for _, header in iter_batches(raw) if header.next_offset - header.base_offset > 1)
+    for span in ((long.base_offset + 1, segment.next_base), (segment.base, long.base_offset + 1)):
+        with pytest.raises(CorruptFile, match="a batch spans offset"):
+            SegmentSlicer(recorded, segment).slice(*span)
+
+
+@pytest.mark.parametrize("index", ["recorded", "preallocated", "missing", "shifted"])
+def test_boundaries_are_found_whatever_the_state_of_the_index(tmp_path, index):
+    recorded = golden("kafka") / "clean" / "codec-none-0"
+    raw, entries = ((recorded / name(0)).read_bytes() for name in (file_names.log_file, file_names.index_file))
+    assert entries
+    (tmp_path / file_names.log_file(0)).write_bytes(raw + bytes(500))
+    shifted = bytes(byte ^ 1 if at % 8 == 7 else byte for at, byte in enumerate(entries))
+    contents = {"recorded": entries, "preallocated": entries + bytes(8000), "shifted": shifted}
+    if index in contents:
+        (tmp_path / file_names.index_file(0)).write_bytes(contents[index])
+    with open_log(tmp_path, 0) as file:
+        for position, header in iter_batches(raw):
+            assert file.find_position(header.base_offset) == file.find_position(header.last_offset) == position
+        assert file.find_boundary().position == len(raw)

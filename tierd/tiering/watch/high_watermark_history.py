@@ -1,0 +1,83 @@
+"""Remembers when each partition's high watermark was where. No I/O; event loop only.
+
+Record timestamps are set by clients, so they do not show how long a record has waited for its upload. These samples do.
+A sample states that every record committed before its time is below its offset. All times are monotonic.
+"""
+
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from tierd.base.ids import PartitionId
+
+_MAX_SAMPLES = 32
+_RECENT_SAMPLES = 8
+"""These are exempt from thinning, because the next upload will end among them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Samples:
+    offsets: "array[int]" = field(default_factory=lambda: array("q"))
+    times_ms: "array[int]" = field(default_factory=lambda: array("q"))
+
+    def remove(self, indexes: slice) -> None:
+        del self.offsets[indexes], self.times_ms[indexes]
+
+
+@dataclass(slots=True)
+class HighWatermarkHistory:
+    """Memory is bounded per partition. Dropping a sample only makes records seem older."""
+
+    archived_to: Callable[[PartitionId], int] = lambda _: 0
+    """Returns an offset below which a partition needs no samples."""
+    _samples: dict[PartitionId, _Samples] = field(default_factory=dict)
+    _idle: set[PartitionId] = field(default_factory=set)
+    """The partitions whose last sample still held at `_checked_ms`. They cost nothing as time passes."""
+    _checked_ms: int = 0
+
+    def record(self, part: PartitionId, high_watermark: int, time_ms: int) -> None:
+        """Add the result of a query that was sent at *time_ms*."""
+        samples = self._samples.setdefault(part, _Samples())
+        if samples.offsets and samples.offsets[-1] != high_watermark:
+            self.end_idle(part)
+        if samples.times_ms and time_ms < samples.times_ms[-1]:
+            return
+        samples.remove(slice(bisect_right(samples.offsets, high_watermark - 1), None))  # unchanged, or truncated
+        samples.offsets.append(high_watermark)
+        samples.times_ms.append(time_ms)
+        if len(samples.offsets) > _MAX_SAMPLES:
+            samples.remove(slice(max(0, bisect_right(samples.offsets, self.archived_to(part)) - 1)))
+        if len(samples.offsets) > _MAX_SAMPLES:
+            samples.remove(slice(1, -_RECENT_SAMPLES, 2))
+
+    def end_idle(self, part: PartitionId) -> None:
+        """Record that the partition may have changed since the last `confirm_idle`."""
+        if part in self._idle:
+            self._idle.remove(part)
+            times_ms = self._samples[part].times_ms
+            times_ms[-1] = max(times_ms[-1], self._checked_ms)
+
+    def confirm_idle(self, parts: Iterable[PartitionId], time_ms: int) -> None:
+        """Record that the last samples of *parts*, and of those that were idle already, still held at *time_ms*."""
+        self._idle.update(part for part in parts if part in self._samples)
+        self._checked_ms = time_ms
+
+    def forget(self, part: PartitionId) -> None:
+        self._samples.pop(part, None)
+        self._idle.discard(part)
+
+    def last_time_at(self, part: PartitionId, offset: int) -> int | None:
+        """Return the latest time at which all committed records were below *offset*, or None if none is known."""
+        samples = self._samples.get(part)
+        if samples is None or not (count := bisect_right(samples.offsets, offset)):
+            return None
+        is_current = count == len(samples.offsets) and part in self._idle
+        return max(samples.times_ms[count - 1], self._checked_ms) if is_current else samples.times_ms[count - 1]
+
+    def first_offset_after(self, part: PartitionId, time_ms: int) -> int | None:
+        """Return the lowest offset that is known to have been committed after *time_ms*, or None."""
+        samples = self._samples.get(part)
+        if samples is None or (at := bisect_right(samples.times_ms, time_ms)) == len(samples.offsets):
+            return None
+        return samples.offsets[at]

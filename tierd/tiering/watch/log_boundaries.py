@@ -1,0 +1,95 @@
+"""Finds batch boundaries in a log file that Kafka may be appending to or truncating. Blocking.
+
+Only a few index entries and batch headers are read. The offset index is a hint, because it may be preallocated, half
+written, or belong to an earlier state of the log.
+"""
+
+import os
+import struct
+from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.format import file_names
+from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.tiering.upload.segment_slice import LogBoundary
+
+_INDEX_ENTRY = struct.Struct(">ii")
+
+
+class LogFile:
+    """An open `.log` file. Its methods raise OSError."""
+
+    def __init__(self, fd: int, path: Path, base: int, index_path: Path) -> None:
+        self.fd = fd
+        self.where = str(path)
+        self._base = base
+        self._index_path = index_path
+
+    def find_boundary(self, offset: int = file_names.MAX_OFFSET, hint: LogBoundary | None = None) -> LogBoundary | None:
+        """Return the end of the last complete batch below *offset*, or None. *hint* is an earlier result."""
+        known = hint if hint is not None and hint.offset <= offset and hint.is_in(self.fd) else None
+        indexed = self._search_index(offset)
+        if known is None or (indexed is not None and indexed.position > known.position):
+            known = indexed
+        size_bytes = os.fstat(self.fd).st_size
+        while True:
+            position, start = (0, self._base) if known is None else (known.position, known.offset)
+            header = self.read_header(position)
+            if header is None or not start <= header.base_offset <= header.last_offset < offset:
+                return known
+            if position + header.size_bytes > size_bytes:
+                return known
+            known = LogBoundary.after(position, header)
+
+    def find_position(self, offset: int) -> int:
+        """Return the position of the first batch that has offsets from *offset* on."""
+        boundary = self.find_boundary(offset) if offset > self._base else None
+        return 0 if boundary is None else boundary.position
+
+    def read_header(self, position: int) -> BatchHeader | None:
+        try:
+            return parse_header(os.pread(self.fd, HEADER_BYTES, position))
+        except CorruptFile:
+            return None
+
+    def _search_index(self, offset: int) -> LogBoundary | None:
+        """Return the end of the last batch below *offset* that the index points to."""
+        try:
+            index = os.open(self._index_path, os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return None
+
+        def read_entry(number: int) -> tuple[int, int]:
+            raw = os.pread(index, _INDEX_ENTRY.size, number * _INDEX_ENTRY.size)
+            return _INDEX_ENTRY.unpack(raw) if len(raw) == _INDEX_ENTRY.size else (0, 0)
+
+        def is_beyond(number: int) -> bool:
+            relative, position = read_entry(number)
+            return position <= 0 or self._base + relative >= offset
+
+        try:
+            count = bisect_left(range(os.fstat(index).st_size // _INDEX_ENTRY.size), True, key=is_beyond)
+            entries = [read_entry(number) for number in reversed(range(max(0, count - 2), count))]
+        finally:
+            os.close(index)
+        for relative, position in entries:  # the newest entry may be half written
+            header = self.read_header(position) if position > 0 else None
+            if header is not None and self._base <= header.base_offset <= header.last_offset <= self._base + relative:
+                boundary = LogBoundary.after(position, header)
+                if boundary.offset <= offset and boundary.is_in(self.fd):
+                    return boundary
+        return None
+
+
+@contextmanager
+def open_log(directory: Path, base: int, index_directory: Path | None = None) -> Iterator[LogFile]:
+    """Open a segment's log. Its index is in *index_directory*, or else in the same directory. Raises OSError."""
+    path = directory / file_names.log_file(base)
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        yield LogFile(fd, path, base, (index_directory or directory) / file_names.index_file(base))
+    finally:
+        os.close(fd)

@@ -1,0 +1,51 @@
+"""Determines through which time each partition is archived, for `restore --consistent`. Event loop only."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_settings import HOUR_MS
+from tierd.remote.metadata.node_reports import RecoveryPoint
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
+
+_KEEP_MS = 7 * 24 * HOUR_MS
+"""How long a partition is reported after the broker has stopped leading it. The next leader's tierd may be down."""
+
+
+@dataclass(slots=True)
+class RecoveryPointTracker:
+    context: TiererContext
+    broker: BrokerState
+    history: HighWatermarkHistory
+    _points: dict[PartitionId, tuple[str, int]] = field(default_factory=dict)
+    """The topic name and the wall clock time."""
+
+    def load(self, points: Iterable[RecoveryPoint]) -> None:
+        """Add the points of an earlier run. Each applies until the records from before this run are uploaded."""
+        for point in points:
+            for number in point.partitions:
+                self._points.setdefault(PartitionId(point.topic_id, number), (point.topic, point.time_ms))
+
+    def collect(self) -> tuple[RecoveryPoint, ...]:
+        """Return the current points. Idle partitions of a topic have the same time, and share one."""
+        clock = self.context.clock
+        now_ms, monotonic_ms = clock.now_ms(), clock.monotonic_ms()
+        led = self.broker.find_led()
+        for replica in led:
+            row = self.context.catalog.partition(replica.id)
+            archived_to = 0 if row is None else max(row.copied_to or 0, row.log_start or 0)
+            if (time_ms := self.history.last_time_at(replica.id, archived_to)) is not None:
+                self._points[replica.id] = replica.name.topic, now_ms - (monotonic_ms - time_ms)
+        for part in self._points.keys() - {replica.id for replica in led}:
+            if self._points[part][1] < now_ms - _KEEP_MS:
+                del self._points[part]
+        grouped: dict[tuple[str, Uuid, int], list[int]] = defaultdict(list)
+        for part, (topic, time_ms) in self._points.items():
+            grouped[topic, part.topic_id, time_ms].append(part.partition)
+        return tuple(
+            RecoveryPoint(topic=topic, topic_id=topic_id, partitions=tuple(sorted(numbers)), time_ms=time_ms)
+            for (topic, topic_id, time_ms), numbers in grouped.items()
+        )

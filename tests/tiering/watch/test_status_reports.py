@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from kit.builders import legacy
 from kit.builders.kafka_log_dirs import remove_segment, write_partition, write_segment
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import WatchTiererHarness
@@ -18,6 +19,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.remote.memory_store import MemoryStore
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.admin.fleet import build_fleet_rows
 from tierd.tiering.model.excluded_topics import ExcludedTopic, summarize_exclusions
 from tierd.tiering.service.admin_handlers import explain_partition
 
@@ -68,6 +70,46 @@ def test_rows_show_age_and_reason_while_the_bucket_cannot_be_opened(tmp_path: Pa
             assert row.oldest_unarchived_ms >= row.oldest_uncopied_ms
             why = explain_partition(watched.tierer, watched.part)[0]
             assert (why.reason, why.start, why.stop) == ("claim", 4, 6)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(("created_s", "since_s"), [(0, 5), (9, 9)])
+def test_active_segment_counts_before_the_partition_is_acquired(tmp_path: Path, created_s: int, since_s: int) -> None:
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            os.utime(watched.directory / "partition.metadata", (0, legacy.T0_MS // 1000 + created_s))
+            await watched.tierer.pipeline.run_once()
+            await watched.pin()
+            watched.inventory_catalog.ensure_partition(watched.part, "orders")
+            watched.inventory_catalog.set_copied_to(watched.part, 5)
+            (row,) = await watched.tierer.status()
+            assert (row.oldest_uncopied_ms, row.waiting.reason) == (None, "claim")
+            assert row.oldest_unarchived_ms > HOUR_MS
+            assert watched.tierer.reporter.build_report().unarchived_since_ms == legacy.T0_MS + 1000 * since_s
+            watched.inventory_catalog.set_copied_to(watched.part, 6)
+            assert await watched.tierer.status() == []
+            assert (
+                build_fleet_rows([report := watched.tierer.reporter.build_report()], report.written_ms)[0][
+                    "archive_lag_ms"
+                ]
+                == 0
+            )
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_acquired", [False, True])
+def test_untiered_topic_has_no_archive_lag(tmp_path: Path, is_acquired: bool) -> None:
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            context, defaults = watched.tierer.context, {"remote.storage.enable": "false"}
+            context.options = replace(context.options, topics=TopicDefaults(tiering=True, defaults=defaults))
+            if is_acquired:
+                await watched.tierer.join_archive()
+            await watched.tierer.pipeline.run_once()
+            assert [row.oldest_unarchived_ms for row in await watched.tierer.status()] == [None] * is_acquired
+            assert watched.tierer.reporter.build_report().unarchived_since_ms is None
 
     asyncio.run(run())
 

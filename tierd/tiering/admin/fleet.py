@@ -39,7 +39,7 @@ def _archive_lag_ms(report: NodeReport, now_ms: int) -> int | None:
     if report.written_ms - now_ms > STALE_AFTER_MS:
         return None
     if report.unarchived_since_ms is not None:
-        return max(0, now_ms - report.unarchived_since_ms)
+        return max(0, now_ms - min(report.unarchived_since_ms, report.written_ms))
     if report.recovery_points is None:
         return None  # the node's release does not track active segments
     return now_ms - report.written_ms if is_stale(report, now_ms) else 0

@@ -52,7 +52,7 @@ def _oldest_age_ms(context: TiererContext, scheduler: UploadScheduler, part: Par
 
 def _unarchived_age_ms(context: TiererContext, part: PartitionId, uncopied_ms: int | None) -> int | None:
     view = context.views.get(part)
-    if view is None or view.unarchived_since_ms is None:
+    if view is None or view.unarchived_since_ms is None or not view.settings.remote_storage_enable:
         return uncopied_ms
     return max(uncopied_ms or 0, context.clock.now_ms() - view.unarchived_since_ms)
 

@@ -81,6 +81,7 @@ class WatchModeHandlers:
         return m.ReplicaChanges(*await self._pipeline.updates.next_changes())
 
     async def _get_own_report(self, request: m.GetOwnReport, _: Call) -> m.Fleet:
+        await self._tierer.unacquired.refresh()
         report, views = self._tierer.reporter.build_report(), self._tierer.context.views
         return m.Fleet((report,), {str(view.name): report.node for _, view in views.items()})
 

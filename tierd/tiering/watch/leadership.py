@@ -279,7 +279,7 @@ class LeadershipManager:
             self._release(part)
             return
         folder = self.context.options.state_dir / CUTS / str(part)
-        created_ms = 0 if epoch else _created_ms(replica, 0)  # a later leader's replica may be newer than its records
+        created_ms = earliest_append_ms(replica, epoch)
         self._view_builders[part] = UploadViewBuilder(
             self.context, self.pins, self.history, folder, replica, taken.diverged, created_ms
         )
@@ -400,6 +400,11 @@ def _require_current_format(replica: Replica) -> None:
         raise NoLeaderEpochs(
             "its messages are in format v0 or v1, which has no leader epochs; archive it with `tierd import`"
         )
+
+
+def earliest_append_ms(replica: Replica, leader_epoch: int) -> int:
+    """Return a time before which nothing was appended, or 0. A later leader's replica may postdate its records."""
+    return 0 if leader_epoch else _created_ms(replica, 0)
 
 
 def _created_ms(replica: Replica, now_ms: int) -> int:

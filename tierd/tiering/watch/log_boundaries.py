@@ -49,6 +49,12 @@ class LogFile:
         boundary = self.find_boundary(offset) if offset > self._base else None
         return 0 if boundary is None else boundary.position
 
+    def read_timestamp_ms(self, position: int, modified_ms: int) -> int:
+        """Return the timestamp of the batch at *position*, or the file's *modified_ms* if it has no plausible one."""
+        header = self.read_header(position)
+        is_plausible = header is not None and 0 <= header.max_timestamp_ms <= modified_ms
+        return header.max_timestamp_ms if header is not None and is_plausible else modified_ms
+
     def read_header(self, position: int) -> BatchHeader | None:
         try:
             return parse_header(os.pread(self.fd, HEADER_BYTES, position))

@@ -18,6 +18,7 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.watch.held_ranges import list_held_ranges
 from tierd.tiering.watch.pipeline import WatchPipeline
 from tierd.tiering.watch.recovery_points import RecoveryPointTracker
+from tierd.tiering.watch.unacquired_status import UnacquiredStatus
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,7 @@ class NodeReporter:
     context: TiererContext
     scheduler: UploadScheduler
     pipeline: WatchPipeline
+    unacquired: UnacquiredStatus
     waiting_segments: Callable[[], Mapping[PartitionId, Sequence[SegmentView]]]
     """Returns the closed segments that are not uploaded yet."""
     disk_warnings: Callable[[], Sequence[str]]
@@ -40,9 +42,11 @@ class NodeReporter:
     _writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def build_report(self) -> NodeReport:
-        """Return the current report, without accessing the bucket."""
+        """Return the current report, with empty recovery points. Call `unacquired.refresh` first."""
         waiting = [segment for segments in self.waiting_segments().values() for segment in segments]
-        pipeline, since_ms = self.pipeline, (view.unarchived_since_ms for view in self.context.views.values())
+        pipeline, views = self.pipeline, self.context.views.values()
+        since_ms = [view.unarchived_since_ms for view in views if view.settings.remote_storage_enable]
+        since_ms += self.unacquired.list_since_ms()
         held, omitted = list_held_ranges(
             pipeline.broker, pipeline.pin_manager.pins, pipeline.leadership.inventory.heads
         )
@@ -60,6 +64,7 @@ class NodeReporter:
             only_here_bytes=self.pipeline.pin_manager.sole_copy_bytes,
             trouble=self._describe_problems(),
             unarchived_since_ms=min((time_ms for time_ms in since_ms if time_ms is not None), default=None),
+            recovery_points=(),
         )
 
     async def write_if_due(self) -> None:
@@ -84,6 +89,7 @@ class NodeReporter:
         self._last_attempt = now_ms, self._summarize()
         try:
             tracker = self._recovery_points or await self._load_recovery_points()
+            await self.unacquired.refresh()
             report = replace(self.build_report(), recovery_points=tracker.collect())
             await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
         except TierdError as error:

@@ -81,7 +81,7 @@ class PinSpaceMonitor:
 
     def _grace_ms(self, topic: str) -> int:
         """Return how long a pin of the topic may exist in normal operation."""
-        copy_lag_ms = self.context.options.topics.resolve(topic, adopted=True).tierd_copy_lag_ms
+        copy_lag_ms = self.context.options.topics.resolve_watched(topic).tierd_copy_lag_ms
         return copy_lag_ms + _UPLOAD_MS + 2 * self._release_ms
 
     @property

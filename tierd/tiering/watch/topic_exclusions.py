@@ -42,4 +42,4 @@ class TopicExclusions:
         if topic is not None and topic.compacted and not options.watch.compacted:
             policy = "compact,delete" if topic.deletes else "compact"
             return ExcludedTopic(name, "compacted", f"cleanup.policy={policy}", "set watch.compacted=true")
-        return check_settings(name, options.topics.resolve(name, adopted=True))
+        return check_settings(name, options.topics.resolve_watched(name))

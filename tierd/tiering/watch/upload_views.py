@@ -232,9 +232,7 @@ class UploadViewBuilder:
     def _read_first_unarchived(self, directory: Path, segment: SegmentView, offset: int) -> _FirstUnarchived:
         with open_log(directory, segment.base, self.replica.directory) as file:
             position = file.find_position(offset)
-            header = file.read_header(position)
-        has_timestamp = header is not None and 0 <= header.max_timestamp_ms <= segment.append_ms
-        timestamp_ms = header.max_timestamp_ms if header is not None and has_timestamp else segment.append_ms
+            timestamp_ms = file.read_timestamp_ms(position, segment.append_ms)
         return _FirstUnarchived(segment.base, offset, position, timestamp_ms)
 
     def _with_active_segment(

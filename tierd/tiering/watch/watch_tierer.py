@@ -111,9 +111,14 @@ class WatchTierer(BaseTierer):
         self.context.views.subscribe(self._on_view_changed)
         self.pin_space = PinSpaceMonitor(self.context, self.pin_manager)
         self.exclusions = TopicExclusions(self.context, self.pipeline.poller)
-        self._unacquired = UnacquiredStatus(self.context, self.pipeline)
+        self.unacquired = UnacquiredStatus(self.context, self.pipeline)
         self.reporter = NodeReporter(
-            self.context, self.scheduler, self.pipeline, self._waiting_segments, self.pin_space.warnings
+            self.context,
+            self.scheduler,
+            self.pipeline,
+            self.unacquired,
+            self._waiting_segments,
+            self.pin_space.warnings,
         )
         assert options.watch is not None
         reader = MetadataReader(MetadataClient(options.watch.client), clock, options.watch.is_selected)
@@ -236,10 +241,11 @@ class WatchTierer(BaseTierer):
             self._with_segments.discard(before.id)
 
     async def status(self) -> list[RemoteStatus]:
-        return [*await super().status(), *self._unacquired.list_rows()]
+        await self.unacquired.refresh()
+        return [*await super().status(), *self.unacquired.list_rows()]
 
     def explain_without_view(self, part: PartitionId) -> Explanation | None:
-        return self._unacquired.explain(part)
+        return self.unacquired.explain(part)
 
     def notes(self) -> list[str]:
         views, catalog = self.context.views, self.context.catalog

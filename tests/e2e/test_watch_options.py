@@ -7,10 +7,12 @@ import shutil
 import signal
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
     AclOperation,
@@ -114,7 +116,26 @@ def test_topics_are_selected_by_name_policy_and_permissions(kafka: Kafka, tmp_pa
         wanted.must_be_archived(watcher)
         wait_for_status(watcher, "topic shop-secret: archived even if compacted")
         watcher.run_command("copy", "--wait")
+        excluded = {row["topic"]: row["reason"] for row in watcher.status()["excluded_topics"]}
+        assert excluded.items() >= {"shop-tmp": "excluded", "other": "not included", "shop-state": "compacted"}.items()
+        assert "set watch.compacted=true" in watcher.run_command("why", "shop-state-0").stdout
+        assert "not archived (cleanup.policy=compact): shop-state" in watcher.log.read_text()
     assert {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")} == {"shop-orders", "shop-secret"}
+
+
+def test_fleet_shows_archive_lag_and_groups_are_warned(kafka: Kafka, tmp_path: Path) -> None:
+    Topic(kafka, "quiet").fill(5)
+    with watching(kafka, tmp_path, "watch.topics.include=quiet") as watcher:
+        watcher.run_command("copy", "--wait")
+        assert watcher.status()["fleet"][0]["archive_lag_ms"] > 0
+        watcher.run_command("copy", "--wait", "--roll")
+        (node,) = json.loads(watcher.run_command("status", f"--remote={watcher.remote}", "--json").stdout)["fleet"]
+        assert (node["stale"], node["archive_lag_ms"]) == (False, 0)
+        (tmp_path / "bucket" / "tierd" / "nodes" / "2.json").write_text("{")
+        with closing(Consumer({"bootstrap.servers": watcher.address, "group.id": "readers"})) as consumer:
+            consumer.commit(offsets=[TopicPartition("quiet", 0, 3)], asynchronous=False)
+        until("the group is warned", lambda: "group=readers nodes=2" in watcher.log.read_text() or None)
+        assert [node["node"] for node in watcher.status()["unreadable_nodes"]] == [2]
 
 
 def test_compacted_topic_is_archived_before_cleaning(kafka: Kafka, tmp_path: Path) -> None:

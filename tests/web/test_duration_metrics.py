@@ -6,7 +6,7 @@ from tierd.web.metrics import METRICS, partition_samples
 def test_every_millisecond_metric_is_deprecated_in_favor_of_seconds():
     rules = {rule.name: rule for rule in METRICS}
     deprecated = [rule for rule in METRICS if rule.name.endswith("_milliseconds")]
-    assert len(deprecated) == 5
+    assert len(deprecated) == 4
     for rule in deprecated:
         successor = rules[rule.name.replace("_milliseconds", "_seconds")]
         assert rule.doc == f"Deprecated: use `{successor.name}`."
@@ -21,5 +21,4 @@ def test_both_units_are_exported():
         "tierd_oldest_uncopied_seconds": 1.5,
         "tierd_oldest_uncopied_milliseconds": 1500,
         "tierd_oldest_unarchived_seconds": 2.5,
-        "tierd_oldest_unarchived_milliseconds": 2500,
     }

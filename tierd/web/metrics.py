@@ -137,8 +137,9 @@ METRICS: tuple[MetricRule, ...] = (
         "none or the topic is not tiered.",
         _PARTITION,
     ),
-    *_duration(
-        "tierd_oldest_unarchived",
+    MetricRule(
+        "tierd_oldest_unarchived_seconds",
+        _GAUGE,
         "Age of the oldest record that is not in the bucket, active segment included. Absent if there is none or the "
         "topic is not archived. In watch mode, only the partition's leader reports it.",
         _PARTITION,
@@ -187,10 +188,11 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
         value = row.get(column)
         if isinstance(value, int):
             yield Sample(name, value, labels)
-    for stem in ("oldest_uncopied", "oldest_unarchived"):
-        if isinstance(age_ms := row.get(f"{stem}_ms"), int):
-            yield Sample(f"tierd_{stem}_seconds", age_ms / 1000, labels)
-            yield Sample(f"tierd_{stem}_milliseconds", age_ms, labels)
+    if isinstance(age_ms := row.get("oldest_uncopied_ms"), int):
+        yield Sample("tierd_oldest_uncopied_seconds", age_ms / 1000, labels)
+        yield Sample("tierd_oldest_uncopied_milliseconds", age_ms, labels)
+    if isinstance(age_ms := row.get("oldest_unarchived_ms"), int):
+        yield Sample("tierd_oldest_unarchived_seconds", age_ms / 1000, labels)
     gaps = row.get("gaps")
     if isinstance(gaps, list):
         yield Sample("tierd_lost_offsets", sum(stop - start for start, stop in gaps), labels)

@@ -1,6 +1,7 @@
 """The pin of an active segment keeps the tail of a deleted topic. Only its confirmed prefix is archived."""
 
 import os
+from dataclasses import replace
 
 import pytest
 
@@ -133,3 +134,18 @@ async def test_follower_confirms_its_active_segment_too(watched):
     watched.delete_topic()
     await watched.cycle()
     assert watched.spans == [(0, 4)]
+
+
+@with_watched_replica()
+async def test_topic_without_remote_storage_is_not_pinned(watched):
+    context = watched.tierer.context
+    enabled = context.options
+    context.options = replace(enabled, topics=replace(enabled.topics, defaults={"remote.storage.enable": "false"}))
+    watched.replica.append(4)
+    watched.replica.roll()
+    watched.replica.append(2)
+    await watched.commit()
+    assert (watched.pinned_logs, watched.failures, watched.tierer.notes()) == ([], [], [])
+    context.options = enabled
+    await watched.cycle(10**7)
+    assert watched.spans == [(0, 4), (4, 6)]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import chain
 
 from tierd.base.errors import DiskFull
@@ -94,13 +95,15 @@ class PinManager:
     _due: set[PartitionId] = field(default_factory=set)
     """Replicas whose pins may be incomplete or out of date."""
     _skipped: frozenset[PartitionId] = frozenset()
-    """Replicas that the last run skipped because their topic is compacted."""
+    """Replicas that the last run skipped because their topic is compacted or not tiered."""
     _rescued: set[Replica] = field(default_factory=set)
     """Removed replicas whose closed segments have been pinned."""
     _applied: dict[PartitionId, EndOffsets] = field(default_factory=dict)
     """The end offsets with which each replica was last pinned."""
     _full_check_at_ms: int = 0
     """The monotonic time of the next check of all replicas, in case the bucket has lost data."""
+    _is_tiered: tuple[object, Callable[[str], bool]] = (None, bool)
+    """The topic settings in force, and a cached lookup of `remote.storage.enable` in them."""
     _failures: _Failures = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -202,7 +205,7 @@ class PinManager:
 
     def _is_archived(self, replica: Replica, ends: EndOffsets | None) -> bool:
         """Return whether pinning the replica would certainly change nothing. This reads no file."""
-        if self.pins.segments(replica.id) is not None or not self.broker.is_wanted(replica):
+        if self.pins.segments(replica.id) is not None or not self._needs_pins(replica):
             return False
         start, stop = (replica.expired or replica.bases)[0], replica.bases[-1]
         if ends is not None and not self.pins.has_pins(replica.id):
@@ -239,10 +242,10 @@ class PinManager:
         """Return those of *parts*, or of all partitions, for which a run with *ends* has work.
 
         These have closed pins that can become stable or that an election may have invalidated, or are no longer
-        compacted.
+        skipped.
         """
         skipped = filter(None, map(self.broker.replicas.get, self._skipped if parts is None else ()))
-        due = {replica.id for replica in skipped if self.broker.is_wanted(replica)}
+        due = {replica.id for replica in skipped if self._needs_pins(replica)}
         for part in self.pins.parts if parts is None else parts:
             if (offsets := ends.get(part)) is not None:
                 end = self.pins.unconfirmed_end(part)
@@ -258,7 +261,7 @@ class PinManager:
 
     def _is_tail_outdated(self, replica: Replica, ends: EndOffsets | None) -> bool:
         part, base = replica.id, replica.bases[-1]
-        if not self.broker.is_wanted(replica):
+        if not self._needs_pins(replica):
             return (tail := self.pins.tail(part)) is not None and tail.active is not None
         if ends is None:
             return False
@@ -271,11 +274,18 @@ class PinManager:
         applied = self._applied.get(part)
         return not self.pins.has_pins(part) or (applied is not None and applied.leader_epoch == ends.leader_epoch)
 
+    def _needs_pins(self, replica: Replica) -> bool:
+        """Return False if the replica's topic is not archived, so that its pins would never be released."""
+        defaults, topic = self.context.options.topics, replica.name.topic
+        if self._is_tiered[0] is not defaults:
+            self._is_tiered = defaults, cache(lambda name: defaults.resolve_watched(name).remote_storage_enable)
+        return self.broker.is_wanted(replica) and self._is_tiered[1](topic)
+
     def _to_pin(self) -> list[PartitionId]:
         replicas = self.broker.replicas
         self._due = {part for part in self._due if part in replicas}
-        compacted = {part for part in self._due if not self.broker.is_wanted(replicas[part])}
-        self._skipped = (self._skipped - self._due) | compacted
+        unneeded = {part for part in self._due if not self._needs_pins(replicas[part])}
+        self._skipped = (self._skipped - self._due) | unneeded
         return list(self._due)
 
     def _pin(self, part: PartitionId, ends: EndOffsets | None) -> None:
@@ -295,7 +305,7 @@ class PinManager:
         head, durable = self.durable_ranges(replica.id)
         first_head, _ = self.durable_ranges(PartitionId(replica.id.topic_id, 0))
         is_archived = ends is not None or head is not None or first_head is not None
-        if not (is_archived and self.broker.is_wanted(replica)) and not self.pins.has_pins(replica.id):
+        if not (is_archived and self._needs_pins(replica)) and not self.pins.has_pins(replica.id):
             return
         try:
             self.pins.pin(replica, durable, ends)
@@ -306,7 +316,7 @@ class PinManager:
     def _unneeded_ranges(self, part: PartitionId) -> Sequence[Span]:
         replica, pinned = self.broker.replicas.get(part), self.pins.segments(part)
         ranges = list(self._matching_durable_ranges(part))
-        if replica is not None and pinned is not None and not self.broker.is_wanted(replica):
+        if replica is not None and pinned is not None and not self._needs_pins(replica):
             ranges += (span for span in pinned.spans if span[0] in pinned.unconfirmed)
         return ranges
 
@@ -387,7 +397,8 @@ class PinManager:
                 "segments that Kafka has deleted are pinned until they are uploaded",
             )
             yield f"{pinned}: {self.sole_copy_bytes} bytes on disk"
-        heads = (self.durable_ranges(part)[0] for part in self._skipped)
+        skipped = filter(None, map(self.broker.replicas.get, self._skipped))
+        heads = (self.durable_ranges(replica.id)[0] for replica in skipped if not self.broker.is_wanted(replica))
         for topic in sorted({head.topic for head in heads if head is not None})[:_MAX_NAMED_TOPICS]:
             yield f"topic {topic} is now compacted and is no longer archived; set watch.compacted=true to archive it"
 

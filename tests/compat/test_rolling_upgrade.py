@@ -10,6 +10,9 @@ from kit.harnesses.kafka_metadata import ArchivedMetadata, commit
 from kit.servers import daemon, kafka_cluster
 from kit.servers.watch_daemon import WatchDaemon
 from kit.servers.watch_fleet import BROKERS, TIERDS
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
+from tierd.remote.object_keys import KafkaSeries
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full, pytest.mark.timeout(900)]
 
@@ -61,6 +64,15 @@ def test_nodes_are_upgraded_one_at_a_time(tmp_path):
                 archive_on(1)
                 assert archived.files() == files
                 tierds[1].run_command("verify", "--deep")
+            for node, broker in kafka.nodes.items():  # one of them is the group's coordinator
+                broker.kill()
+                commit_and_wait(4 + node)
+                broker.start()
+                until("it is in sync", lambda: kafka.is_fully_replicated("t"), timeout_s=180)
+            listed = list_snapshots(archived.bucket.store, archived.bucket.keys, KafkaSeries.GROUPS)
+            assert all(
+                file.offsets.groups for file in read_snapshots(archived.bucket.store, listed, parse_kafka_groups)
+            )
             for node in (1, 2):
                 tierds[node].kill()
                 commit_and_wait(10 + node)

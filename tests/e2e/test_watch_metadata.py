@@ -177,7 +177,8 @@ def test_earlier_release_leaves_the_snapshots_alone(kafka: Kafka, archived: Arch
     old = WatchDaemon(tmp_path / "old", new.remote, new.state, new.extra, env, kafka_config=kafka.configuration)
     try:
         old.start().run_command("copy", "--wait")
-        old.run_command("sweep")
+        swept = old.run_command("sweep")
+        assert "tierd/kafka/" in swept.stdout + swept.stderr, "the release reports keys that it does not know"
         old.run_command("verify", "--deep")
     finally:
         old.stop()

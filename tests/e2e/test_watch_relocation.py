@@ -57,6 +57,9 @@ def test_watcher_reports_failures_and_follows_its_archive(tmp_path, capsys, moto
         last.unlink()
         assert tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.location_args).code == 1
         shutil.copy(old / last.relative_to(new), last)
+        shutil.rmtree(new / "tierd" / "kafka")
+        assert tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.location_args).code == 1
+        shutil.copytree(old / "tierd" / "kafka", new / "tierd" / "kafka")
         moved = tierd(capsys, "relocate", "--remote", watcher.remote, *watcher.location_args)
         assert moved.code == 0, moved
         shutil.rmtree(old)

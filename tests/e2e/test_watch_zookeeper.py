@@ -10,6 +10,7 @@ from confluent_kafka.admin import AdminClient
 from kit.clients.topic_writer import WAIT_S, TopicWriter, read_to_end, running_watcher, without_active
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.daemon_ops import delete, http, until
+from kit.harnesses.kafka_metadata import ArchivedMetadata, commit
 from kit.servers import kafka
 from kit.workloads import cluster_workload
 from tierd.remote.metadata.archive_id import read_archive
@@ -69,21 +70,30 @@ def unmounted(remote_bucket):
 def test_history_of_a_topic_name(broker, remote_bucket, tmp_path):
     writer = TopicWriter(broker.address, "t", 2)
     fill(writer, "imported")
+    commit(broker.address, "g", {"t": 1})
     broker.stop()
     cluster_workload.run_command(
         remote_bucket, "import", "--from", str(broker.data), "--state", str(tmp_path / "import")
     )
     broker.start()
     (imported_id,) = list_ids(remote_bucket)
+    archived = ArchivedMetadata(remote_bucket.bucket)
+    assert [(entry.topic_id, entry.offset) for entry in archived.entries("g")] == [(imported_id, 1)]
 
     with running_watcher(broker, tmp_path / "watch", remote_bucket) as watcher:
         first = fill(writer, "watched")
+        commit(broker.address, "g", {"t": 2})
         watcher.run_command("copy", "--wait")
         assert list_ids(remote_bucket) == [imported_id]
+        assert [(entry.topic_id, entry.offset) for entry in archived.entries("g")] == [(imported_id, 2)]
         assert read_to_end(watcher.address, "t", 2) == first
 
         _, second = recreate(broker, "recreated while running")
+        commit(broker.address, "g", {"t": 3})
         watcher.run_command("copy", "--wait")
+        offsets = {entry.topic_id: entry.offset for entry in archived.entries("g")}
+        assert offsets == dict(zip(list_ids(remote_bucket), (2, 3), strict=True))
+        assert "permission" not in watcher.log.read_text()
         assert f"does not continue topic id {imported_id}" in watcher.run_command("status").stdout
         assert read_to_end(watcher.address, "t", 2) == second
 
@@ -107,6 +117,7 @@ def test_history_of_a_topic_name(broker, remote_bucket, tmp_path):
         )
         assert (list_ids(remote_bucket), list_ids(remote_bucket, "modern")) == (ids, [])
         assert read_to_end(watcher.address, "t", 2) == third
+        assert [topic.topic_id for topic in archived.topics("t")] == ids
 
     cluster_workload.verify(remote_bucket)
     assert {path.name for path in remote_bucket.folder.glob("t-*")} == {f"t-{topic_id}" for topic_id in ids}

@@ -105,6 +105,17 @@ def test_torn_tail_is_ignored_but_a_corrupt_closed_segment_fails(importer, archi
         assert (code, [row["topic"] for row in report["left"]]) == (1, ["__consumer_offsets"])
 
 
+def test_verify_reports_corrupt_offsets_and_another_import_repairs_them(importer, archived):
+    write_commits(importer, 0, ("g", "t", 3))
+    importer.run()
+    (key,) = archived.files()
+    (importer.bucket / key).write_bytes(b"garbage")
+    result = importer.verify()
+    assert (result.code, key in result.out + result.err) == (1, True)
+    importer.run()
+    assert (importer.verify().code, archived.offsets("g")) == (0, {"t": 3})
+
+
 @pytest.mark.e2e
 def test_recovery_applies_kafkas_state_only_once(importer, archived, tmp_path):
     write_commits(importer, 0, ("g", "t", 3), ("ahead", "t", 15))

@@ -4,7 +4,7 @@ import pytest
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.features.versioning import ObjectVersion
-from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, Series
+from tierd.remote.object_keys import KafkaSeries, Keys, ObjectKind, SegmentName, Series
 from tierd.tiering.gc.old_versions import OldVersions, classify_versions
 from tierd.tiering.gc.orphans import AgeGuard, PartitionInventory
 
@@ -93,3 +93,4 @@ def test_metadata_deleted_by_another_client_is_kept() -> None:
 def test_pruned_backups_are_deletable() -> None:
     for series in Series:
         assert classify(deleted(KEYS.numbered(series, 1, 2))).deletable
+    assert classify(deleted(KEYS.kafka_snapshot(KafkaSeries.GROUPS, 2))).deletable

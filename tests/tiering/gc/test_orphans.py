@@ -7,7 +7,7 @@ import pytest
 from kit.builders.remote_log import PART
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_settings import DAY_MS
-from tierd.remote.object_keys import PROBE_PREFIX, Keys, ObjectKind, SegmentName, Series
+from tierd.remote.object_keys import PROBE_PREFIX, KafkaSeries, Keys, ObjectKind, SegmentName, Series
 from tierd.remote.store import ObjectInfo, UploadInfo
 from tierd.tiering.gc.orphans import (
     AgeGuard,
@@ -143,6 +143,7 @@ def test_metadata_objects_are_not_leftovers() -> None:
         KEYS.owner(1),
         KEYS.topic_file("t", PART.topic_id),
         *(KEYS.numbered(series, 1, 2) for series in Series),
+        *(KEYS.kafka_snapshot(series, 2) for series in KafkaSeries),
     ]
     listed = [ObjectInfo(key=key, size=5, etag="e", modified_ms=OLD) for key in keys]
     assert found(listed, PartitionInventory(live=False, deleted=True)) == []

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from confluent_kafka.admin import ConfigEntry, ConfigSource
@@ -47,11 +48,15 @@ class Cluster:
     unreadable: dict[str, Unreadable] = field(default_factory=dict)
     unlisted: set[str] = field(default_factory=set)
     cluster_id: str | None = "cluster"
+    stuck: str | None = None
+    """An entry of `unreadable` that lasts until the client reconnects."""
     polls: int = 0
     fetched: int = 0
     after_fetch: Callable[[], object] = lambda: None
 
-    def list_cluster(self):
+    def list_cluster(self, *, reconnect):
+        if reconnect:
+            self.unreadable.pop(self.stuck, None)
         self.polls += 1
         if self.cluster_id is None:
             raise ClusterUnavailable("no response")
@@ -87,6 +92,7 @@ class Fleet:
     def _create(self, node):
         context = SimpleNamespace(
             bucket=self.bucket,
+            catalog=Mock(),
             blocking=asyncio.to_thread,
             failures=self.failures,
             options=SimpleNamespace(node_id=node),
@@ -202,6 +208,12 @@ def test_what_cannot_be_read_keeps_its_offsets(fleet, subject, reason, outcome):
     assert (fleet.archived.offsets("g"), fleet.nodes[1].notes()) == ({}, [])
 
 
+def test_client_reconnects_after_a_failure(fleet):
+    fleet.kafka.stuck, fleet.kafka.unreadable["g"] = "g", Unreadable.FAILED
+    fleet.step()
+    assert (fleet.archived.offsets("g"), fleet.nodes[1].notes()) == ({"t": 5}, [])
+
+
 def test_unlisted_group_is_still_followed(fleet):
     fleet.step()
     fleet.kafka.unlisted, fleet.kafka.groups["g"]["t"] = {"g"}, 6
@@ -213,7 +225,7 @@ def test_unresponsive_coordinators_cost_one_batch(fleet):
     fleet.kafka.groups = {f"g{number}\x1b": {"t": 1} for number in range(3 * BATCH)}
     fleet.kafka.unreadable = dict.fromkeys(fleet.kafka.groups, Unreadable.FAILED)
     fleet.step()
-    assert fleet.kafka.fetched == BATCH
+    assert fleet.kafka.fetched == BATCH * fleet.kafka.polls
     assert f"group g0\\x1b and {3 * BATCH - 1} more" in fleet.nodes[1].notes()[0]
 
 
@@ -241,12 +253,12 @@ def test_deleted_topic_keeps_its_offsets_for_a_while_and_its_settings_while_arch
     assert [topic.topic_id for topic in fleet.archived.topics("t")] == [NEW]
 
 
-def test_offsets_read_while_a_topic_is_recreated_are_discarded(fleet):
+def test_offsets_read_while_a_topic_is_recreated_do_not_reach_the_old_one(fleet):
     fleet.step()
     fleet.kafka.groups["g"]["t"] = 1
     fleet.kafka.after_fetch = lambda: fleet.kafka.topics.update(t=NEW)
     fleet.step()
-    assert fleet.by_id() == {OLD: 5}
+    assert fleet.by_id() == {OLD: 5, NEW: 1}
 
 
 @pytest.mark.parametrize("kafka_ids", [(None, None), (OLD, NEW)])
@@ -297,12 +309,11 @@ def test_failed_write_is_reported_and_repeated(fleet, monkeypatch):
 
 def test_corrupt_file_gets_a_successor_from_the_one_before(fleet):
     fleet.step()
-    fleet.kafka.groups["other"] = {"t": 1}
+    fleet.kafka.groups["g"]["t"] = 6
     fleet.step()
     fleet.overwrite_newest_groups(b"garbage")
-    del fleet.kafka.groups["other"]
     fleet.kafka.unreadable["g"] = Unreadable.DENIED
-    fleet.copy(2)
+    fleet.copy()
     assert fleet.bucket.keys.kafka_snapshot(KafkaSeries.GROUPS, 2) in fleet.archived.files()
     assert fleet.archived.offsets("g") == {"t": 5}
 

@@ -21,6 +21,7 @@ from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_memory import reserve_for_segments
 from tierd.tiering.integrity.listings import list_pages
+from tierd.tiering.metadata.kafka_snapshot_series import find_missing_snapshots
 from tierd.tiering.model.options import TopicState
 
 
@@ -45,6 +46,7 @@ def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *,
         for catalog in catalogs:
             check = partial(_check_partition, bucket, catalog, LostSegments(catalog), is_owner=is_owner)
             problems += [problem for batch in group.imap(check, catalog.partitions()) for problem in batch]
+            problems += (f"{key} is missing" for key in find_missing_snapshots(bucket, catalog))
             topics = [topic for topic in catalog.topics() if not catalog.is_topic_dirty(topic.topic_id)]
             problems += filter(None, group.imap(partial(_topic_problem, bucket, is_owner=is_owner), topics))
     partitions, segments, size_bytes = catalogs[0].partitions(), 0, 0

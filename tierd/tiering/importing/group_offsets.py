@@ -17,6 +17,7 @@ from tierd.remote.metadata.kafka_group_offsets import (
 )
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.importing.source_logs import Notice
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
 
@@ -92,12 +93,14 @@ def _key(entry: GroupOffset) -> tuple[str, str, int]:
     return entry.topic, str(entry.topic_id), entry.partition
 
 
-def archive_offsets(bucket: Bucket, source: SourceOffsets, topics: ImportedTopics) -> list[OffsetsPartition]:
+def archive_offsets(
+    bucket: Bucket, catalog: Catalog, source: SourceOffsets, topics: ImportedTopics
+) -> list[OffsetsPartition]:
     """Write the merged offsets if they differ from the bucket's, and return the partitions that were not outdated.
 
     Blocking. Raises the bucket's errors.
     """
-    series = SnapshotSeries(bucket, KafkaSeries.GROUPS, parse_kafka_groups, encode_kafka_groups)
+    series = SnapshotSeries(bucket, catalog, KafkaSeries.GROUPS, parse_kafka_groups, encode_kafka_groups)
     loaded = series.load()
     merged, accepted = merge_offsets(loaded.content, source, topics)
     before = None if loaded.content is None or loaded.is_damaged else encode_kafka_groups(loaded.content)

@@ -369,7 +369,9 @@ class _Importer:
 
     async def _archive_offsets(self, offsets: SourceOffsets, topics: ImportedTopics) -> None:
         try:
-            accepted = await self._retried(partial(archive_offsets, self._context.bucket, offsets, topics))
+            accepted = await self._retried(
+                partial(archive_offsets, self._context.bucket, self._catalog, offsets, topics)
+            )
         except BUCKET_ERRORS as error:
             self.report.fail(outcome_of(error), f"cannot write the consumer group offsets: {error}")
             return

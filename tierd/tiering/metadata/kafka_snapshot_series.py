@@ -1,16 +1,19 @@
 """One writer's view of a series of Kafka snapshots (remote/LAYOUT.md, "Kafka snapshots"). Blocking."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from tierd.base.errors import DiskFull
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import ListedSnapshot, list_snapshots, put_snapshot, read_snapshots
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.metadata.group_and_acl_backups import BackupFile, select_obsolete
 
 log = logging.getLogger(__name__)
@@ -40,9 +43,15 @@ class SnapshotSeries(Generic[T]):
     """
 
     def __init__(
-        self, bucket: Bucket, series: KafkaSeries, parse: Callable[[bytes, str], T], encode: Callable[[T], bytes]
+        self,
+        bucket: Bucket,
+        catalog: Catalog,
+        series: KafkaSeries,
+        parse: Callable[[bytes, str], T],
+        encode: Callable[[T], bytes],
     ) -> None:
         self._bucket = bucket
+        self._catalog = catalog
         self._series = series
         self._parse = parse
         self._encode = encode
@@ -56,12 +65,12 @@ class SnapshotSeries(Generic[T]):
         self._find_newest()
         return self._listed != before
 
-    def load(self) -> Loaded[T]:
-        """An unchanged series costs one LIST. Raises NewerFormat."""
+    def load(self, *, reread: bool = False) -> Loaded[T]:
+        """An unchanged series costs one LIST, unless *reread* is set. Raises NewerFormat."""
         newest, store, loaded = self._find_newest(), self._bucket.store, self._loaded
         if newest is None:
             loaded = Loaded()
-        elif newest.sequence + 1 != loaded.next_sequence:
+        elif reread or newest.sequence + 1 != loaded.next_sequence:
             loaded = Loaded(newest.sequence + 1, next(read_snapshots(store, [newest], self._parse), None))
             if loaded.content is None:
                 older = [file for file in list_snapshots(store, self._bucket.keys, self._series) if file < newest]
@@ -74,6 +83,8 @@ class SnapshotSeries(Generic[T]):
         sequence = previous.next_sequence
         put_snapshot(self._bucket.store, self._bucket.keys, self._series, sequence, self._encode(content))
         self._listed, self._loaded = sequence, Loaded(sequence + 1, content)
+        with suppress(DiskFull):  # only `find_missing_snapshots` needs it
+            self._catalog.put(_written_key(self._series), str(sequence))
         if sequence and sequence % PRUNE_EVERY == 0:
             try:
                 self._prune()
@@ -106,3 +117,15 @@ def read_newest_snapshot(bucket: Bucket, series: KafkaSeries) -> bytes | None:
         return raw
 
     return next(read_snapshots(bucket.store, list_snapshots(bucket.store, bucket.keys, series), validate), None)
+
+
+def find_missing_snapshots(bucket: Bucket, catalog: Catalog) -> Iterator[str]:
+    """Yield the key of each last file that *catalog*'s owner wrote, if *bucket* has neither it nor a later one."""
+    for series in KafkaSeries:
+        written = catalog.get(_written_key(series))
+        if written is not None and not list_snapshots(bucket.store, bucket.keys, series, int(written)):
+            yield bucket.keys.kafka_snapshot(series, int(written))
+
+
+def _written_key(series: KafkaSeries) -> str:
+    return f"kafka_{series}_written"

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
@@ -12,10 +13,14 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.archive_id import Archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
+from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES, HeadEntry
 from tierd.remote.metadata.heads import Head, read_head
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.metadata.kafka_snapshots import list_snapshots
+from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
-from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName
+from tierd.remote.object_keys import HeadKey, KafkaSeries, ObjectKind, PageKey, SegmentName
 from tierd.remote.segment.manifest import Manifest, parse_manifest
 from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
 from tierd.remote.store import ObjectInfo
@@ -90,6 +95,7 @@ def list_bucket(
         topic_keys = group.submit(list_topic_keys, store, keys)
         heads = group.submit(_estimate_segments, bucket)
         folders = group.submit(lambda: list(map(keys.parse_topic_folder, store.list_folders(keys.prefix))))
+        snapshots = [group.submit(_parsed, partial(_check_kafka_snapshot, bucket, series)) for series in KafkaSeries]
         claim_reads = [group.submit(_parsed, partial(read_claim, store, keys, epoch)) for epoch in epochs.result()]
         file_reads = {
             key: group.submit(_parsed, partial(read_topic, store, keys, key.topic, key.topic_id))
@@ -102,6 +108,7 @@ def list_bucket(
             listed |= found
     reads = [
         archive_read.result(),
+        *(read.result() for read in snapshots),
         *(read.result() for read in claim_reads),
         *(read.result() for read in file_reads.values()),
     ]
@@ -119,6 +126,14 @@ def list_bucket(
         estimated_segments=heads.result(),
         prelisted={key: objects for key, objects in listed.items() if objects is not None},
     )
+
+
+def _check_kafka_snapshot(bucket: Bucket, series: KafkaSeries) -> None:
+    """Raise CorruptFile if the newest file is unreadable, because a restore would then use an older one."""
+    parse = parse_kafka_groups if series is KafkaSeries.GROUPS else parse_kafka_topics
+    if listed := list_snapshots(bucket.store, bucket.keys, series):
+        with suppress(NotFound):  # pruned since the listing
+            retry_if_corrupt(lambda: parse(bucket.store.get(listed[-1].key), listed[-1].key))
 
 
 def _parsed(read: Callable[[], T]) -> T | CorruptFile:

@@ -42,8 +42,9 @@ class MetadataArchiver:
         self._context = context
         self._reader = reader
         self._ids = ids
-        self._groups = SnapshotSeries(context.bucket, KafkaSeries.GROUPS, parse_kafka_groups, encode_kafka_groups)
-        self._topics = SnapshotSeries(context.bucket, KafkaSeries.TOPICS, parse_kafka_topics, encode_kafka_topics)
+        bucket, catalog = context.bucket, context.catalog
+        self._groups = SnapshotSeries(bucket, catalog, KafkaSeries.GROUPS, parse_kafka_groups, encode_kafka_groups)
+        self._topics = SnapshotSeries(bucket, catalog, KafkaSeries.TOPICS, parse_kafka_topics, encode_kafka_topics)
         self._histories: dict[str, tuple[str, Sequence[TopicHistory] | None]] = {}
         """The ETag and content of each topic id file. The content of a corrupt one is None."""
         self._schedule = PollSchedule()
@@ -75,7 +76,7 @@ class MetadataArchiver:
         try:
             async with self._lock:
                 if self._schedule.is_due(other_has_written=await self._context.blocking(self._groups.poll)):
-                    await self._archive(all_configs=False)
+                    await self._archive_retrying(is_thorough=False)
         except PreconditionFailed:
             pass  # another instance has just written, and the next interval shows whether it continues
         except ClusterUnavailable:
@@ -118,24 +119,31 @@ class MetadataArchiver:
         async with self._lock:
             for attempt in range(1, _COPY_ATTEMPTS + 1):
                 try:
-                    await self._archive(all_configs=True)
+                    return await self._archive_retrying(is_thorough=True)
                 except PreconditionFailed:
                     if attempt == _COPY_ATTEMPTS:
                         raise
-                else:
-                    if not self._failed or attempt > 1:  # a topic that is being created or deleted fails only once
-                        return
                 await asyncio.sleep(_COPY_PAUSE_S * attempt)
 
-    async def _archive(self, *, all_configs: bool) -> None:
+    async def _archive_retrying(self, *, is_thorough: bool) -> None:
+        """Repeat a poll that is the first to fail in part, as after a broker restart or during a topic's deletion."""
+        had_failed = bool(self._failed)
+        await self._archive(is_thorough=is_thorough)
+        if self._failed and not had_failed:
+            await self._archive(is_thorough=is_thorough)
+
+    async def _archive(self, *, is_thorough: bool) -> None:
+        """Poll once. *is_thorough* reads the settings of all topics, and replaces files that have become corrupt."""
         context = self._context
         # Loaded before Kafka is queried: a write then succeeds only if nothing newer has been archived.
-        topic_file, group_file = await context.blocking(lambda: (self._topics.load(), self._groups.load()))
+        topic_file, group_file = await context.blocking(
+            lambda: (self._topics.load(reread=is_thorough), self._groups.load(reread=is_thorough))
+        )
         old_topics = () if topic_file.content is None else topic_file.content.topics
         old_groups = () if group_file.content is None else group_file.content.offsets.groups
         try:
             poll = await self._reader.read(
-                self._ids.log_dirs.cluster_id, old_topics, old_groups, all_configs=all_configs
+                self._ids.log_dirs.cluster_id, old_topics, old_groups, all_configs=is_thorough
             )
         except ClusterUnavailable as error:
             self._set_warnings(self._denied, [f"cannot read {_SUBJECT}: {printable(str(error))}"])

@@ -74,8 +74,14 @@ class MetadataClient:
             self._admin = AdminClient(self._properties)
         return self._admin
 
-    def list_cluster(self) -> ClusterListing:
-        """Raises ClusterUnavailable."""
+    def list_cluster(self, *, reconnect: bool) -> ClusterListing:
+        """Raises ClusterUnavailable.
+
+        Pass *reconnect* after a failure. Once a group's coordinator has restarted, librdkafka's requests for that group
+        can time out indefinitely.
+        """
+        if reconnect:
+            self._admin = None
         try:
             self._client.poll(0)  # discards queued connection errors
             metadata = self._client.list_topics(timeout=self._timeout_s)

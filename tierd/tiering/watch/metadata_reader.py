@@ -42,6 +42,7 @@ class MetadataReader:
         self._is_selected = is_selected
         self._rotation = ConfigRotation()
         self._configs_denied: set[str] = set()
+        self._has_failed = False
         self._thread = ThreadPoolExecutor(1, "kafka-metadata")
 
     def close(self) -> None:
@@ -63,7 +64,8 @@ class MetadataReader:
         The archived *topics* and *groups* are queried by name, because absence from a listing proves nothing.
         """
         client = self._client
-        listing = await self.run_in_thread(client.list_cluster)
+        reconnect, self._has_failed = self._has_failed, True
+        listing = await self.run_in_thread(partial(client.list_cluster, reconnect=reconnect))
         if listing.cluster_id != cluster_id:
             raise ClusterUnavailable(f"cluster {listing.cluster_id} responds, but the archive is of {cluster_id}")
         live = {topic.topic: topic for topic in topics if topic.deleted_ms is None}
@@ -88,7 +90,9 @@ class MetadataReader:
             now_ms=self._clock.now_ms(), topics=_readable(described), configs=_readable(configs), groups=commits
         )
         denied = _describe_denied(listing, described, self._configs_denied, offsets)
-        return Poll(seen, listing.brokers, list(denied), list(_describe_failed(listing, described, configs, offsets)))
+        failed = list(_describe_failed(listing, described, configs, offsets))
+        self._has_failed = bool(failed)
+        return Poll(seen, listing.brokers, list(denied), failed)
 
     async def _query(
         self, query: Callable[[Collection[str]], Mapping[str, T]], names: Iterable[str]

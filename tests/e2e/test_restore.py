@@ -27,11 +27,11 @@ from tierd.storage.format.txn_index import parse_txn_index
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
-def restore(bucket: Path, to: Path, *how: str) -> None:
+def restore(bucket: Path, to: Path, *how: str, expect: int = 0) -> None:
     args = ["-m", "tierd", "restore", "--remote", f"file:{bucket}", "--to", str(to), *how]
     done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=120, check=False)
     unexpected = [line for line in done.stderr.splitlines() if not re.match(r"compacted[-\w]*: WARNING: ", line)]
-    assert (done.returncode, unexpected) == (0, []), done
+    assert (done.returncode, unexpected) == (expect, []), done
 
 
 def test_restored_directory_matches_recorded_kafka_responses(

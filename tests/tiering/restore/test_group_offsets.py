@@ -14,6 +14,7 @@ from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import Series
+from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -70,6 +71,24 @@ def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
         replace(moved, offset=10, expire_ms=13_000),
         replace(moved, offset=10, leader_epoch=None),
     )
+
+
+@pytest.mark.parametrize(
+    ("committed", "restored"),
+    [((2, 3), (5, None)), ((9, 3), (9, 3)), ((12, 3), (10, None)), ((12, 5), (12, 5)), ((20, 9), (20, None))],
+    ids=["expired", "valid", "truncated", "latest epoch", "unarchived epoch"],
+)
+def test_group_resumes_inside_the_log_and_its_leader_epochs(
+    tmp_path: Path, committed: tuple[int, int], restored: tuple[int, int | None]
+) -> None:
+    part = PartitionBuilder("t")
+    for number in range(4):
+        part.data(number, 5)
+    plan = RestoreHarness(bucket_of([(part, [(5, 20)])]), tmp_path).plan()
+    plan = plan.with_partitions(replace(item, epochs=(EpochStart(3, 5), EpochStart(5, 10))) for item in plan.partitions)
+    file = GroupFile(7, (GroupOffsets("g", (replace(COMMITTED, offset=committed[0], leader_epoch=committed[1]),)),))
+    (group,) = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000).groups
+    assert [(entry.offset, entry.leader_epoch) for entry in group.offsets] == [restored]
 
 
 def test_backup_in_a_newer_format_is_an_error() -> None:

@@ -69,6 +69,13 @@ def test_repeating_replaces_the_earlier_topics() -> None:
     assert add_topics(raw=add_topics(ORDERS)) == FORMATTED
 
 
+def test_next_producer_id_is_recorded_once() -> None:
+    raw = FORMATTED
+    for next_id in (5, 258):
+        raw = with_topics(raw, "bootstrap.checkpoint", 1, DIRECTORY, [], next_id)
+    assert values(raw) == [*values(FORMATTED), b"\1\x0f\0" + b"\0\0\0\1" + bytes(8) + bytes(6) + b"\1\2" + b"\0"]
+
+
 def test_file_without_header_or_footer_is_rejected() -> None:
     for raw in (b"", FORMATTED[:83], FORMATTED[83:], FORMATTED[:-1]):
         with pytest.raises(CorruptFile):

@@ -1,14 +1,12 @@
 """Reads the group offsets and Kafka topic settings that a restore brings back. Blocking."""
 
 import logging
-from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import chain
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups
+from tierd.remote.metadata.group_offset_files import GroupFile, parse_groups
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
 from tierd.remote.metadata.kafka_snapshots import list_snapshots
@@ -16,6 +14,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafk
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.metadata.group_and_acl_backups import list_files
+from tierd.tiering.metadata.kafka_restore_policy import merge_group_files
 
 log = logging.getLogger(__name__)
 
@@ -41,28 +40,11 @@ def read_metadata(bucket: Bucket, until_ms: int | None) -> ArchivedMetadata:
         kafka_lost = group.submit(lambda: kafka is None and bool(list_snapshots(store, keys, KafkaSeries.GROUPS)))
         settings_lost = settings is None and bool(list_snapshots(store, keys, KafkaSeries.TOPICS))
     return ArchivedMetadata(
-        offsets=_combine(own, kafka, until_ms),
+        offsets=merge_group_files(own, kafka, until_ms),
         settings=settings,
         are_offsets_unreadable=own_lost.result() or kafka_lost.result(),
         are_settings_unreadable=settings_lost,
     )
-
-
-def _combine(own: GroupFile | None, kafka: GroupFile | None, until_ms: int | None) -> GroupFile | None:
-    """tierd's own groups continued Kafka's, so their offsets take precedence unless they are from after *until_ms*."""
-    if own is None or kafka is None:
-        return own or kafka
-    earlier, later = (own, kafka) if until_ms is not None and own.taken_ms > until_ms else (kafka, own)
-    groups: dict[str, dict[tuple[str, int], list[GroupOffset]]] = defaultdict(dict)
-    for file in (earlier, later):
-        rows: dict[tuple[str, str, int], list[GroupOffset]] = defaultdict(list)
-        for group in file.groups:
-            for entry in group.offsets:
-                rows[group.group, entry.topic, entry.partition].append(entry)
-        for (name, topic, partition), entries in rows.items():
-            groups[name][topic, partition] = entries
-    merged = (GroupOffsets(name, tuple(chain.from_iterable(found.values()))) for name, found in groups.items())
-    return GroupFile(later.taken_ms, tuple(merged))
 
 
 def find_offsets_backup(bucket: Bucket, until_ms: int | None) -> GroupFile | None:

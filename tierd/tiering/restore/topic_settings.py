@@ -2,34 +2,25 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from enum import StrEnum
 
 from tierd.config.topic_definitions import TopicConfigError, check_overrides
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.status.views import ArchivedTopic
+from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported, split_settings
 from tierd.tiering.restore.journal import RestoreRequest
 from tierd.tiering.restore.plan import RestorePlan
 
 _NO_RETENTION = {"retention.ms": "-1", "retention.bytes": "-1"}
-_TIERING_PREFIXES = ("tierd.", "remote.", "local.")
+_DELETES_RECORDS = "it would delete restored records; --apply-retention applies it"
 _WATCHED_COMPACTED = {"cleanup.policy": "compact"}
 """What watch mode writes to the topic file of any compacted topic."""
-
-
-class SkipReason(StrEnum):
-    """Why a setting is not applied. The values appear in JSON."""
-
-    RETENTION = "retention"
-    REPLICATION = "replication"
-    TIERING = "tiering"
-    UNSUPPORTED = "unsupported"
 
 
 @dataclass(frozen=True, slots=True)
 class SkippedSetting:
     name: str
     value: str
-    reason: SkipReason
+    reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,29 +55,27 @@ def _choose_settings(
     topic: ArchivedTopic, source: KafkaTopicSettings | None, request: RestoreRequest
 ) -> RestoredSettings:
     """Settings in the topic file take precedence, because tierd took the topic over after Kafka."""
-    kafka = {} if source is None else source.effective
-    own = {} if topic.config == _WATCHED_COMPACTED and "cleanup.policy" in kafka else topic.config
-    applied, skipped = dict(_NO_RETENTION) if request.is_for_kafka else {}, []
-    for name, value in sorted({**kafka, **own}.items()):
-        reason = _skip_reason(name, value, request, is_own=name in own)
-        if reason is None:
-            try:
-                applied |= check_overrides({name: value})
-            except TopicConfigError:
-                reason = SkipReason.UNSUPPORTED
-        if reason is not None:
+    applied, skipped = dict(_NO_RETENTION) if request.is_for_kafka else {}, list[SkippedSetting]()
+    own = topic.config
+    if source is not None:
+        split = split_settings(source, topic.config)
+        applied |= split.applied
+        for name, value in split.retention.items():
+            if request.apply_retention or value == _NO_RETENTION.get(name):
+                applied[name] = value
+            else:
+                skipped.append(SkippedSetting(name, value, _DELETES_RECORDS))
+        skipped += [SkippedSetting(*item, explain_unsupported(*item) or "") for item in split.unsupported.items()]
+        if own == _WATCHED_COMPACTED and "cleanup.policy" in source.effective:
+            own = {}
+    skipped = [item for item in skipped if item.name not in own]
+    for name, value in own.items():
+        if request.is_for_kafka and (reason := explain_unsupported(name, value)) is not None:
             skipped.append(SkippedSetting(name, value, reason))
-    is_known = own.keys() - _WATCHED_COMPACTED.keys() if source is None else source.overrides is not None
-    return RestoredSettings(applied=applied, skipped=tuple(skipped), source=source, is_known=bool(is_known))
-
-
-def _skip_reason(name: str, value: str, request: RestoreRequest, *, is_own: bool) -> SkipReason | None:
-    if is_own and not request.is_for_kafka:
-        return None
-    if name in _NO_RETENTION and value != _NO_RETENTION[name] and not (is_own or request.apply_retention):
-        return SkipReason.RETENTION
-    if name.startswith(_TIERING_PREFIXES):
-        return SkipReason.TIERING
-    if name.endswith(".throttled.replicas") or (name == "min.insync.replicas" and value != "1"):
-        return SkipReason.REPLICATION
-    return None
+            continue
+        try:
+            applied |= check_overrides({name: value})
+        except TopicConfigError:
+            skipped.append(SkippedSetting(name, value, "this version of tierd does not accept it"))
+    is_known = bool(own.keys() - _WATCHED_COMPACTED.keys()) if source is None else source.overrides is not None
+    return RestoredSettings(applied=applied, skipped=tuple(skipped), source=source, is_known=is_known)

@@ -192,12 +192,14 @@ def test_topic_settings_are_applied_or_printed(restore: Restore) -> None:
     restore.archive.put_settings(orders, replace(orders, topic="_schemas", topic_id=None, overrides={}))
     out = restore("--kafka", "--dry-run").out
     assert [line.split(" (")[0] for line in out.splitlines() if line.startswith("topic ")] == [
-        "topic orders: replication factor was 3; settings: retention.ms=-1 retention.bytes=-1 cleanup.policy=delete "
+        "topic orders: replication factor was 3; settings: retention.ms=-1 retention.bytes=-1 "
         "max.message.bytes=5000000",
         "topic orders: not applied: retention.ms=60000",
-        "topic orders: not applied: leader.replication.throttled.replicas=* min.insync.replicas=2",
+        "topic orders: not applied: leader.replication.throttled.replicas=*",
+        'topic orders: not applied: message.format.version="2.8\\u001b"',
+        "topic orders: not applied: min.insync.replicas=2",
         "topic orders: not applied: remote.storage.enable=true",
-        'topic orders: not applied: message.format.version="2.8\\u001b" segment.bytes=1000',
+        "topic orders: not applied: segment.bytes=1000",
         "topic _schemas: NOT RESTORED, its records were not archived; 1 partition, replication factor 3; settings: "
         "cleanup.policy=delete",
     ]
@@ -212,7 +214,7 @@ def test_tierd_gets_kafkas_settings_without_its_retention(restore: Restore) -> N
     restore.archive.put_settings(restore.archive.settings_of("orders", SETTINGS))
     assert restore("--topic", "orders").code == 0
     registry = Registry.open(restore.to.with_name("data.tierd") / "registry.sqlite")
-    assert [row.config for row in registry.topics()] == [{"cleanup.policy": "delete", "max.message.bytes": "5000000"}]
+    assert [row.config for row in registry.topics()] == [{"max.message.bytes": "5000000"}]
     registry.close()
 
 

@@ -102,7 +102,7 @@ def test_settings_and_new_ids_are_written_to_the_registry(restore: RestoreComman
     )
     result = restore("--topic", "plain")
     assert result.code == 0
-    assert "topic plain: not applied: of.a.later.tierd=1 (it is unknown" in result.out
+    assert "topic plain: not applied: of.a.later.tierd=1 (this version" in result.out
     assert {path.name for path in restore.to.iterdir() if path.is_dir()} == {"plain-0", "plain-1", "plain-2"}
     registry = Registry.open(restore.state / "registry.sqlite")
     (row,) = registry.topics()

@@ -6,14 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from tierd.base.text import counted
-from tierd.tiering.restore.topic_settings import SettingsPlan, SkipReason
-
-_EXPLANATIONS = {
-    SkipReason.RETENTION: "it would delete restored records; --apply-retention applies it",
-    SkipReason.REPLICATION: "it needs several brokers",
-    SkipReason.TIERING: "it configures the tiered storage of the source",
-    SkipReason.UNSUPPORTED: "it is unknown or invalid in Kafka 4.3",
-}
+from tierd.tiering.restore.topic_settings import SettingsPlan
 
 
 def describe_settings(settings: SettingsPlan) -> Iterator[str]:
@@ -21,9 +14,9 @@ def describe_settings(settings: SettingsPlan) -> Iterator[str]:
         if topic.source is not None:
             applied = _format_settings(topic.applied.items()) or "none"
             yield f"topic {name}: replication factor was {topic.source.replication_factor}; settings: {applied}"
-        for reason, explanation in _EXPLANATIONS.items():
-            if skipped := [(item.name, item.value) for item in topic.skipped if item.reason is reason]:
-                yield f"topic {name}: not applied: {_format_settings(skipped)} ({explanation})"
+        for reason in dict.fromkeys(item.reason for item in topic.skipped):
+            skipped = _format_settings((item.name, item.value) for item in topic.skipped if item.reason == reason)
+            yield f"topic {name}: not applied: {skipped} ({reason})"
     for other in settings.unarchived:
         shape = f"{counted(other.partitions, 'partition')}, replication factor {other.replication_factor}"
         values = _format_settings(sorted(other.effective.items())) or "unknown"

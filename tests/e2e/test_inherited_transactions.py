@@ -24,7 +24,7 @@ def test_open_transaction_is_aborted_after_restore_and_recovery(
         daemon_ops.copy(lost)
         assert lost.stop() == 0
     restored = tierd(capsys, "restore", "--remote", bucket, "--to", tmp_path / "restored")
-    assert "t-0: the transaction at offset 2 is still open" in restored.err
+    assert "t-0: the transaction at offset 2 is still open" in restored.out
     for place, *how in (("restored",), ("recovered", bucket, "--recover", "--take-over")):
         with running(tmp_path / place, *how) as daemon:
             transactions.write(transactions.producer(daemon.address, "one"), "t", [b"after"], commit=True)

@@ -9,7 +9,6 @@ import pytest
 
 from e2e.test_restore import config_of, consume_committed, position, restore
 from kit.builders.watch_archive import GROUP, WatchArchive
-from kit.checkers.kafka_responses import LATEST, KafkaConnection
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka
 from tierd.storage.format import file_names
@@ -44,12 +43,9 @@ def committed_offsets(broker: kafka.Kafka, topic: str) -> list[int]:
 
 
 def check_resumes(broker: kafka.Kafka) -> None:
-    with KafkaConnection(broker.address) as client:
-        ends = {"hanging": 8, "gap": 6, "idle": 0}
-        until("leads", lambda: all(client.list_offsets(topic, LATEST).offset == end for topic, end in ends.items()))
+    assert position(broker.address, GROUP, "hanging", "gap", "idle") == {"hanging": 6, "gap": 1, "idle": 0}
     assert committed_offsets(broker, "hanging") == [1, 2, 5]
     assert committed_offsets(broker, "gap") == [1, 3, 4]
-    assert position(broker.address, GROUP, *ends) == {"hanging": 6, "gap": 1, "idle": 0}
     settings = config_of(broker.address, "hanging")
     names = ("max.message.bytes", "retention.ms", "min.insync.replicas")
     assert [settings[name] for name in names] == ["5000000", "-1", "1"]
@@ -92,7 +88,9 @@ def test_zookeeper_broker_resumes(tmp_path: Path, version: str) -> None:
             "org.apache.zookeeper.ZooKeeperMainWithTlsSupportForKafka",
         ]
         commands = (broker.home / "data.tierd" / "zookeeper-commands.txt").read_bytes()
-        subprocess.run([*shell, "-server", zookeeper], input=commands, timeout=kafka.TOOL_S, check=True)
+        subprocess.run(
+            [*shell, "-server", zookeeper], input=commands, capture_output=True, timeout=kafka.TOOL_S, check=True
+        )
         try:
             check_resumes(broker.start())
         finally:

@@ -135,7 +135,6 @@ def test_no_transaction_is_split_and_little_is_dropped(tmp_path: Path, seeds: ra
         assert not (needless and all(bumps)), f"seed {seed}: with epoch bumps, the cut is exact"
         lost_ms.append(min(points) - min(needless, default=min(points)))
     lost_ms.sort()
-    print(lost_ms[len(lost_ms) // 2], lost_ms[len(lost_ms) * 8 // 10], lost_ms[len(lost_ms) * 95 // 100], lost_ms[-1])
     assert lost_ms[len(lost_ms) * 8 // 10] < 100
 
 
@@ -191,6 +190,22 @@ def test_client_timestamps_do_not_discard_earlier_records(
     for timestamp_ms in timestamps:
         part.data(timestamp_ms)
     assert ends_at(bucket_of([(part, [(0, 3), (3, 6)])]), tmp_path, 450) == [end]
+
+
+def test_marker_before_the_time_overrules_client_timestamps(tmp_path: Path) -> None:
+    part = PartitionBuilder("t", append_ms={1: 500, 3: 500})
+    part.data(460, producer=(7, 0))
+    part.marker(440, (7, 0))
+    part.data(500)
+    assert ends_at(bucket_of([(part, [(0, 1), (1, 3)])]), tmp_path, 450) == [2]
+
+
+@pytest.mark.parametrize(("until_ms", "with_gaps"), [(150, ()), (250, ("t-0",)), (900, ("t-0",))])
+def test_gap_counts_unless_it_is_known_to_be_later(tmp_path: Path, until_ms: int, with_gaps: tuple[str, ...]) -> None:
+    part = PartitionBuilder("t", append_ms={2: 200, 4: 400})
+    for timestamp_ms in (100, 200, 300, 400):
+        part.data(timestamp_ms)
+    assert find_cut(bucket_of([(part, [(0, 2), (3, 4)])]), tmp_path, until_ms).with_gaps == with_gaps
 
 
 def test_ambiguous_markers_are_matched_by_time_and_reported(tmp_path: Path) -> None:

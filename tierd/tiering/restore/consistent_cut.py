@@ -35,6 +35,8 @@ class ConsistentCut:
     plans: Sequence[PartitionPlan]
     is_estimate: bool
     """Whether the logs did not show for certain which markers belong to the same transaction."""
+    with_gaps: tuple[str, ...]
+    """The partitions that lack offsets which may be from before the time, even if they are after the new end."""
 
 
 @dataclass(slots=True)
@@ -57,9 +59,20 @@ class _Log:
 
     @property
     def cut(self) -> int:
-        """The end offset according to the time alone."""
-        cuts = (timeline.client_cut for timeline in self.timelines.values())
-        return min([self.broker_cut, *(cut for cut in cuts if cut is not None)])
+        """The end offset according to the time alone. A marker before the time overrules earlier client timestamps."""
+        stop, timelines = self.broker_cut, self.timelines.values()
+        markers = (timeline.markers[-1].offset for timeline in timelines if timeline.markers)
+        start = max((offset for offset in markers if offset < stop), default=-1)
+        cuts = (timeline.client_cut for timeline in timelines)
+        return min([stop, *(cut for cut in cuts if cut is not None and cut > start)])
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether offsets are missing before the first batch that is known to be after the time."""
+        cut, archived_end = self.cut, self.prefixes[-1].stop if self.prefixes else self.plan.log_start
+        if cut == self.plan.log_end:
+            return bool(self.plan.missing) or archived_end < cut
+        return any(start <= cut for start, _ in self.plan.missing)
 
     def index_of(self, offset: int) -> int:
         return bisect_right(self.prefixes, offset, key=lambda prefix: prefix.base) - 1
@@ -118,7 +131,8 @@ class ConsistentCutFinder:
                 if cuts.earliest_ms - _CONTEXT_MS >= since_ms:
                     break
                 earliest_ms = 2 * cuts.earliest_ms - self.until_ms  # doubling the distance bounds the number of rounds
-        return ConsistentCut([log.truncated_plan(cuts.ends[log.plan.source]) for log in logs], cuts.is_estimate)
+        truncated = [log.truncated_plan(cuts.ends[log.plan.source]) for log in logs]
+        return ConsistentCut(truncated, cuts.is_estimate, tuple(str(log.plan.name) for log in logs if log.has_gap))
 
     def _read_forward(self, log: _Log) -> None:
         """Find the cut, and the transactions that are open at its time. Each round reads twice as many segments."""

@@ -79,6 +79,8 @@ class ConsistentTime:
     """The latest recovery point of the selected partitions."""
     is_estimate: bool = False
     """Whether the logs did not show for certain which markers belong to the same transaction."""
+    with_gaps: tuple[str, ...] = ()
+    """The partitions that lack offsets which may be from before the time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -218,7 +218,7 @@ def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> tup
         if job.consistent is not None and not job.ends:
             cut = ConsistentCutFinder(bucket, job.consistent.time_ms, report).run(plan.partitions)
             plan = plan.with_partitions(cut.plans)
-            job = replace(job, consistent=replace(job.consistent, is_estimate=cut.is_estimate))
+            job = replace(job, consistent=replace(job.consistent, is_estimate=cut.is_estimate, with_gaps=cut.with_gaps))
         else:
             finder = CutPointFinder(bucket, None, report)
             plan = plan.with_partitions(

@@ -81,8 +81,8 @@ class RestoreSummary:
         outcome = "it would be aborted" if self.restored is None else outcome
         for name, dropped in self.dropped.items():
             for txn in dropped:
-                what = f"the transaction of producer {txn.producer_id} at offset {txn.first_offset}"
-                yield f"{name}: {what} is still open; {outcome}"
+                what = f"the transaction at offset {txn.first_offset} is still open (producer id {txn.producer_id})"
+                yield f"{name}: {what}; {outcome}"
 
     def _metadata_notes(self) -> Iterator[str]:
         """Yield what is missing from the group offsets and the topic settings."""
@@ -109,12 +109,13 @@ class RestoreSummary:
 
     def _consistency_limits(self) -> Iterator[str]:
         """Yield the reasons why a consistent restore cannot guarantee that no transaction is split."""
+        if (cut := self.job.consistent) is None:
+            return
         if self.job.asked.assumed_archived:
             yield f"the archive of {list_names(self.job.asked.assumed_archived)} is only assumed to be complete"
-        gaps = {partition.name for partition in self.plan.partitions if partition.missing}
-        if gaps := gaps | {partition.plan.name for partition in self.restored or () if partition.lost}:
+        if gaps := {*cut.with_gaps, *(str(partition.plan.name) for partition in self.restored or () if partition.lost)}:
             yield f"offsets are missing in {list_names(sorted(gaps))}"
-        if self.job.consistent is not None and self.job.consistent.is_estimate:
+        if cut.is_estimate:
             yield "the markers of a producer without epoch bumps could be matched only by their times"
 
     def _format_total(self, size_bytes: int) -> str:

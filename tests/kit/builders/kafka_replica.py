@@ -30,14 +30,16 @@ class KafkaReplica:
     def log(self):
         return b"".join(self.batches)
 
-    def append(self, batches=1, *, producer=None, timestamp_ms=None, records=1):
+    def append(self, batches=1, *, producer=None, timestamp_ms=None, records=1, value=b""):
         """Append data batches. With a *producer* id, they are transactional."""
         fields = {}
         if producer is not None:
             fields = {"producer_id": producer, "producer_epoch": 0, "base_sequence": 0, "attributes": TRANSACTIONAL}
         for _ in range(batches):
             time_ms, epoch = timestamp_ms or self.clock.now_ms(), self.epochs[-1][0]
-            rows = [Record(n, time_ms, None, b"%d in %d" % (n, epoch)) for n in range(self.end, self.end + records)]
+            rows = [
+                Record(n, time_ms, None, b"%d in %d%b" % (n, epoch, value)) for n in range(self.end, self.end + records)
+            ]
             self._add(encode_batch(rows, leader_epoch=epoch, **fields), records)
 
     def end_transaction(self, producer, *, abort=False):

@@ -9,12 +9,19 @@ from kit.builders.kafka_replica import KafkaReplica
 from kit.fakes.clock import FakeClock
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import WatchTiererHarness
+from tierd.base.errors import RemoteUnavailable
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.node_reports import read_node
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.watch.watch_copy import WatchCopy
 
 MAX_AGE_MS = 60_000
+
+
+def fail_uploads(operation, key):
+    """A request hook for the store."""
+    if operation == "put" and key.endswith(".log"):
+        raise RemoteUnavailable("the bucket is down")
 
 
 class WatchedReplica:
@@ -37,6 +44,10 @@ class WatchedReplica:
 
     async def stop(self):
         await self.harness.close()
+
+    async def restart(self):
+        await self.stop()
+        await self.start()
 
     def report_ends(self, high_watermark=None, *, leader=1):
         self.cluster.leaders[self.replica.name] = leader

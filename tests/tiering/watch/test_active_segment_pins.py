@@ -1,12 +1,21 @@
 """The pin of an active segment keeps the tail of a deleted topic. Only its confirmed prefix is archived."""
 
 import os
+import shutil
+import socket
 from dataclasses import replace
 
 import pytest
 
+from kit.builders.kafka_replica import KafkaReplica
 from kit.harnesses.watched_replica import with_watched_replica
+from tierd.base.errors import DiskFull
+from tierd.config.topic_settings import HOUR_MS
 from tierd.storage.format.batch_header import HEADER_BYTES
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.watch import replica_pinner
+from tierd.tiering.watch.pin_directory import DescriptorHolder
+from tierd.tiering.watch.pin_store import PinStore
 
 
 @pytest.mark.parametrize("rolled", [False, True])
@@ -149,3 +158,124 @@ async def test_topic_without_remote_storage_is_not_pinned(watched):
     context.options = enabled
     await watched.cycle(10**7)
     assert watched.spans == [(0, 4), (4, 6)]
+
+
+@pytest.mark.parametrize("base", [0, 3])
+@with_watched_replica(max_age_ms=-1)
+async def test_confirmed_prefix_survives_reassignment_away_and_back(watched, base):
+    replica = watched.replica
+    if base:
+        replica.append(base)
+        replica.roll()
+    replica.append(4)
+    await watched.commit()
+    replica.rename_for_deletion()
+    watched.report_ends(leader=2)
+    await watched.cycle()
+    replica.delete()
+    await watched.cycle()
+    assert watched.tierer.pin_manager.pins.tail(watched.part).prefixes
+    watched.cluster.in_sync = frozenset({2})
+    KafkaReplica(watched.root / "data", watched.clock)  # the new replica's initial, empty segment
+    await watched.cycle()
+    assert watched.part in watched.tierer.pipeline.broker.replicas
+    assert watched.archived_log + b"".join(path.read_bytes() for path in watched.pinned_logs) == replica.log
+
+
+@with_watched_replica()
+async def test_descriptor_pin_of_an_earlier_process_is_ignored(watched):
+    """In a container the tierer gets the same pid again, and the descriptor number is in use for something else."""
+    watched.replica.append(4)
+    await watched.commit()
+    (log,) = watched.pinned_logs
+    pin_dir = watched.root / "old-pins"
+    shutil.copytree(watched.root / "pins-1", pin_dir)
+    log = pin_dir / log.relative_to(watched.root / "pins-1")
+    log.unlink()
+    left, right = socket.socketpair()
+    with left, right:
+        log.symlink_to(f"/proc/{os.getpid()}/fd/{left.fileno()}")
+        PinStore(PosixDisk(), DescriptorHolder(PosixDisk())).load(watched.root / "data", pin_dir)
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_stale_stable_file_confirms_nothing(watched):
+    replica = watched.replica
+    replica.append(6)
+    replica.roll()
+    watched.report_ends(leader=2)
+    await watched.cycle()
+    for path in replica.directory.glob(f"{6:020}.*"):
+        path.unlink()
+    replica.bases.pop()
+    replica.elect(truncate_to=2)
+    watched.report_ends(leader=2)
+    await watched.cycle()
+    replica.append(4)  # never replicated; the file has its old size
+    await watched.cycle()
+    await watched.stop()
+    watched.delete_topic()
+    replica.delete()
+    await watched.start()
+    assert watched.spans == [(0, 2)]
+
+
+@with_watched_replica(max_age_ms=HOUR_MS)
+async def test_pinned_tail_is_not_skipped_as_a_gap(watched, monkeypatch):
+    """Kafka's retention rolls and deletes a quiet segment at once, while the pin cannot be updated."""
+    replica = watched.replica
+    replica.append(5)
+    await watched.commit(1000)
+    written_ms = watched.clock.now_ms()
+    replica.roll()
+    for path in replica.directory.glob(f"{0:020}.*"):
+        path.rename(f"{path}.deleted")
+
+    def hold(self, source, target):
+        raise DiskFull("no space")
+
+    monkeypatch.setattr(type(watched.tierer.pin_manager.pins.holder), "hold", hold)
+    for _ in range(2):
+        watched.clock.advance(10_000)
+        await watched.tierer.pipeline.run_once()
+    copied_to = watched.tierer.context.catalog.partition(watched.part).copied_to
+    point_ms = await watched.recovery_point_ms()
+    assert watched.spans or (not copied_to and point_ms < written_ms), (copied_to, point_ms - written_ms)
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_prefix_is_recorded_after_a_full_disk(watched, monkeypatch):
+    def fail(*_):
+        raise DiskFull("no space")
+
+    watched.replica.append(5)
+    watched.report_ends()
+    with monkeypatch.context() as patch:
+        patch.setattr("tierd.tiering.watch.pin_store.write_prefixes", fail)
+        await watched.harness.pin()
+    await watched.cycle(1000)
+    assert watched.failures == []
+    await watched.stop()
+    watched.delete_topic()
+    watched.replica.delete()
+    await watched.start()
+    assert watched.spans == [(0, 5)]
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_read_error_does_not_discard_a_confirmed_prefix(watched, monkeypatch):
+    real = replica_pinner.open_log
+
+    def open_log(directory, base, index_directory=None):
+        if index_directory is not None:
+            raise OSError(24, "Too many open files")
+        return real(directory, base)
+
+    watched.replica.append(5)
+    await watched.commit()
+    watched.delete_topic()
+    with monkeypatch.context() as patch:
+        patch.setattr(replica_pinner, "open_log", open_log)
+        await watched.harness.pin()
+    await watched.cycle()
+    assert watched.spans == [(0, 5)]

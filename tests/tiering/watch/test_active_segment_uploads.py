@@ -1,21 +1,20 @@
 """`tierd.archive.max.age.ms` in watch mode: the stable part of an active segment is uploaded in slices."""
 
 import asyncio
+import os
 import random
+from dataclasses import replace
 
 import pytest
+import zstandard
 
-from kit.harnesses.watched_replica import MAX_AGE_MS, with_watched_replica
+from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote.status.views import WaitReason
+from tierd.config.model import RemoteSettings
+from tierd.config.topic_settings import HOUR_MS
+from tierd.remote.status.views import Claim, ClaimState, WaitReason
 from tierd.storage.format.snapshot_file import open_transactions
-from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.restore.segment_prefix import snapshot_at_end
-
-
-def fail_uploads(operation, key):
-    if operation == "put" and key.endswith(".log"):
-        raise RemoteUnavailable("the bucket is down")
 
 
 @with_watched_replica()
@@ -220,59 +219,6 @@ async def test_unclean_election_replaces_the_slices_that_it_discards(watched):
     assert watched.archived_log == watched.replica.log
 
 
-@with_watched_replica(max_age_ms=-1)
-async def test_copy_with_roll_uploads_the_active_segment(watched):
-    watched.replica.append(5)
-    watched.report_ends()
-    assert ((await watched.copy(roll=False)).segments, watched.spans) == (0, [])
-    planned = await watched.tierer.commands.plan_copy(roll=True)
-    assert [(row.start, row.stop, row.bytes) for row in planned.planned] == [(0, 5, len(watched.replica.log))]
-    result = await watched.copy(roll=True)
-    assert (result.outcome, result.segments, result.bytes) == (Outcome.DONE, 1, len(watched.replica.log))
-    assert watched.spans == [(0, 5)]
-    assert (await watched.copy(roll=True)).segments == 0
-
-
-@with_watched_replica(max_age_ms=-1)
-async def test_copy_with_roll_reports_what_it_could_not_upload(watched, monkeypatch):
-    monkeypatch.setattr("tierd.tiering.watch.watch_copy._STABLE_PAUSE_S", 0)
-    watched.replica.append(2)
-    watched.replica.append(producer=1)
-    watched.report_ends()
-    result = await watched.copy(roll=True)
-    assert (result.outcome, watched.spans) == (Outcome.PINNED, [(0, 2)])
-    assert "orders-0: offsets 2 to 2 wait for an open transaction" in result.detail
-    watched.replica.end_transaction(1)
-    await watched.commit()
-    await watched.copy(roll=True)
-    watched.replica.append(1)
-    watched.cluster.end_offsets.clear()
-    result = await watched.copy(roll=True)
-    assert (result.outcome, "has not reported" in result.detail) == (Outcome.PINNED, True)
-
-
-@with_watched_replica()
-async def test_recovery_point_follows_the_archive_and_advances_while_idle(watched):
-    await watched.cycle(5_000)
-    empty_ms = watched.clock.now_ms()
-    assert await watched.recovery_point_ms() == empty_ms
-    watched.replica.append(5)
-    await watched.commit(5_000)
-    await watched.cycle(5_000)
-    assert await watched.recovery_point_ms() == empty_ms
-    await watched.stop()
-    await watched.start()
-    assert await watched.recovery_point_ms() == empty_ms
-    await watched.cycle(MAX_AGE_MS)
-    await watched.cycle(10 * MAX_AGE_MS)
-    idle_ms = watched.clock.now_ms()
-    assert await watched.recovery_point_ms() == idle_ms
-    watched.cluster.in_sync = frozenset({2})
-    watched.report_ends(leader=2)
-    await watched.cycle(MAX_AGE_MS)
-    assert await watched.recovery_point_ms() == idle_ms
-
-
 @pytest.mark.parametrize("seed", range(6))
 @with_watched_replica()
 async def test_random_history_is_archived_within_the_age_limit(watched, seed):
@@ -305,3 +251,120 @@ async def test_random_history_is_archived_within_the_age_limit(watched, seed):
         producers, aborted = replica.replay(segment.next_base)
         assert snapshot_at_end(watched.harness.bucket, segment) == producers.entries()
         assert (segment.layout.transaction is not None) == any(e.marker_offset >= segment.base for e in aborted)
+
+
+@with_watched_replica(max_age_ms=HOUR_MS)
+async def test_tailing_consumer_does_not_corrupt_the_age(watched):
+    """End offsets are polled every 0.1 s, and the inventory sees the new head some seconds after the upload."""
+    pipeline, clock = watched.tierer.pipeline, watched.clock
+
+    async def tail_for(seconds):
+        for _ in range(seconds // 5):
+            for _ in range(50):
+                clock.advance(100)
+                watched.replica.append(1)
+                watched.report_ends()
+                await pipeline.tail([watched.part])
+            await upload()
+
+    async def upload():
+        await pipeline.run_once()
+        await watched.tierer.leadership.wait_for_slices()
+        await watched.tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
+
+    watched.replica.append(1)
+    await watched.commit()
+    clock.advance(HOUR_MS)
+    await tail_for(5)
+    assert watched.tierer.scheduler.totals.segments == 1
+    await tail_for(15)
+    uploads = watched.tierer.scheduler.totals.segments
+    lag_ms = clock.now_ms() - await watched.recovery_point_ms()
+    assert uploads == 1, f"{uploads} uploads in 20 s with a limit of one hour; the recovery point is {lag_ms} ms old"
+
+
+@with_watched_replica()
+async def test_records_behind_overlapping_transactions_become_due_later(watched):
+    replica = watched.replica
+    replica.append(producer=1)
+    await watched.commit()
+    await watched.cycle(20_000)
+    replica.append(2)
+    replica.append(producer=2)
+    replica.end_transaction(1)
+    await watched.commit(10_000)
+    assert replica.ends().last_stable == 3
+    await watched.cycle(30_000)
+    for _ in range(10):
+        await watched.cycle(MAX_AGE_MS)
+    assert watched.spans == [(0, 3)]
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@with_watched_replica()
+async def test_partition_without_end_offsets_is_reported(watched, restart):
+    watched.replica.append(5)
+    watched.cluster.end_offsets.clear()
+    if restart:
+        await watched.restart()
+    for _ in range(5):
+        await watched.cycle(MAX_AGE_MS)
+    assert watched.spans == []
+    assert ["has not reported its end offsets" in failure for failure in watched.failures] == [True]
+
+
+@with_watched_replica()
+async def test_backward_clock_step_after_a_restart_does_not_delay_the_upload(watched):
+    watched.replica.append(5)
+    await watched.commit()
+    await watched.restart()
+    real = watched.clock.now_ms
+    watched.clock.now_ms = lambda: real() - HOUR_MS
+    for _ in range(10):
+        await watched.cycle(MAX_AGE_MS)
+    assert watched.spans == [(0, 5)], (await watched.status()).oldest_unarchived_ms
+
+
+@with_watched_replica(max_age_ms=HOUR_MS)
+async def test_valid_part_of_a_diverged_segment_is_uploaded_again_at_once(watched):
+    watched.replica.append(6)
+    await watched.commit(1000)
+    watched.replica.append(2)
+    await watched.commit(1000)
+    await watched.copy(roll=True)
+    assert watched.spans == [(0, 8)]
+    await watched.stop()
+    watched.replica.elect(truncate_to=6)
+    watched.report_ends()
+    await watched.start()
+    await watched.cycle(600_000)
+    assert watched.spans == [(0, 6)], ("point is", await watched.recovery_point_ms() - watched.clock.now_ms())
+
+
+@with_watched_replica()
+async def test_age_is_reported_when_the_bucket_is_down_at_startup(watched):
+    watched.tierer.context.claim_status.update(Claim(state=ClaimState.PENDING, epoch=0))
+    watched.tierer.leadership._release(watched.part)  # the state before `join_archive` has succeeded
+    watched.replica.append(5)
+    watched.report_ends()
+    await watched.harness.pin()
+    watched.clock.advance(10 * MAX_AGE_MS)
+    await watched.harness.pin()
+    assert (await watched.status()).oldest_unarchived_ms is not None
+
+
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+@with_watched_replica()
+async def test_multipart_slice_in_the_middle_of_a_file(watched, compression):
+    context = watched.tierer.context
+    remote = RemoteSettings(url="file:/memory", compression=compression, part_bytes=5 << 20, chunk_bytes=1 << 20)
+    context.options = replace(context.options, remote=remote)
+    watched.replica.append(3)
+    await watched.commit(MAX_AGE_MS)
+    watched.replica.append(7, value=os.urandom(1 << 20))
+    await watched.commit(MAX_AGE_MS)
+    assert watched.spans == [(0, 3), (3, 10)]
+    raw = watched.archived_log
+    if compression == "zstd":
+        raw = zstandard.ZstdDecompressor().stream_reader(raw, read_across_frames=True).readall()
+    assert raw == watched.replica.log

@@ -15,7 +15,7 @@ def test_time_of_an_idle_partition_advances_until_it_changes():
     history.record(PART, 15, 400)
     history.confirm_idle([], 500)
     assert [history.last_time_at(PART, offset) for offset in (10, 14, 15)] == [300, 300, 400]
-    assert [history.first_offset_after(PART, time_ms) for time_ms in (299, 300, 400)] == [10, 15, None]
+    assert [history.first_sample_after(PART, time_ms) for time_ms in (299, 300, 400)] == [(10, 300), (15, 400), None]
 
 
 def test_late_response_and_truncation_keep_the_samples_ordered():
@@ -27,12 +27,12 @@ def test_late_response_and_truncation_keep_the_samples_ordered():
 
 def test_memory_is_bounded_and_no_record_seems_younger_than_it_is():
     history = HighWatermarkHistory()
-    for step in range(1000):
-        history.record(PART, step, step)
-    times_ms = [history.last_time_at(PART, offset) for offset in range(1000)]
-    assert all(time_ms <= offset for offset, time_ms in enumerate(times_ms))
+    for step in range(6_000):  # ten minutes with a consumer at the end of the log
+        history.record(PART, step, 100 * step)
+    times_ms = [history.last_time_at(PART, offset) for offset in range(6_000)]
     assert len(set(times_ms)) <= 32
-    assert times_ms[-8:] == list(range(992, 1000))
+    for offset, time_ms in enumerate(times_ms):
+        assert 0 <= 100 * offset - time_ms <= 3_000 + 100 * (6_000 - offset) / 3
 
 
 def test_samples_below_the_archive_are_dropped_before_others():

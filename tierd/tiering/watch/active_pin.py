@@ -15,7 +15,7 @@ from tierd.base.disk import Disk
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import LogBoundary
 from tierd.tiering.watch.log_boundaries import LogFile, open_log
-from tierd.tiering.watch.pin_directory import CONFIRMED
+from tierd.tiering.watch.pin_directory import CONFIRMED, log_bases
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,8 @@ def read_prefixes(folder: Path) -> dict[int, LogBoundary]:
     """Return the recorded prefixes that are still in their files, by base offset. Raises OSError."""
     raw = (folder / CONFIRMED).read_bytes() if (folder / CONFIRMED).exists() else b""
     lines = (map(int, line.split()) for line in re.findall(rb"(?m)^\d{1,19}(?: -?\d{1,19}){5}$", raw))
-    return keep_valid_prefixes(folder, {base: LogBoundary(*values) for base, *values in lines})
+    bases = log_bases(folder) if raw else []
+    return keep_valid_prefixes(folder, {base: LogBoundary(*values) for base, *values in lines if base in bases})
 
 
 def keep_valid_prefixes(folder: Path, prefixes: Mapping[int, LogBoundary]) -> dict[int, LogBoundary]:

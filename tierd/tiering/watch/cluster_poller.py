@@ -44,14 +44,15 @@ class _ActiveSegment(NamedTuple):
 def stat_active_segments(segments: Mapping[PartitionId, _ActiveSegment]) -> dict[PartitionId, ActiveSegmentStat]:
     """Return the base offset, size and mtime of each active segment that has changed since it was last settled.
 
-    Blocking. A segment that has just disappeared is omitted.
+    Blocking. An unreadable segment counts as changed, with a size of -1.
     """
     stats: dict[PartitionId, ActiveSegmentStat] = {}
     for part, (base, path, settled) in segments.items():
         try:
             stat = os.stat(path)
         except OSError:
-            continue  # the next scan will show what happened to it
+            stats[part] = (base, -1, 0)
+            continue
         if (current := (base, stat.st_size, stat.st_mtime_ns)) != settled:
             stats[part] = current
     return stats
@@ -98,7 +99,8 @@ class EndOffsetCache:
         a response stays due.
         """
         for part in self.due(stats) & ends.keys():
-            self._queried[part] = (stats[part], part in log_ends and log_ends[part] <= ends[part].last_stable)
+            is_stable = stats[part][1] >= 0 and part in log_ends and log_ends[part] <= ends[part].last_stable
+            self._queried[part] = (stats[part], is_stable)
         self.update(ends)
 
     def update(self, ends: Mapping[PartitionId, EndOffsets]) -> dict[PartitionId, EndOffsets]:
@@ -202,7 +204,9 @@ class ClusterPoller:
         queried = cache.due(stats)
         ends = await self._ends(queried | extra_partitions)
         cache.record_response(stats, ends, log_ends)
-        self.unanswered, settled = queried - ends.keys(), stats.keys() - cache.due(stats)
+        unanswered = {part for part in queried - ends.keys() if stats[part][1]}
+        self.broker.changes.mark(*unanswered.symmetric_difference(self.unanswered))
+        self.unanswered, settled = unanswered, stats.keys() - cache.due(stats)
         for part, stat in stats.items():
             self._active[part] = self._active[part]._replace(settled=stat if part in settled else None)
         # The high watermark cannot pass the end of an in-sync replica's log.

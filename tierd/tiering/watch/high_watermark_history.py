@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from tierd.base.ids import PartitionId
 
 _MAX_SAMPLES = 32
-_RECENT_SAMPLES = 8
-"""These are exempt from thinning, because the next upload will end among them."""
+_RESOLUTION_MS = 10_000
+"""Errors in ages below this do not matter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +23,14 @@ class _Samples:
 
     def remove(self, indexes: slice) -> None:
         del self.offsets[indexes], self.times_ms[indexes]
+
+    def find_least_useful(self) -> int:
+        """Return the index of the inner sample whose removal adds the least to any age, relative to that age."""
+        times_ms = self.times_ms
+        return min(
+            range(1, len(times_ms) - 1),
+            key=lambda at: (times_ms[at + 1] - times_ms[at - 1]) / (times_ms[-1] - times_ms[at + 1] + _RESOLUTION_MS),
+        )
 
 
 @dataclass(slots=True)
@@ -49,7 +57,8 @@ class HighWatermarkHistory:
         if len(samples.offsets) > _MAX_SAMPLES:
             samples.remove(slice(max(0, bisect_right(samples.offsets, self.archived_to(part)) - 1)))
         if len(samples.offsets) > _MAX_SAMPLES:
-            samples.remove(slice(1, -_RECENT_SAMPLES, 2))
+            at = samples.find_least_useful()
+            samples.remove(slice(at, at + 1))
 
     def end_idle(self, part: PartitionId) -> None:
         """Record that the partition may have changed since the last `confirm_idle`."""
@@ -75,9 +84,9 @@ class HighWatermarkHistory:
         is_current = count == len(samples.offsets) and part in self._idle
         return max(samples.times_ms[count - 1], self._checked_ms) if is_current else samples.times_ms[count - 1]
 
-    def first_offset_after(self, part: PartitionId, time_ms: int) -> int | None:
-        """Return the lowest offset that is known to have been committed after *time_ms*, or None."""
+    def first_sample_after(self, part: PartitionId, time_ms: int) -> tuple[int, int] | None:
+        """Return the offset and time of the first sample after *time_ms*, or None."""
         samples = self._samples.get(part)
         if samples is None or (at := bisect_right(samples.times_ms, time_ms)) == len(samples.offsets):
             return None
-        return samples.offsets[at]
+        return samples.offsets[at], samples.times_ms[at]

@@ -119,9 +119,11 @@ class LeadershipManager:
                 self._changed.add(part)
 
     async def wait_for_slices(self) -> None:
-        """Wait until the slices that are now being prepared are in their views."""
-        for done in list(self._slicing.values()):
-            await done.wait()
+        """Wait until the slices that are now being prepared, or those that supersede them, are in their views."""
+        parts = list(self._slicing)
+        for part in parts * 2:
+            if (done := self._slicing.get(part)) is not None:
+                await done.wait()
 
     def release_lost(self) -> None:
         """Release the partitions that the broker no longer leads or whose head another tierd has written."""

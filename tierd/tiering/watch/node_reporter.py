@@ -37,9 +37,12 @@ class NodeReporter:
     _last_attempt: tuple[int, object] = (0, None)
     """The monotonic time of the last write, and the summary of what it reported."""
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
-    _recovery_points: RecoveryPointTracker | None = None
-    """None until the report of the previous run has been read."""
+    _recovery_points: RecoveryPointTracker = field(init=False)
+    _has_read_previous: bool = False
     _writing: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def __post_init__(self) -> None:
+        self._recovery_points = RecoveryPointTracker(self.context, self.pipeline.broker, self.pipeline.poller.history)
 
     def build_report(self) -> NodeReport:
         """Return the current report, with empty recovery points. Call `unacquired.refresh` first."""
@@ -88,9 +91,10 @@ class NodeReporter:
         context, now_ms = self.context, self.context.clock.monotonic_ms()
         self._last_attempt = now_ms, self._summarize()
         try:
-            tracker = self._recovery_points or await self._load_recovery_points()
+            if not self._has_read_previous:
+                await self._load_recovery_points()
             await self.unacquired.refresh()
-            report = replace(self.build_report(), recovery_points=tracker.collect())
+            report = replace(self.build_report(), recovery_points=self._recovery_points.collect())
             await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
         except TierdError as error:
             if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
@@ -101,12 +105,11 @@ class NodeReporter:
             self._log_throttle.well(Operation.NODE_REPORT)
             context.failures.succeeded(Operation.NODE_REPORT)
 
-    async def _load_recovery_points(self) -> RecoveryPointTracker:
+    async def _load_recovery_points(self) -> None:
         context, bucket = self.context, self.context.bucket
         previous = await context.blocking(lambda: read_node(bucket.store, bucket.keys, context.options.node_id))
-        self._recovery_points = RecoveryPointTracker(context, self.pipeline.broker, self.pipeline.poller.history)
         self._recovery_points.load(() if previous is None else previous.recovery_points or ())
-        return self._recovery_points
+        self._has_read_previous = True
 
     def _summarize(self) -> object:
         return len(self.pipeline.leadership.ownership.terms), self.scheduler.totals.segments, self._describe_problems()

@@ -170,6 +170,8 @@ class PinStore:
     _parts: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     _with_closed: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     """Those of `_parts` that have a closed segment."""
+    _unrecorded: set[PartitionId] = field(default_factory=set)
+    """The partitions whose confirmed prefixes could not be written."""
 
     def load(self, log_dir: Path, pin_dir: Path) -> None:
         """Register *pin_dir* for *log_dir*, and load the pins in it. Raises DiskFull, OSError."""
@@ -253,14 +255,16 @@ class PinStore:
         )
         failure = pinner.run(durable, ends)
         after = _PartitionPins(before.folder, pinner.pins, replica.bases, pinner.active, pinner.prefixes)
-        if after.pins and after.stable != before.stable:
+        if after.log_bases and after.stable != before.stable:
             write_stable(self.disk, after.folder, after.stable)
         if pinner.has_unused_files:
             self._store(replica.id, after)
         elif after.log_bases and after != before:
             self._set(replica.id, after)
-        if after.log_bases and after.prefixes != before.prefixes:
+        if after.log_bases and (after.prefixes != before.prefixes or replica.id in self._unrecorded):
+            self._unrecorded.add(replica.id)
             write_prefixes(self.disk, after.folder, after.prefixes)
+        self._unrecorded.discard(replica.id)
         if failure is not None:
             raise failure
 

@@ -23,7 +23,7 @@ from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import LogBoundary
-from tierd.tiering.watch.active_pin import ActivePin, measure_pinned
+from tierd.tiering.watch.active_pin import ActivePin, keep_valid_prefixes, measure_pinned
 from tierd.tiering.watch.head_coverage import is_divergent
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
 from tierd.tiering.watch.log_boundaries import open_log
@@ -129,6 +129,7 @@ class ReplicaPinner:
         """
         failure = None
         try:
+            self._keep_confirmed(durable)
             self._follow_active()
             epochs = read_epochs(self.replica.directory) if self.pins else []
             self._truncate_diverged(epochs)
@@ -151,6 +152,32 @@ class ReplicaPinner:
         elif self._added:
             self.disk.fsync_dir(self.folder)
         return failure
+
+    def _keep_confirmed(self, durable: Sequence[Span]) -> None:
+        """Turn a confirmed prefix into a stable pin if the replica has started again and not yet reached its end.
+
+        This happens when a partition is reassigned back. The new log replaces the unconfirmed rest.
+        """
+        bases = self.replica.bases
+        for base, end in list(self.prefixes.items()):
+            if base < bases[0] or end.offset <= bases[-1] or covers(durable, base, end.offset):
+                continue
+            if (base in bases and not self._is_replaced(base, end)) or not self._is_same_topic():
+                continue
+            if not keep_valid_prefixes(self.folder, {base: end}):
+                continue  # Kafka has truncated the pinned file itself
+            if self.active is not None and self.active.base == base:
+                self.pins[base], self.active = close_pin(self.folder, self.active), None
+            if base in self.pins:
+                self._truncate(self.pins[base], end.offset)
+
+    def _is_replaced(self, base: int, end: LogBoundary) -> bool:
+        """Return whether Kafka has a file of this name that lacks the batch."""
+        try:
+            with open_log(self.replica.directory, base) as file:
+                return not end.is_in(file.fd)
+        except FileNotFoundError:
+            return False
 
     def _follow_active(self) -> None:
         """Convert the active pin if Kafka has rolled, and the last closed one if Kafka's log now ends in it."""
@@ -199,19 +226,20 @@ class ReplicaPinner:
         unconfirmed = [base for base, pin in self.pins.items() if not pin.stable]
         unconfirmed += [] if self.active is None else [self.active.base]
         start = self._find_contiguous_start()
-        before, self.prefixes = self.prefixes, {}
+        prefixes = {}
         for base in sorted(unconfirmed):
-            end = before.get(base)
+            end = self.prefixes.get(base)
             is_confirmable = ends is not None and start <= base < ends.last_stable
             if end is None and not is_confirmable:
                 continue
             with open_log(self.folder, base, self.replica.directory) as file:
                 if end is not None and end.is_in(file.fd):
-                    self.prefixes[base] = end
+                    prefixes[base] = end
                 found = file.find_boundary(ends.last_stable, end) if ends is not None and is_confirmable else None
             # Records of a later epoch replaced those that the leader reported on.
             if ends is not None and found is not None and found.leader_epoch <= ends.leader_epoch:
-                self.prefixes[base] = max(found, self.prefixes.get(base, found), key=lambda item: item.offset)
+                prefixes[base] = max(found, prefixes.get(base, found), key=lambda item: item.offset)
+        self.prefixes = prefixes
 
     def _find_contiguous_start(self) -> int:
         return contiguous_start([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
@@ -229,12 +257,16 @@ class ReplicaPinner:
         start = self.replica.bases[0]
         for base, pin in self.pins.items():
             if pin.stable and base < start < pin.view.next_base and pin.is_divergent(epochs) and self._is_same_topic():
-                try:
-                    truncate_pinned_segment(self.disk, self.folder, pin.view, start)
-                except CorruptFile as error:
-                    log.warning("cannot truncate a pinned segment that diverged from the partition's log: %s", error)
-                else:
-                    self.pins[base] = _pin_of(self.folder, base).confirmed(start)
+                self._truncate(pin, start)
+
+    def _truncate(self, pin: Pin, stop: int) -> None:
+        """Replace the pin with a stable copy of its records below offset *stop*."""
+        try:
+            truncate_pinned_segment(self.disk, self.folder, pin.view, stop)
+        except CorruptFile as error:
+            log.warning("cannot truncate a pinned segment that the partition's log no longer has: %s", error)
+        else:
+            self.pins[pin.view.base] = _pin_of(self.folder, pin.view.base).confirmed(stop)
 
     def _find_invalid(self, epochs: Sequence[EpochStart]) -> list[int]:
         closed = set(self.replica.bases[:-1])

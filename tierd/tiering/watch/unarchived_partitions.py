@@ -112,7 +112,8 @@ class UnarchivedPartitions:
     def _check_unconfirmed(self, replica: Replica) -> _Finding | None:
         if (error := self.ids.get_error(replica.name.topic)) is not None:
             return _Finding(replica.name, f"cannot resolve the topic id: {error}", is_transient=False)
-        if self.leadership.context.held and self.pin_manager.pins.segments(replica.id) is not None:
+        has_records = self.pin_manager.pins.has_pins(replica.id) or replica.id in self.poller.unanswered
+        if self.leadership.context.held and has_records:
             return _Finding(replica.name, "the topic id is not resolved yet", is_transient=True)
         return None
 
@@ -124,11 +125,12 @@ class UnarchivedPartitions:
             offsets = ", ".join(f"{start} to {stop - 1}" for start, stop in view.lost)
             reason = f"offsets {offsets} are missing from {replica.directory}, although its indexes mention them"
             return _Finding(replica.name, reason, is_transient=False)
-        if view is not None or self.pin_manager.pins.segments(replica.id) is None:
+        is_answered = replica.id not in self.poller.unanswered
+        if is_answered and (view is not None or not self.pin_manager.pins.has_pins(replica.id)):
             return None
         if not self.leadership.context.held:
             return None  # reported once for the whole bucket
-        if replica.id in self.poller.end_offsets.by_partition:
+        if is_answered and replica.id in self.poller.end_offsets.by_partition:
             return _Finding(replica.name, "this instance has not taken over the partition yet", is_transient=True)
         reason = "the broker has not reported its end offsets and leader epoch, which requires Kafka 2.1 or later"
         return _Finding(replica.name, self.poller.error or reason, is_transient=True)

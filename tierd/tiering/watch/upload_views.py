@@ -102,8 +102,8 @@ class _FirstUnarchived(NamedTuple):
     base: int
     offset: int
     position: int
-    timestamp_ms: int
-    """At most the file's modification time."""
+    since_ms: int
+    """Its timestamp as a monotonic time."""
 
 
 @dataclass(slots=True)
@@ -128,7 +128,7 @@ class UploadViewBuilder:
     request: SliceRequest | None = None
     """The slice that the last view lacks."""
     due_ms: int | None = None
-    """The monotonic time at which the oldest unarchived record reaches the age limit, if that is still ahead."""
+    """The monotonic time at which further records reach the age limit."""
     _settings: tuple[TopicDefaults, TopicSettings] | None = None
     _prepared: tuple[SliceRequest, SegmentSlice | None] | None = None
     _last_slice: SegmentSlice | None = None
@@ -154,6 +154,7 @@ class UploadViewBuilder:
             uploadable = downloaded or uploadable_prefix(pinned, end)
             local_start = pinned.contiguous_from if pinned.closed else kafka_start
             held = [*uploadable.spans, *pinned.stable.spans, (local_start, ends.high_watermark + 1)]
+            held += [] if tail.active is None else [(tail.active.base, tail.active.next_base)]
             held_from = min((start for start, stop in held if stop > end), default=end)
             if held_from > end:
                 self._skip_gap(end, held_from)
@@ -193,8 +194,11 @@ class UploadViewBuilder:
         if now_ms < since_ms + max_age_ms:
             self.due_ms = since_ms + max_age_ms
             return self.flush_to
-        younger = self.history.first_offset_after(self.replica.id, now_ms - max_age_ms)
-        return max(self.flush_to, ends.high_watermark if younger is None else younger)
+        younger = self.history.first_sample_after(self.replica.id, now_ms - max_age_ms)
+        if younger is None or younger[0] >= ends.high_watermark:
+            return max(self.flush_to, ends.high_watermark)
+        self.due_ms = younger[1] + max_age_ms  # the due records may be held back until later ones are due too
+        return max(self.flush_to, younger[0])
 
     def _with_slice(self, pinned: PinnedSegments, tail: PinnedTail, start: int, due_to: int) -> PinnedSegments:
         """Return *pinned* with the slice that starts at *start*, if one is needed and prepared."""
@@ -224,16 +228,15 @@ class UploadViewBuilder:
             return since_ms
         if self._first is None or self._first[:2] != (segment.base, end):
             self._first = await asyncio.to_thread(self._read_first_unarchived, tail.directory, segment, end)
-        if since_ms is not None:
-            return since_ms
-        clock = self.context.clock
-        return clock.monotonic_ms() - max(0, clock.now_ms() - max(self._first.timestamp_ms, self.created_ms))
+        return self._first.since_ms if since_ms is None else since_ms
 
     def _read_first_unarchived(self, directory: Path, segment: SegmentView, offset: int) -> _FirstUnarchived:
         with open_log(directory, segment.base, self.replica.directory) as file:
             position = file.find_position(offset)
             timestamp_ms = file.read_timestamp_ms(position, segment.append_ms)
-        return _FirstUnarchived(segment.base, offset, position, timestamp_ms)
+        clock = self.context.clock
+        age_ms = max(0, clock.now_ms() - max(timestamp_ms, self.created_ms))
+        return _FirstUnarchived(segment.base, offset, position, clock.monotonic_ms() - age_ms)
 
     def _with_active_segment(
         self, view: PartitionView, active: SegmentView | None, end: int, since_ms: int | None
@@ -277,7 +280,7 @@ class UploadViewBuilder:
         if (diverged := self.diverged) is not None:
             if self.replica.bases[0] > diverged.segment.base and not segment_spanning(pinned.stable.closed, copied_to):
                 self._downloaded = await self.context.blocking(lambda: self._download_prefix(diverged), Priority.BULK)
-            self.diverged = None
+            self.diverged, self.flush_to = None, max(self.flush_to, diverged.stop)  # these had been archived
         return None if self._downloaded is None else PinnedSegments(self.folder, (self._downloaded,))
 
     def _download_prefix(self, diverged: DivergedSegment) -> SegmentView | None:

@@ -28,9 +28,10 @@ class WatchCopy:
             return await tierer.commands.copy(wait=False, timeout_ms=timeout_ms, report=report)
         await pipeline.gap_filler.fill_now()
         deadline_ms = None if timeout_ms is None else started_ms + timeout_ms
-        result = await self._copy_until(self._find_closed_ends() | committed, deadline_ms, report)
+        targets = self._find_closed_ends() | committed
+        result = await self._copy_until(targets, deadline_ms, report)
         if result.outcome is Outcome.DONE:
-            result = self._with_unarchived(result, committed, roll=roll)
+            result = self._with_unarchived(result, targets, roll=roll)
         result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms))
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
             await pipeline.run_once()  # so that the recovery points of idle partitions are later than the group offsets
@@ -94,7 +95,7 @@ class WatchCopy:
         return behind
 
     def _with_unarchived(
-        self, result: CommandResult, committed: Mapping[PartitionId, int], *, roll: bool
+        self, result: CommandResult, targets: Mapping[PartitionId, int], *, roll: bool
     ) -> CommandResult:
         """Change the outcome if records that the command should have uploaded are not in the bucket."""
         pipeline, views = self.tierer.pipeline, self.tierer.context.views
@@ -103,16 +104,20 @@ class WatchCopy:
             what = "active" if roll else "closed"
             return replace(result, outcome=Outcome.PINNED, detail=f"{what} segments cannot be uploaded yet: {error}")
         left = [
-            UnfinishedPartition(part, views[part].name.topic, end, self._explain(part, end, committed[part]))
-            for part, end in self._find_behind(committed).items()
+            UnfinishedPartition(part, views[part].name.topic, end, self._explain(part, end, targets[part]))
+            for part, end in self._find_behind(targets).items()
         ]
         if left:
             detail = f"{views[left[0].part].name}: {left[0].waiting.detail}"
             return replace(result, outcome=Outcome.PINNED, detail=detail, left=(*result.left, *left))
         for replica in pipeline.broker.find_led() if roll else ():
-            if replica.id in pipeline.poller.unanswered or replica.id not in committed:
-                detail = f"{replica.name}: the broker has not reported the partition's end offsets; try again"
-                return replace(result, outcome=Outcome.PINNED, detail=detail)
+            if replica.id in pipeline.poller.unanswered or replica.id not in targets:
+                problem = "the broker has not reported the partition's end offsets"
+            elif targets[replica.id] and replica.id not in views:
+                problem = "this instance has not taken over the partition yet"
+            else:
+                continue
+            return replace(result, outcome=Outcome.PINNED, detail=f"{replica.name}: {problem}; try again")
         return result
 
     def _explain(self, part: PartitionId, start: int, stop: int) -> Waiting:

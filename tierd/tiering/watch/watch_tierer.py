@@ -7,6 +7,7 @@ the instances of one cluster share a bucket.
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import filterfalse
 
 from tierd.base.clock import Clock
@@ -65,6 +66,12 @@ class _KafkaLocalTier(ExternalLocalTier):
 
     def remote_changed(self, remote: RemotePartition) -> None:
         self._changes.mark(remote.id)
+
+
+def _find_archived_end(catalog: Catalog, inventory: BucketInventory, part: PartitionId) -> int:
+    """Return where the partition's archive ends. Only the leader's catalog is current."""
+    known = catalog.partition(part) or inventory.heads.get(part)
+    return 0 if known is None else known.copied_to or 0
 
 
 class WatchTierer(BaseTierer):
@@ -135,7 +142,7 @@ class WatchTierer(BaseTierer):
         broker.assigned_ids = load_assigned_ids(context.catalog)
         dropped = DroppedPins(context.catalog)
         ids = TopicIdResolver(context, broker, access.log_dirs, inventory)
-        history = HighWatermarkHistory(lambda part: (head.copied_to or 0) if (head := inventory.heads.get(part)) else 0)
+        history = HighWatermarkHistory(partial(_find_archived_end, context.catalog, inventory))
         poller = ClusterPoller(broker, access.cluster, self._watch_threads, context.clock, history)
         pin_manager = PinManager(
             context,

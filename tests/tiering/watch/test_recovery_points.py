@@ -1,0 +1,68 @@
+"""A recovery point in the node report never claims more than the bucket has."""
+
+import os
+
+from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
+from tierd.config.topic_settings import HOUR_MS
+
+
+@with_watched_replica()
+async def test_recovery_point_follows_the_archive_and_advances_while_idle(watched):
+    await watched.cycle(5_000)
+    empty_ms = watched.clock.now_ms()
+    assert await watched.recovery_point_ms() == empty_ms
+    watched.replica.append(5)
+    await watched.commit(5_000)
+    await watched.cycle(5_000)
+    assert await watched.recovery_point_ms() == empty_ms
+    await watched.stop()
+    await watched.start()
+    assert await watched.recovery_point_ms() == empty_ms
+    await watched.cycle(MAX_AGE_MS)
+    await watched.cycle(10 * MAX_AGE_MS)
+    idle_ms = watched.clock.now_ms()
+    assert await watched.recovery_point_ms() == idle_ms
+    watched.cluster.in_sync = frozenset({2})
+    watched.report_ends(leader=2)
+    await watched.cycle(MAX_AGE_MS)
+    assert await watched.recovery_point_ms() == idle_ms
+
+
+@with_watched_replica()
+async def test_recovery_point_stops_while_the_directory_is_unreadable(watched, monkeypatch):
+    watched.replica.append(2)
+    await watched.commit(MAX_AGE_MS)
+    await watched.cycle(1000)
+    written_ms = watched.clock.now_ms()
+    watched.replica.append(5)
+    watched.report_ends()
+    watched.store.before = fail_uploads
+    real, prefix = os.stat, str(watched.replica.directory)
+
+    def stat(path, *args, **kwargs):
+        if str(path).startswith(prefix):
+            raise PermissionError(13, "Permission denied", str(path))
+        return real(path, *args, **kwargs)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", stat)
+        for _ in range(3):
+            watched.clock.advance(MAX_AGE_MS)
+            await watched.tierer.pipeline.run_once()
+        point_ms = await watched.recovery_point_ms()
+    assert watched.spans == [(0, 2)]
+    assert point_ms - written_ms <= 0
+
+
+@with_watched_replica(max_age_ms=HOUR_MS)
+async def test_forward_clock_step_does_not_advance_the_recovery_point(watched):
+    await watched.cycle(1000)
+    watched.clock.advance(1000)
+    written_ms = watched.clock.now_ms()
+    watched.replica.append(5)
+    await watched.commit()
+    real = watched.clock.now_ms
+    watched.clock.now_ms = lambda: real() + 600_000
+    await watched.cycle(1000)
+    assert watched.spans == []
+    assert await watched.recovery_point_ms() - written_ms < 0

@@ -1,0 +1,97 @@
+"""`tierd copy --wait [--roll]` in watch mode succeeds only if the records are in the bucket."""
+
+import asyncio
+import threading
+
+import pytest
+
+from kit.harnesses.watched_replica import MAX_AGE_MS, with_watched_replica
+from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.watch.upload_views import UploadViewBuilder
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch):
+    monkeypatch.setattr("tierd.tiering.watch.watch_copy._STABLE_PAUSE_S", 0)
+    monkeypatch.setattr("tierd.tiering.watch.pipeline._CATCH_UP_PAUSE_S", 0)
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_copy_with_roll_uploads_the_active_segment(watched):
+    watched.replica.append(5)
+    watched.report_ends()
+    assert ((await watched.copy(roll=False)).segments, watched.spans) == (0, [])
+    planned = await watched.tierer.commands.plan_copy(roll=True)
+    assert [(row.start, row.stop, row.bytes) for row in planned.planned] == [(0, 5, len(watched.replica.log))]
+    result = await watched.copy(roll=True)
+    assert (result.outcome, result.segments, result.bytes) == (Outcome.DONE, 1, len(watched.replica.log))
+    assert watched.spans == [(0, 5)]
+    assert (await watched.copy(roll=True)).segments == 0
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_copy_with_roll_reports_what_it_could_not_upload(watched):
+    watched.replica.append(2)
+    watched.replica.append(producer=1)
+    watched.report_ends()
+    result = await watched.copy(roll=True)
+    assert (result.outcome, watched.spans) == (Outcome.PINNED, [(0, 2)])
+    assert "orders-0: offsets 2 to 2 wait for an open transaction" in result.detail
+    watched.replica.end_transaction(1)
+    await watched.commit()
+    await watched.copy(roll=True)
+    watched.replica.append(1)
+    watched.cluster.end_offsets.clear()
+    result = await watched.copy(roll=True)
+    assert (result.outcome, "has not reported" in result.detail) == (Outcome.PINNED, True)
+
+
+@with_watched_replica()
+async def test_copy_waits_for_a_slice_that_replaces_one_in_progress(watched, monkeypatch):
+    replica = watched.replica
+    replica.append(3)
+    await watched.commit(MAX_AGE_MS)
+    replica.append(3)
+    await watched.commit()
+    real = UploadViewBuilder.prepare_slice
+
+    def slow(self, request):
+        threading.Event().wait(0.5)
+        real(self, request)
+
+    monkeypatch.setattr(UploadViewBuilder, "prepare_slice", slow)
+    watched.clock.advance(MAX_AGE_MS)
+    await watched.tierer.pipeline.run_once()
+    await asyncio.sleep(0.01)
+    replica.append(1)
+    replica.roll()
+    watched.report_ends()
+    result = await watched.copy(roll=False)
+    assert (result.outcome, watched.spans[-1][1]) == (Outcome.DONE, 7)
+
+
+@with_watched_replica()
+async def test_copy_roll_does_not_succeed_for_an_unacquired_partition(watched):
+    """An upload of the previous leader epoch is still in flight."""
+    uploading, gate = threading.Event(), threading.Event()
+
+    def hang(operation, key):
+        if operation == "put" and key.endswith(".log"):
+            uploading.set()
+            gate.wait(60)
+
+    watched.replica.append(5)
+    await watched.commit()
+    watched.store.before = hang
+    watched.clock.advance(MAX_AGE_MS)
+    await watched.tierer.pipeline.run_once()
+    await watched.tierer.leadership.wait_for_slices()
+    await asyncio.to_thread(uploading.wait, 60)
+    watched.replica.elect()
+    watched.replica.append(2)
+    watched.report_ends()
+    result = await watched.copy(roll=True)
+    spans = watched.spans
+    gate.set()
+    assert spans == []
+    assert result.outcome is not Outcome.DONE

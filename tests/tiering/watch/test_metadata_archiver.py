@@ -32,7 +32,7 @@ from tierd.tiering.watch.metadata_client import (
     to_topic_config,
 )
 from tierd.tiering.watch.metadata_merge import KEEP_DELETED_MS, ArchiveIds, Observation, merge_topics
-from tierd.tiering.watch.metadata_reader import BATCH, MetadataReader
+from tierd.tiering.watch.metadata_reader import BATCH, DESCRIBE_ALL_EVERY, MetadataReader
 from tierd.tiering.watch.metadata_schedule import IDLE_INTERVALS, MAX_SKIPPED_INTERVALS, ConfigRotation
 
 OLD, NEW, ASSIGNED, REASSIGNED = (Uuid(letter * 16) for letter in (b"o", b"n", b"a", b"r"))
@@ -61,7 +61,9 @@ class Cluster:
         if self.cluster_id is None:
             raise ClusterUnavailable("no response")
         groups = self.groups.keys() - self.unlisted
-        return ClusterListing(cluster_id=self.cluster_id, brokers=(1, 2, 3), topics=set(self.topics), groups=groups)
+        return ClusterListing(
+            cluster_id=self.cluster_id, brokers=(1, 2, 3), topics=dict.fromkeys(self.topics, 1), groups=groups
+        )
 
     def describe_topics(self, names):
         found = {name: TopicDescription(topic_id, 1, 3) for name, topic_id in self.topics.items()}
@@ -276,6 +278,19 @@ def test_assigned_ids_are_used_and_not_passed_to_a_recreated_topic(fleet, kafka_
     fleet.assign(ASSIGNED, REASSIGNED)
     fleet.step()
     assert fleet.by_id() == {ASSIGNED: 5, REASSIGNED: 1}
+
+
+@pytest.mark.parametrize("groups", [{}, {"g": {"t": 1}}])
+def test_recreated_topic_without_offsets_is_noticed_at_the_latest_by_the_first_commit(fleet, groups):
+    fleet.kafka.groups = {}
+    fleet.step()
+    fleet.kafka.topics["t"] = NEW
+    fleet.step()
+    assert len(fleet.archived.topics("t")) == 1
+    fleet.kafka.groups = groups
+    fleet.step(*[1] * (1 if groups else DESCRIBE_ALL_EVERY))
+    assert [topic.topic_id for topic in fleet.archived.topics("t")] == [OLD, NEW]
+    assert fleet.by_id() == ({NEW: 1} if groups else {})
 
 
 def test_recreated_topic_continues_a_history_that_a_replica_confirms():

@@ -50,7 +50,8 @@ Commits = Mapping[TopicPartition, Commit]
 class ClusterListing:
     cluster_id: str | None
     brokers: Collection[int] = ()
-    topics: Collection[str] = ()
+    topics: Mapping[str, int]
+    """The partition count of each topic."""
     groups: Collection[str] = ()
     """Never known to be complete: Kafka omits those of a broker that is down."""
     may_list_all_groups: bool = True
@@ -93,7 +94,7 @@ class MetadataClient:
         return ClusterListing(
             cluster_id=metadata.cluster_id,
             brokers=set(metadata.brokers),
-            topics=set(metadata.topics),
+            topics={name: len(topic.partitions) for name, topic in metadata.topics.items()},
             # librdkafka cannot query the empty group id, which only obsolete clients use.
             groups={group.group_id for group in groups.valid if group.group_id},
             may_list_all_groups=AclOperation.DESCRIBE in operations,

@@ -20,6 +20,8 @@ T = TypeVar("T")
 
 BATCH = 250
 """The number of groups or topics that are queried at once."""
+DESCRIBE_ALL_EVERY = 5
+"""Describing costs CPU time per partition, so the polls in between skip the topics that seem unchanged."""
 _USER = "the Kafka user in watch.client lacks"
 
 
@@ -43,6 +45,7 @@ class MetadataReader:
         self._rotation = ConfigRotation()
         self._configs_denied: set[str] = set()
         self._has_failed = False
+        self._polls = 0
         self._thread = ThreadPoolExecutor(1, "kafka-metadata")
 
     def close(self) -> None:
@@ -72,7 +75,10 @@ class MetadataReader:
         consumed = {entry.topic for group in groups for entry in group.offsets}
         deleted = {topic.topic for topic in topics} - live.keys()
         names = {*filter(self._is_selected, listing.topics), *live, *(consumed - deleted)}
-        described = await self._query(client.describe_topics, names)
+        is_full = all_configs or reconnect or self._polls % DESCRIBE_ALL_EVERY == 0
+        self._polls += 1
+        assumed = {} if is_full else _assume_unchanged(live, listing, consumed)
+        described = {**assumed, **await self._query(client.describe_topics, names - assumed.keys())}
         existing = {name: topic for name, topic in described.items() if isinstance(topic, TopicDescription)}
         due = set(existing if all_configs else self._rotation.select(existing))
         due.update(name for name, topic in existing.items() if _lacks_config(live.get(name), topic))
@@ -106,6 +112,20 @@ class MetadataReader:
             if all(value is Unreadable.FAILED for value in batch.values()):
                 break
         return found
+
+
+def _assume_unchanged(
+    archived: Mapping[str, KafkaTopicSettings], listing: ClusterListing, consumed: Collection[str]
+) -> dict[str, TopicDescription]:
+    """Return the archived descriptions of the topics without offsets that are still listed with as many partitions.
+
+    Each is checked before new offsets or settings are recorded for it.
+    """
+    return {
+        name: TopicDescription(topic.kafka_topic_id, topic.partitions, topic.replication_factor)
+        for name, topic in archived.items()
+        if listing.topics.get(name) == topic.partitions and name not in consumed
+    }
 
 
 def _lacks_config(archived: KafkaTopicSettings | None, topic: TopicDescription) -> bool:

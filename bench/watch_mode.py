@@ -1,10 +1,12 @@
 """Measures the overhead of watch mode, with many idle partitions and with one busy partition.
 
-    python -m bench.watch_mode [idle] [busy] [scan] [--partitions 5000] [--seconds 60] [--rounds 5] [--mib 1024]
+    python -m bench.watch_mode [idle] [busy] [scan] [memory] [--partitions 5000] [--seconds 60] [--rounds 5]
 
-Kafka is measured alternately with and without tierd. The bucket is a directory on the same disk. `scan` needs no Kafka.
+Kafka is measured alternately with and without tierd. The bucket is a directory on the same disk. `scan` and `memory`
+need no Kafka.
 """
 
+import asyncio
 import os
 import shutil
 import tempfile
@@ -22,6 +24,7 @@ from bench import raw_client, servers
 from bench.measure import MIB, BackgroundLoad, Sample, describe_machine, interleaved, private_mib, spread, timed
 from bench.produce_fetch import batch_of
 from kit.harnesses.daemon_ops import until
+from kit.harnesses.long_archive import LongArchive, measure_node
 from kit.servers import kafka as kafka_kit
 from kit.servers.watch_daemon import WatchDaemon, watching
 from tierd.base.clock import SystemClock
@@ -34,7 +37,9 @@ from tierd.tiering.watch.log_dir_scanner import MIN_MTIME_AGE_MS, ScanResult, sc
 ALONE, WITH_TIERD = "Kafka alone", "with tierd in watch mode"
 SETTINGS = {"log.segment.bytes": str(64 * MIB), "log.segment.delete.delay.ms": "1000"}
 MANY = "many"
-TABLES = ("idle", "busy", "scan")
+TABLES = ("idle", "busy", "scan", "memory")
+_SEGMENTS_PER_PARTITION = 1_500
+"""One page of the head, and the average number of entries in the head itself."""
 
 
 @click.command()
@@ -44,7 +49,10 @@ TABLES = ("idle", "busy", "scan")
 @click.option("--rounds", default=5, show_default=True, help="Measured `busy` rounds, after one warm-up round.")
 @click.option("--mib", default=1024, show_default=True, help="MiB written in each round.")
 @click.option("--files", default=1_000_000, show_default=True, help="Files in the log directory of `scan`.")
-def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib: int, files: int) -> None:
+@click.option("--segments", default=15_000, show_default=True, help="Segments in the bucket of `memory`.")
+def main(
+    tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib: int, files: int, segments: int
+) -> None:
     """Measure and print the given tables, or all of them. Progress goes to stderr."""
     for table in tables or TABLES:
         background = BackgroundLoad()
@@ -52,6 +60,8 @@ def main(tables: Sequence[str], partitions: int, seconds: int, rounds: int, mib:
             directory = Path(folder)
             if table == "scan":
                 lines = _scan(directory, partitions, files)
+            elif table == "memory":
+                lines = _memory(directory, segments)
             else:
                 with kafka_kit.running(directory / "kafka", SETTINGS, servers.KAFKA_JVM) as kafka:
                     home = directory / "tierd"
@@ -88,6 +98,28 @@ def _scan(log_dir: Path, partitions: int, files: int) -> list[str]:
         )
         found = sum(len(replica.bases) for replica in snapshot.replicas.by_id.values())
         lines.append(f"| {name} | {found:,} | {time.process_time() - started_s:.2f} |")
+    return lines
+
+
+def _memory(directory: Path, segments: int) -> list[str]:
+    """Measure the Python objects of a node that starts on a long archive, and return the lines of a Markdown table.
+
+    The same partitions with one segment each are the baseline.
+    """
+    partitions = max(1, segments // _SEGMENTS_PER_PARTITION)
+    segments = partitions * _SEGMENTS_PER_PARTITION
+    archives = [LongArchive(partitions, count) for count in (1, 1, _SEGMENTS_PER_PARTITION)]  # the first warms up
+    lines = [
+        f"| {segments:,} segments in {partitions:,} partitions | retained MB per 100,000 segments | startup peak MB |",
+        "| --- | --- | --- |",
+    ]
+    for role in ("follower", "leader"):
+        _, short, long = (
+            asyncio.run(measure_node(directory / f"{role}-{number}", archive, is_leader=role == "leader"))
+            for number, archive in enumerate(archives)
+        )
+        per_segment_bytes = (long.retained_bytes - short.retained_bytes) / (segments - partitions)
+        lines.append(f"| {role} | {per_segment_bytes * 100_000 / 1e6:.1f} | {long.peak_bytes / 1e6:.0f} |")
     return lines
 
 

@@ -9,7 +9,7 @@ import hashlib
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, islice
 
 import zstandard
 
@@ -21,6 +21,8 @@ from tierd.remote.segment.manifest import EpochStart
 MAX_PAGE_ENTRIES = 1_000
 """The head object itself always holds fewer entries than this."""
 _MAX_BYTES = 64 * 1024 * 1024
+_READ_BYTES = 256 * 1024
+"""A read allocates its full size, whatever the size of the page."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +102,7 @@ def parse_page(raw: bytes, page: Page, where: str) -> tuple[HeadEntry, ...]:
     """Return the segment entries in a head page, after checking its SHA-256. Raise CorruptFile or NewerFormat."""
     try:
         with zstandard.ZstdDecompressor().stream_reader(raw) as reader:
-            plain = reader.read(_MAX_BYTES)
+            plain = b"".join(islice(iter(lambda: reader.read(_READ_BYTES), b""), _MAX_BYTES // _READ_BYTES))
     except zstandard.ZstdError as error:
         raise CorruptFile(where, 0, f"invalid zstd frame: {error}") from error
     if hashlib.sha256(plain).hexdigest() != page.sha256:

@@ -8,6 +8,7 @@ behind the manifests, but is never ahead of them.
 import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import TypeVar
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
@@ -18,6 +19,8 @@ from tierd.remote.metadata.json_document import DocumentCodec, Id, NewerFormat, 
 from tierd.remote.object_keys import HeadKey, Keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store import ObjectStore
+
+T = TypeVar("T")
 
 _TRIES = 5
 ALL_OFFSETS = 2**63 - 1
@@ -37,11 +40,8 @@ class Gap:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Head:
-    """A partition's metadata object, with its committed segments, log start offset, gaps and leader epochs.
-
-    It is stored as `tierd/partitions/<topic>-<id>/<partition>.json`.
-    """
+class HeadFields:
+    """The fields of a `Head` other than its entries."""
 
     topic: str
     topic_id: Id
@@ -67,13 +67,26 @@ class Head:
     """Compaction may have removed records below this offset, and none at or above it. None: unknown."""
     pages: tuple[Page, ...] = field(default=(), compare=False)
     """The pages that hold the older entries. `update_head` sets this field."""
-    entries: tuple[HeadEntry, ...] = ()
-    """All committed segments in offset order. The stored object has only those that follow its pages."""
 
     @property
     def released_to(self) -> int:
         """The offset below which data has been released for deletion."""
         return 0 if self.log_start == self.begun_at else self.log_start
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Head(HeadFields):
+    """A partition's metadata object, with its committed segments, log start offset, gaps and leader epochs.
+
+    It is stored as `tierd/partitions/<topic>-<id>/<partition>.json`.
+    """
+
+    entries: tuple[HeadEntry, ...] = ()
+    """All committed segments in offset order. The stored object has only those that follow its pages."""
+
+    @property
+    def entry_count(self) -> int:
+        return len(self.entries)
 
     def names(self, segment_id: Uuid) -> bool:
         """Return whether the head lists the segment *segment_id*."""
@@ -103,12 +116,23 @@ def load_head(
 
     Pages that the earlier head *before* had are not read again. A missing or corrupt page makes the head corrupt.
     """
-    head, etag = HEAD.now(store, key, on_rotten)
     known = {} if before is None else group_by_page(before.entries, before.pages)
-    while head is not None and head.pages:
+
+    def add_pages(head: Head) -> Head:
+        older = [entry for page in head.pages for entry in known.get(page) or read_page(store, keys, head, page)]
+        return replace(head, entries=(*older, *head.entries)) if older else head
+
+    return load_head_as(store, key, add_pages, on_rotten)
+
+
+def load_head_as(
+    store: ObjectStore, key: str, convert: Callable[[Head], T], on_rotten: OnCorrupt | None = None
+) -> tuple[T | None, str | None]:
+    """Like `load_head`, but return `convert(stored object)`, which may call `read_page` and may run several times."""
+    head, etag = HEAD.now(store, key, on_rotten)
+    while head is not None:
         try:
-            older = [entry for page in head.pages for entry in known.get(page) or _read_page(store, keys, head, page)]
-            return replace(head, entries=(*older, *head.entries)), etag
+            return convert(head), etag
         except NewerFormat:
             raise
         except CorruptFile as error:
@@ -120,10 +144,11 @@ def load_head(
                 raise
             on_rotten(HEAD.encode(failed), str(error))
             return None, etag
-    return head, etag
+    return None, etag
 
 
-def _read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[HeadEntry, ...]:
+def read_page(store: ObjectStore, keys: Keys, head: Head, page: Page) -> tuple[HeadEntry, ...]:
+    """Return the entries in one of the head's pages. Raise CorruptFile or NewerFormat."""
     key = _page_key(keys, head, page)
     try:
         return parse_page(store.get(key), page, key)

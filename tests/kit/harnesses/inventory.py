@@ -9,7 +9,7 @@ from kit.golden import golden
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.heads import Head, update_head
 from tierd.remote.object_keys import Keys
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
 from tierd.remote.store_factory import Bucket
@@ -17,6 +17,8 @@ from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.inventory.bucket_inventory import BucketInventory, InventoryChanges
+from tierd.tiering.inventory.head_summary import HeadSummary, load_summary
+from tierd.tiering.inventory.spill_file import SpillFile
 
 KEYS = Keys("tier/")
 PLAIN = Uuid.parse("pysNnPZjQveUrPTnyXRpQQ")
@@ -102,3 +104,12 @@ def head_of(harness: InventoryHarness) -> Head:
         topic="plain", topic_id=PLAIN, partition=0, epoch=3, incarnation=PLAIN, updated_ms=0, copied_to=END,
         entries=entries,
     )  # fmt: skip
+
+
+def summarize(head: Head) -> HeadSummary:
+    """Return *head* as a scan keeps it."""
+    bucket = Bucket(MemoryStore(FakeClock()), KEYS, "memory:")
+    update_head(bucket.store, KEYS, lambda _: head, topic=head.topic, topic_id=head.topic_id, partition=head.partition)
+    summary = load_summary(bucket, KEYS.head(head.topic, head.topic_id, head.partition), SpillFile(None), None)
+    assert summary is not None
+    return summary

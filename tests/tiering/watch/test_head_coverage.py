@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from kit.harnesses.inventory import summarize
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
@@ -31,13 +32,15 @@ HEAD = Head(
 
 
 def test_offsets_after_the_remote_end_are_left_to_the_leader() -> None:
-    assert missing_ranges(HEAD, [(0, 30), (30, 60)], beyond_end=False) == [(0, 10), (20, 40)]
-    assert missing_ranges(HEAD, [(45, 60)], beyond_end=True) == [(50, 60)]
+    for head in (HEAD, summarize(HEAD)):
+        assert missing_ranges(head, [(0, 30), (30, 60)], beyond_end=False) == [(0, 10), (20, 40)]
+        assert missing_ranges(head, [(45, 60)], beyond_end=True) == [(50, 60)]
 
 
 def test_offsets_released_by_retention_are_not_filled() -> None:
     later = replace(HEAD, log_start=40)
     assert missing_ranges(later, [(0, 50)], beyond_end=True) == []
+    assert missing_ranges(summarize(later), [(0, 50)], beyond_end=True) == []
     assert with_lower_log_start(later, 0) == later
     assert with_lower_log_start(HEAD, 0).log_start == 0
 
@@ -59,7 +62,9 @@ def test_record_is_divergent_if_the_history_has_another_epoch(offset: int, epoch
 
 
 def test_remote_segments_discarded_by_a_later_election_are_detected() -> None:
-    head = replace(HEAD, entries=tuple(replace(item, epochs=(EpochStart(3, item.base),)) for item in HEAD.entries))
+    entries = tuple(replace(item, epochs=(EpochStart(3, item.base),)) for item in HEAD.entries)
+    head = summarize(replace(HEAD, entries=entries))
+    assert divergence_start(head, [EpochStart(3, 0), EpochStart(4, 15)]) == 10
     assert divergence_start(head, [EpochStart(3, 0), EpochStart(4, 45)]) == 40
     assert divergence_start(head, [EpochStart(3, 0), EpochStart(4, 50)]) is None
     assert divergence_start(head, [EpochStart(2, 0)]) is None  # here the replica is out of date, not the head

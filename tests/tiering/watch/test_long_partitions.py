@@ -12,9 +12,10 @@ from kit.builders.kafka_log_dirs import remove_segment, write_partition, write_s
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.base.clock import SystemClock
+from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.heads import HEAD, Head, read_head
+from tierd.remote.metadata.heads import HEAD, Gap, Head, read_head
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import to_head_entry
@@ -144,6 +145,20 @@ def test_changed_pages_are_rebuilt_and_another_writer_is_noticed(tmp_path: Path)
             HEAD.put(long.store, key, later := replace(HEAD.get(long.store, key)[0], epoch=5))
             assert not await long.tierer.publisher.write_heads([long.part])
             assert HEAD.get(long.store, key)[0] == later
+        finally:
+            await long.close()
+
+    asyncio.run(run())
+
+
+def test_recording_a_gap_does_not_recreate_a_deleted_head(tmp_path: Path) -> None:
+    async def run() -> None:
+        long = LongPartition(tmp_path)
+        try:
+            await long.start()
+            long.store.delete([KEYS.head("orders", long.part.topic_id, 0)])
+            with pytest.raises(TierdError, match="head has been deleted"):
+                long.tierer.pipeline.gap_filler.filler(NAME, long.part).record([Gap(start=0, stop=2, reason="full")])
         finally:
             await long.close()
 

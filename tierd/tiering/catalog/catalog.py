@@ -96,6 +96,11 @@ class Catalog:
         """Open or create the catalog. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
         return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog"), path)
 
+    @property
+    def directory(self) -> Path | None:
+        """The directory of the database file, or None if the database is in memory."""
+        return None if self._path == _IN_MEMORY else self._path.parent
+
     def close(self) -> None:
         if self._reader is not None:
             with self._read_lock:

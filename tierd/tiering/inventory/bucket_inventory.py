@@ -2,7 +2,7 @@
 
 import logging
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import RemoteUnavailable
@@ -13,9 +13,8 @@ from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import CLAIM, OwnerClaim
-from tierd.remote.metadata.heads import Head, load_head
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
-from tierd.remote.object_keys import HeadKey, OwnerKey, TopicFileKey
+from tierd.remote.object_keys import HeadKey, ObjectKind, OwnerKey, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -23,11 +22,13 @@ from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.tiering.catalog.overlap_resolution import RunStart
 from tierd.tiering.inventory.document_cache import DocumentCache
+from tierd.tiering.inventory.head_summary import HeadSummary, load_summary
 from tierd.tiering.inventory.holder_index import HolderIndex
+from tierd.tiering.inventory.object_lister import ObjectLister, PartitionListing
 from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
 from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.inventory.spill_file import SpillFile
 from tierd.tiering.inventory.tail_scan import TailScan, plan_tail_scan
-from tierd.tiering.verify.partition_objects import PartitionObjects, group_by_partition
 from tierd.tiering.verify.stoppable_group import stoppable_group
 
 
@@ -52,6 +53,12 @@ def assign_names(topics: Iterable[NameCandidate]) -> dict[Uuid, str]:
 
 
 log = logging.getLogger(__name__)
+
+_MAX_SEGMENTS_IN_FLIGHT = 16_384
+"""Limits the partitions that are scanned in parallel. A scan needs about 4 kB for each segment of its partition."""
+_SMALL_PARTITION_SEGMENTS = 64
+
+_ScanInputs = tuple[PartitionId, PartitionListing | None, HeadSummary | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +90,10 @@ class InventoryChanges:
 
 @dataclass(slots=True)
 class BucketInventory:
-    """The known contents of a bucket, kept between scans. Only one scan may run at a time."""
+    """The known contents of a bucket, kept between scans. Only one scan may run at a time.
+
+    What grows with the number of segments is on disk: in the catalog, and in a spill file in its directory.
+    """
 
     bucket: Bucket
     catalog: Catalog
@@ -93,7 +103,7 @@ class BucketInventory:
     """The topic tombstones found by the last scan."""
     deleted_with_objects: frozenset[PartitionId] = frozenset()
     """The partitions of deleted topics that still have objects."""
-    heads: Mapping[PartitionId, Head] = field(default_factory=dict)
+    heads: Mapping[PartitionId, HeadSummary] = field(default_factory=dict)
     """The heads found by the last successful scan."""
     holders: HolderIndex = field(default_factory=HolderIndex)
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
@@ -101,15 +111,17 @@ class BucketInventory:
     _known_claims: Sequence[OwnerClaim] = ()
     """Replaced only when the claims change, so that identity shows whether they have."""
     _files: DocumentCache[TopicFile] = field(init=False)
-    _heads: DocumentCache[Head] = field(init=False)
+    _heads: DocumentCache[HeadSummary] = field(init=False)
+    _lister: ObjectLister = field(init=False)
     _partitions: dict[PartitionId, _Scanned] = field(default_factory=dict)
     _changes: InventoryChanges = field(default_factory=InventoryChanges)
 
     def __post_init__(self) -> None:
-        store, keys = self.bucket.store, self.bucket.keys
+        store, spill = self.bucket.store, SpillFile(self.catalog.directory)
         self._claims = DocumentCache(lambda key: CLAIM.get(store, key)[0])
         self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
-        self._heads = DocumentCache(lambda key: load_head(store, keys, key, before=self._heads.last(key))[0])
+        self._heads = DocumentCache(lambda key: load_summary(self.bucket, key, spill, self._heads.last(key)))
+        self._lister = ObjectLister(self.bucket, spill)
 
     def take_changes(self) -> InventoryChanges:
         """Return and reset the accumulated changes. Do not call this during a scan."""
@@ -121,7 +133,7 @@ class BucketInventory:
 
         With *incremental*, partitions with an unchanged head are not listed again, and those whose head has only grown
         are listed from their previous end, provided that every partition has a head.
-        Raises WrongBucket, RemoteUnavailable, DiskFull; the previous results then remain valid.
+        Raises WrongBucket, RemoteUnavailable, DiskFull, OSError; the previous results then remain valid.
         """
         with stoppable_group(self.bucket) as (bucket, group):
             return self._scan(bucket, group, incremental=incremental)
@@ -147,7 +159,7 @@ class BucketInventory:
         if not topics and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
-        outdated = []
+        outdated: list[_ScanInputs] = []
         for part in (by_part.keys() | by_head.keys()) - unchanged.keys() - tails.keys():
             if part.topic_id not in topics:
                 continue
@@ -156,7 +168,10 @@ class BucketInventory:
                 outdated.append(inputs)
             else:
                 scanned[part] = current
-        scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_partition(bucket, *item)), outdated))
+        for items, window in _group_by_size(outdated):
+            scanned.update(
+                group.imap_unordered(lambda item: (item[0], self._scan_partition(bucket, *item)), items, window)
+            )
         live_tails = [item for item in tails.items() if item[0].topic_id in topics]
         scanned.update(group.imap_unordered(lambda item: (item[0], self._scan_tail(bucket, *item)), live_tails))
         awaiting = {part: item for part, item in scanned.items() if item.view.awaited}
@@ -166,7 +181,7 @@ class BucketInventory:
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
         return _build_topics(topics, scanned)
 
-    def durable_ranges(self, part: PartitionId) -> tuple[Head | None, tuple[Span, ...]]:
+    def durable_ranges(self, part: PartitionId) -> tuple[HeadSummary | None, tuple[Span, ...]]:
         """Return the partition's head and its `PartitionInventory.durable_ranges`. Thread-safe."""
         entry = self._partitions.get(part)
         return (None, ()) if entry is None else (entry.inventory.head, entry.inventory.durable_ranges)
@@ -201,7 +216,7 @@ class BucketInventory:
             return f"cannot parse {objects} (first: {keys[0]}); deleted records may be served"
         return None
 
-    def _read_metadata(self, group: TaskGroup) -> tuple[dict[str, TopicFile], dict[str, Head]]:
+    def _read_metadata(self, group: TaskGroup) -> tuple[dict[str, TopicFile], dict[str, HeadSummary]]:
         """Check the archive id and refresh the claims. Return the topic files and the heads, by key."""
         keys = self.bucket.keys
         archive = group.submit(read_archive, self.bucket.store, keys)
@@ -227,7 +242,7 @@ class BucketInventory:
         store, keys = self.bucket.store, self.bucket.keys
         return [info for info in store.list(folder) if info.key in known or isinstance(keys.parse(info.key), kind)]
 
-    def _unchanged(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, PartitionInventory]:
+    def _unchanged(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, PartitionInventory]:
         if self._partitions.keys() - heads.keys():
             return {}
         return {
@@ -237,7 +252,7 @@ class BucketInventory:
         }
 
     def _plan_tail_scans(
-        self, heads: Mapping[PartitionId, Head], unchanged: Container[PartitionId]
+        self, heads: Mapping[PartitionId, HeadSummary], unchanged: Container[PartitionId]
     ) -> dict[PartitionId, TailScan]:
         if self._partitions.keys() - heads.keys():
             return {}
@@ -249,24 +264,17 @@ class BucketInventory:
             and (tail := plan_tail_scan(scanned.inventory, heads[part])) is not None
         }
 
-    def _list_objects(self, group: TaskGroup, only: Iterable[Head] | None) -> dict[PartitionId, PartitionObjects]:
+    def _list_objects(
+        self, group: TaskGroup, only: Iterable[HeadSummary] | None
+    ) -> dict[PartitionId, PartitionListing]:
         """List the segment objects of all topics, or *only* of the given partitions."""
-        store, keys = self.bucket.store, self.bucket.keys
         if only is None:
-            folders = [item for item in store.list_folders(keys.prefix) if keys.parse_topic_folder(item) is not None]
-        else:
-            folders = [keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
-        by_part: dict[PartitionId, PartitionObjects] = {}
-        for found in group.imap(lambda folder: group_by_partition(keys, store.list(folder)), folders):
-            for part, listed in found:
-                if (other := by_part.get(part)) is not None:  # the same topic id under another name
-                    by_part[part] = PartitionObjects(min(other.topic, listed.topic), [*other.objects, *listed.objects])
-                elif part.partition < MAX_PARTITIONS:  # every lower partition number must be served too
-                    by_part[part] = listed
-        return by_part
+            return self._lister.list_bucket(group)
+        folders = [self.bucket.keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
+        return self._lister.list_folders(group, folders)
 
     def _current(
-        self, part: PartitionId, listed: PartitionObjects | None, head: Head | None
+        self, part: PartitionId, listed: PartitionListing | None, head: HeadSummary | None
     ) -> PartitionInventory | None:
         """Return the partition's last result if none of its inputs has changed."""
         before = self._partitions.get(part)
@@ -278,7 +286,7 @@ class BucketInventory:
             self._partitions[part] = replace(before, claims=self._known_claims)
         return before.inventory
 
-    def _fingerprint(self, listed: PartitionObjects | None, head: Head | None) -> int:
+    def _fingerprint(self, listed: PartitionListing | None, head: HeadSummary | None) -> int:
         head_etag = None
         if head is not None:
             head_etag = self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
@@ -289,10 +297,11 @@ class BucketInventory:
         return [RunStart(epoch, first) for epoch, first in firsts if first is not None]
 
     def _scan_partition(
-        self, bucket: Bucket, part: PartitionId, listed: PartitionObjects | None, head: Head | None
+        self, bucket: Bucket, part: PartitionId, listed: PartitionListing | None, head: HeadSummary | None
     ) -> PartitionInventory:
-        runs, segments = self._runs(part), [] if listed is None else listed.segments(bucket.keys)
-        inventory = PartitionScanner(bucket, self.catalog, self.segment_cache).scan(part, segments, head, runs)
+        runs, segments = self._runs(part), [] if listed is None else listed.read_segments(bucket.keys)
+        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache)
+        inventory = replace(scanner.scan(part, segments, None if head is None else head.read_head(), runs), head=head)
         topic = listed.topic if listed else head.topic if head else ""
         return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._known_claims, runs))
 
@@ -333,6 +342,16 @@ class BucketInventory:
             self._changes.rearranged.add(part)
 
 
+def _group_by_size(inputs: Iterable[_ScanInputs]) -> Iterator[tuple[list[_ScanInputs], int]]:
+    """Yield partitions of similar size, and how many of them may be scanned at a time."""
+    by_size: dict[int, list[_ScanInputs]] = defaultdict(list)
+    for part, listed, head in inputs:
+        segments = max(listed.object_count // len(ObjectKind) if listed else 0, head.entry_count if head else 0)
+        by_size[max(_SMALL_PARTITION_SEGMENTS, 1 << segments.bit_length())].append((part, listed, head))
+    for segments, items in by_size.items():
+        yield items, max(1, _MAX_SEGMENTS_IN_FLIGHT // segments)
+
+
 def _with_holders(part: PartitionId, item: PartitionInventory, index: HolderIndex) -> PartitionInventory:
     remote = item.view.remote
     holders = tuple(holder for span in remote.lost for holder in index.find(part, *span))
@@ -340,7 +359,7 @@ def _with_holders(part: PartitionId, item: PartitionInventory, index: HolderInde
 
 
 def _topics(
-    files: Iterable[TopicFile], heads: Iterable[Head], parts: Mapping[PartitionId, PartitionObjects]
+    files: Iterable[TopicFile], heads: Iterable[HeadSummary], parts: Mapping[PartitionId, PartitionListing]
 ) -> dict[Uuid, _Topic]:
     """Return the topics that are not deleted. The partition count is the highest that any source implies."""
     found: dict[Uuid, _Topic] = {}

@@ -37,6 +37,7 @@ from tierd.tiering.inventory.epoch_history import (
     newest_segment,
     without_contained,
 )
+from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.inventory.producer_state import load_seed
 from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
 
@@ -54,7 +55,8 @@ class PartitionInventory:
     """Whether the visible segments changed other than by appending."""
     durable_ranges: tuple[tuple[int, int], ...] = ()
     """Ascending offset ranges that no writer will change: below the log start, or in intact segments of the head."""
-    head: Head | None = None
+    head: HeadSummary | None = None
+    """The head that was scanned. `PartitionScanner` leaves this field to its caller."""
     is_provisional: bool = False
     """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
 
@@ -107,8 +109,7 @@ class PartitionScanner:
             removed,
             rearranged,
             () if head is None else _durable_ranges(authoritative, head),
-            head,
-            history.is_provisional or any(found.committed for found in broken),
+            is_provisional=history.is_provisional or any(found.committed for found in broken),
         )
 
     def _pending_gaps(

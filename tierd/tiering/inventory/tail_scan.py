@@ -4,40 +4,42 @@ Watch mode can add a segment to a partition every minute. Damage to its older ob
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import merge_spans
-from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.tiering.catalog.overlap_resolution import RunStart
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import list_segments
+from tierd.tiering.inventory.head_summary import HeadSummary, parse_entry
 from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
 
 _OVERLAP_SEGMENTS = 3
 """This many known segments are scanned again, because a lost producer snapshot is rebuilt from them."""
 
+_Item = bytes | Page
+"""An entry that has not been parsed, or a page that two heads share and that is therefore not read."""
+
 
 @dataclass(frozen=True, slots=True)
 class TailScan:
-    """A scan of the segments from offset *start* on. The earlier ones are as in *before*, except for *expired*."""
+    """A scan of the head's last *entries*. The earlier ones are as in *before*, except for *expired*."""
 
     before: PartitionInventory
-    head: Head
-    start: int
+    head: HeadSummary
+    entries: tuple[HeadEntry, ...]
     expired: Sequence[HeadEntry]
 
     def run(self, scanner: PartitionScanner, runs: Sequence[RunStart]) -> PartitionInventory:
         """Update the catalog, and return what a full scan would. Raises RemoteUnavailable."""
-        head, start, store, keys = self.head, self.start, scanner.bucket.store, scanner.bucket.keys
+        head, start, store, keys = self.head, self.entries[0].base, scanner.bucket.store, scanner.bucket.keys
         part, catalog = PartitionId(head.topic_id, head.partition), scanner.catalog
         folder = keys.partition_folder(head.topic, head.topic_id, head.partition)
         listed = list_segments(store, keys, folder, start_after=f"{folder}{start:020}")
         log_start = max(start, head.log_start)
-        entries = head.entries[_index(head.entries, start) :]
-        tail_head = replace(head, entries=entries, log_start=log_start, begun_at=log_start)
+        tail_head = replace(head.with_entries(self.entries), log_start=log_start, begun_at=log_start)
         tail = scanner.scan(part, listed, tail_head, runs, from_base=start)
         expired = [row for e in self.expired if (row := catalog.segment(part, e.base, e.segment_id)) is not None]
         if expired:
@@ -65,23 +67,52 @@ class TailScan:
         )
 
 
-def plan_tail_scan(before: PartitionInventory, head: Head) -> TailScan | None:
+def plan_tail_scan(before: PartitionInventory, head: HeadSummary) -> TailScan | None:
     """Return a scan of the tail, or None unless the same leader has only appended segments and applied retention."""
     old = before.head
-    if old is None or head.node is None or before.is_provisional or before.view.awaited or not head.entries:
+    if old is None or head.node is None or before.is_provisional or before.view.awaited or not head.spans:
         return None
     if (old.topic, old.epoch, old.node, old.gaps) != (head.topic, head.epoch, head.node, head.gaps):
         return None
     if head.log_start < old.log_start or head.released_to < old.released_to:
         return None
-    first = _index(old.entries, head.entries[0].base)
-    expired, kept = old.entries[:first], old.entries[first:]
-    if len(kept) <= _OVERLAP_SEGMENTS or kept != head.entries[: len(kept)]:
+    shared = _shared_pages(old, head)
+    old_items, new_items = _read_items(old, shared), _read_items(head, shared)
+    first = bisect_left(old_items, _base(new_items[0]), key=_base)
+    kept = old_items[first:]
+    if len(kept) <= _OVERLAP_SEGMENTS or kept != new_items[: len(kept)]:
         return None
-    if (expired and expired[-1].next_base > head.log_start) or not kept[-_OVERLAP_SEGMENTS].size_bytes:
+    expired, entries = _parse_items(old_items[:first]), _parse_items(new_items[len(kept) - _OVERLAP_SEGMENTS :])
+    if expired is None or entries is None:
         return None
-    return TailScan(before, head, kept[-_OVERLAP_SEGMENTS].base, expired)
+    if (expired and expired[-1].next_base > head.log_start) or not entries[0].size_bytes:
+        return None
+    return TailScan(before, head, entries, expired)
 
 
-def _index(entries: Sequence[HeadEntry], offset: int) -> int:
-    return bisect_left(entries, offset, key=lambda entry: entry.base)
+def _shared_pages(old: HeadSummary, new: HeadSummary) -> set[Page]:
+    """Return the pages that both heads have, except for those with the last entries of *old*, which are scanned."""
+    shared, following = set(old.pages) & set(new.pages), 0
+    for block in reversed(old.blocks):
+        if following > _OVERLAP_SEGMENTS:
+            break
+        shared.discard(block.page)
+        following += block.count
+    return shared
+
+
+def _read_items(head: HeadSummary, shared: Container[Page]) -> list[_Item]:
+    items: list[_Item] = []
+    for block in head.blocks:
+        items += [block.page] if block.page is not None and block.page in shared else block.read_lines()
+    return items
+
+
+def _parse_items(items: Sequence[_Item]) -> tuple[HeadEntry, ...] | None:
+    """Return the entries, or None if there is a page among *items*, as in a head whose pages are out of order."""
+    lines = [item for item in items if isinstance(item, bytes)]
+    return tuple(map(parse_entry, lines)) if len(lines) == len(items) else None
+
+
+def _base(item: _Item) -> int:
+    return item.start if isinstance(item, Page) else parse_entry(item).base

@@ -39,7 +39,12 @@ class HeadWriter:
         """The head that each partition is expected to have, or None if it has none. The write's condition checks it."""
         self._page_digests: dict[PartitionId, PageDigests] = {}
 
-    def remember(self, part: PartitionId, stored: StoredHead | None) -> None:
+    def remember(self, part: PartitionId, stored: StoredHead | None, local_start: int | None = None) -> None:
+        """Record the head from which the catalog was loaded. It is kept as if this run had written it."""
+        if stored is not None and stored.head.entries:
+            incarnation = self._context.ownership.incarnation
+            assert incarnation is not None
+            stored = StoredHead(replace(_trimmed(stored.head, local_start), incarnation=incarnation), stored.etag)
         self._known[part] = stored
 
     def forget(self, part: PartitionId) -> None:
@@ -65,7 +70,8 @@ class HeadWriter:
                 raise
             catalog.heads.finish_write(write, None)
             return None
-        self._known[part] = StoredHead(_trimmed(stored.head, self._context.views.get(part)), stored.etag)
+        view = self._context.views.get(part)
+        self._known[part] = StoredHead(_trimmed(stored.head, None if view is None else view.local_start), stored.etag)
         catalog.heads.finish_write(write, stored)
         return stored.head
 
@@ -160,12 +166,12 @@ class HeadWriter:
         return context.ownership.prepare_head(part, old, new)
 
 
-def _trimmed(head: Head, view: PartitionView | None) -> Head:
+def _trimmed(head: Head, local_start: int | None) -> Head:
     """Keep only the entries that `compute_lost` would otherwise measure again: local segments that lack records.
 
     The result has no `updated_ms`, so that `update_head` never takes it for an unchanged head.
     """
-    local = () if view is None else (entry for entry in head.entries if entry.base >= view.local_start)
+    local = () if local_start is None else (entry for entry in head.entries if entry.base >= local_start)
     sparse = (entry for entry in local if not entry.size_bytes or entry.records != entry.next_base - entry.base)
     return replace(head, entries=tuple(sparse), updated_ms=-1)
 

@@ -125,9 +125,12 @@ class MetadataPublisher:
         """Return the accepted gaps from the catalog, which does not record who accepted them or why."""
         return known_gaps(self._context.catalog, part)
 
-    def remember(self, part: PartitionId, stored: StoredHead | None) -> None:
-        """Record the head that the bucket has for the partition, or that it has none, so that a write needs no GET."""
-        self._writer.remember(part, stored)
+    def remember(self, part: PartitionId, stored: StoredHead | None, local_start: int | None = None) -> None:
+        """Record the head that the bucket has for the partition, or that it has none, so that a write needs no GET.
+
+        *local_start* is the base offset of the first local segment, if there is one.
+        """
+        self._writer.remember(part, stored, local_start)
 
     async def forget(self, part: PartitionId) -> None:
         """Wait for a head write in flight and drop the cached head. Call it before reloading the partition's rows."""

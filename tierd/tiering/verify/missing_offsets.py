@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.base.text import counted
-from tierd.remote.metadata.heads import ALL_OFFSETS, Head
+from tierd.remote.metadata.heads import ALL_OFFSETS, HeadFields
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.tiering.verify.findings import Finding, Verdict
@@ -36,7 +36,7 @@ class LossEvidence:
     """Offsets that are recorded as lost, whether or not an operator has accepted the loss."""
 
     @classmethod
-    def of(cls, head: Head | None, config: Mapping[str, str]) -> "LossEvidence":
+    def of(cls, head: HeadFields | None, config: Mapping[str, str]) -> "LossEvidence":
         """Build the evidence from the partition's head and the topic's *config*.
 
         The head takes precedence over a `delete` policy in *config*, which has only the topic's current settings.

@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.metadata.heads import Gap
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.integrity.gap_manager import (
@@ -19,6 +19,7 @@ from tierd.tiering.integrity.gap_manager import (
     unaccepted_row,
 )
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.inventory.holder_index import HolderIndex
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
@@ -67,7 +68,7 @@ class ClusterGaps(GapManager):
         missing = select_ranges(_open_gaps(head), start, stop, str(name))
         gaps = [Gap(start=span.start, stop=span.stop, reason=why, who=who, accepted_ms=now_ms) for span in missing]
         if not dry:
-            await self._context.blocking(lambda: self._filler(name, part).record(head, gaps))
+            await self._context.blocking(lambda: self._filler(name, part).record(gaps))
         return await self._with_holders([(part, accepted_row(topic, partition, gap)) for gap in gaps])
 
     async def _with_holders(self, rows: Sequence[tuple[PartitionId, GapRow]]) -> tuple[GapRow, ...]:
@@ -80,10 +81,9 @@ class ClusterGaps(GapManager):
             index = self._inventory.holders
         return tuple(replace(row, held_by=index.find(part, row.start, row.stop)) for part, row in rows)
 
-    def _unled_heads(self) -> Iterator[tuple[PartitionId, Head]]:
+    def _unled_heads(self) -> Iterator[tuple[PartitionId, HeadSummary]]:
         return ((part, head) for part, head in self._inventory.heads.items() if not self._context.ownership.owns(part))
 
 
-def _open_gaps(head: Head) -> list[MissingRange]:
-    present = [(entry.base, entry.next_base) for entry in head.entries]
-    return subtract_accepted(find_holes(present, head.log_start, head.copied_to or 0), head.gaps)
+def _open_gaps(head: HeadSummary) -> list[MissingRange]:
+    return subtract_accepted(find_holes(head.spans, head.log_start, head.copied_to or 0), head.gaps)

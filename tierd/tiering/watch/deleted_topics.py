@@ -11,7 +11,6 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.metadata.archive_id import read_archive
-from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.remote.status.failures import Failure, Operation, error_text
 from tierd.remote.transfer.priority import Priority
@@ -20,6 +19,7 @@ from tierd.tiering.catalog.refused_deletes import RefusedDeletes
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.deletion_evidence import TopicLookup, is_deleted
 from tierd.tiering.watch.leader_ownership import HeadVersion, head_version
@@ -40,7 +40,7 @@ class _Schedule:
     not_before_ms: int
     """Limits the listings of a large partition to one request per check interval on average."""
 
-    def is_due(self, head: Head, settings: TopicSettings, now_ms: int) -> bool:
+    def is_due(self, head: HeadSummary, settings: TopicSettings, now_ms: int) -> bool:
         has_changed = (head_version(head), settings) != (self.head, self.settings)
         return now_ms >= self.not_before_ms and (has_changed or (self.next_ms is not None and self.next_ms <= now_ms))
 
@@ -123,7 +123,7 @@ class DeletedTopicRetention:
             lambda part: self._apply(TopicPartition(names[part.topic_id], part.partition), part, settings[part]),
         )
 
-    def _find_candidates(self, heads: Mapping[PartitionId, Head]) -> dict[PartitionId, TopicSettings]:
+    def _find_candidates(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, TopicSettings]:
         """Return the partitions that watch mode archived and that have a retention limit, unless this broker has them.
 
         The topic file's `config` is not consulted, so the limits can only come from tierd's own configuration.

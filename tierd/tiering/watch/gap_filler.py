@@ -30,6 +30,7 @@ from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.upload.segment_slice import locate_data
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.watch.broker_state import BrokerState
@@ -80,9 +81,9 @@ class GapFiller:
         while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
             head = self._fill_batch(head, pinned, missing[0])
 
-    def record(self, head: Head, dropped: Sequence[Gap]) -> None:
+    def record(self, dropped: Sequence[Gap]) -> None:
         """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""
-        self._update_head(head, lambda current: with_gaps(current, dropped))
+        self._update_head(None, lambda current: with_gaps(current, dropped))
 
     def _fill_batch(self, head: Head, pinned: PinnedSegments, span: Span) -> Head:
         if span[0] < head.log_start:  # lower the log start offset first, or the uploads would be deleted
@@ -152,18 +153,20 @@ class GapFiller:
         )
         return self._update_head(head, lambda current: current)
 
-    def _update_head(self, head: Head, change: Callable[[Head], Head]) -> Head:
+    def _update_head(self, head: Head | None, change: Callable[[Head], Head]) -> Head:
         """Apply *change* to the current head, or to *head* if there is none. The new incarnation alerts the leader."""
 
         def changed(current: Head | None) -> Head:
             if current is not None and current.node is None:
                 raise ClaimLost(f"{self.name}: the partition's head was not written in watch mode")
+            if (old := current or head) is None:
+                raise TierdError(f"{self.name}: the partition's head has been deleted from the bucket")
             now_ms = self.context.clock.now_ms()
-            return replace(change(current or head), incarnation=Uuid(os.urandom(16)), updated_ms=now_ms)
+            return replace(change(old), incarnation=Uuid(os.urandom(16)), updated_ms=now_ms)
 
         store, keys = self.context.bucket.store, self.context.bucket.keys
         return update_head(
-            store, keys, changed, topic=head.topic, topic_id=head.topic_id, partition=head.partition
+            store, keys, changed, topic=self.name.topic, topic_id=self.part.topic_id, partition=self.part.partition
         ).head
 
 
@@ -284,7 +287,9 @@ class GapFillScheduler:
                 found[part, missing[0][0], _Delay.TO_FILL] = fill
         return found
 
-    def _find_confirmed(self, name: TopicPartition, part: PartitionId, head: Head | None) -> PinnedSegments | None:
+    def _find_confirmed(
+        self, name: TopicPartition, part: PartitionId, head: HeadSummary | None
+    ) -> PinnedSegments | None:
         """Return the stable segments and the confirmed prefixes, except those that a leader has yet to reach."""
         closed, tail = self.pins.segments(part), self.pins.tail(part)
         if tail is None:
@@ -301,7 +306,7 @@ class GapFillScheduler:
             gaps = self.dropped.of(part)
             if missing := unrecorded_gaps(head, gaps):
                 filler = self.filler(TopicPartition(head.topic, head.partition), part)
-                found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, head, gaps)
+                found[part, missing[0].start, _Delay.TO_RECORD] = partial(filler.record, gaps)
             elif gaps and max(gap.stop for gap in gaps) <= (head.copied_to or 0):
                 self.dropped.forget(part)
         return found

@@ -1,4 +1,4 @@
-"""Compares local offset ranges with a partition's head, and builds the head after a gap is filled. No I/O."""
+"""Compares local offset ranges with a partition's head, and builds the head after a gap is filled. No requests."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
@@ -9,11 +9,12 @@ from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.catalog.gap_records import subtract_committed
+from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.metadata.head_writer import merge_gaps
 from tierd.tiering.startup.log_divergence import epoch_at
 
 
-def missing_ranges(head: Head, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:
+def missing_ranges(head: Head | HeadSummary, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:
     """Return the parts of *held* that the bucket lacks and that the leader has already passed. With *beyond_end*, also
     return those after the remote end offset."""
     end = max(head.copied_to or 0, head.log_start)
@@ -24,13 +25,15 @@ def missing_ranges(head: Head, held: Iterable[Span], *, beyond_end: bool) -> lis
     ]
 
 
-def _present(head: Head, start: int, stop: int) -> list[Span]:
+def _present(head: Head | HeadSummary, start: int, stop: int) -> list[Span]:
     """Return the released offsets, and the entries that may overlap [start, stop). Entries never overlap each other."""
+    if isinstance(head, HeadSummary):
+        return [(0, head.released_to), *head.spans]
     first, end = (bisect_left(head.entries, offset, key=lambda entry: entry.base) for offset in (start, stop))
     return [(0, head.released_to), *((entry.base, entry.next_base) for entry in head.entries[max(0, first - 1) : end])]
 
 
-def unrecorded_gaps(head: Head, dropped: Iterable[Gap]) -> tuple[Gap, ...]:
+def unrecorded_gaps(head: Head | HeadSummary, dropped: Iterable[Gap]) -> tuple[Gap, ...]:
     """Return the parts of *dropped* that are missing from the bucket and not yet recorded as gaps."""
     missing = [
         replace(gap, start=start, stop=stop)
@@ -45,11 +48,11 @@ def is_divergent(history: Sequence[EpochStart], offset: int, epoch: int) -> bool
     return epoch_at(history, offset) not in (None, epoch) and epoch <= history[-1].epoch
 
 
-def divergence_start(head: Head, epochs: Sequence[EpochStart]) -> int | None:
+def divergence_start(head: HeadSummary, epochs: Sequence[EpochStart]) -> int | None:
     """Return the offset from which the next leader's tierd will discard remote segments, or None. *epochs* come from a
-    local replica, and matter only if it has seen an election since the head was written."""
+    local replica, and matter only if it has seen an election since the head was written. Blocking."""
     start = None
-    for entry in reversed(head.entries) if epochs and epochs[-1].epoch > head.epoch else ():
+    for entry in head.read_newest_first() if epochs and epochs[-1].epoch > head.epoch else ():
         if entry.epochs and not is_divergent(epochs, entry.next_base - 1, entry.epochs[-1].epoch):
             break
         start = entry.base

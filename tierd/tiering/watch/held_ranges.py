@@ -4,8 +4,8 @@ from collections.abc import Iterator, Mapping
 
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import merge_spans, uncovered
-from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.node_reports import HeldRange
+from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.head_coverage import missing_ranges
 from tierd.tiering.watch.pin_store import PinStore
@@ -16,7 +16,7 @@ MAX_HELD_RANGES = 1_000
 
 
 def list_held_ranges(
-    broker: BrokerState, pins: PinStore, heads: Mapping[PartitionId, Head]
+    broker: BrokerState, pins: PinStore, heads: Mapping[PartitionId, HeadSummary]
 ) -> tuple[tuple[HeldRange, ...], int]:
     """Return the pinned ranges that the bucket lacks and that Kafka's log no longer has or the leader has passed.
 
@@ -38,7 +38,7 @@ def list_held_ranges(
 
 
 def _missing(
-    part: PartitionId, pinned: PinnedSegments, tail: PinnedTail | None, head: Head | None
+    part: PartitionId, pinned: PinnedSegments, tail: PinnedTail | None, head: HeadSummary | None
 ) -> Iterator[HeldRange]:
     prefixes = [
         (prefix.base, prefix.next_base)

@@ -15,6 +15,7 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import Ownership
+from tierd.tiering.inventory.head_summary import HeadSummary
 
 log = logging.getLogger(__name__)
 
@@ -22,8 +23,8 @@ HeadVersion = tuple[Uuid, int, int | None, int] | None
 """Identifies one version of a head. None means that there is no head."""
 
 
-def head_version(head: Head | None) -> HeadVersion:
-    return None if head is None else (head.incarnation, head.updated_ms, head.copied_to, len(head.entries))
+def head_version(head: Head | HeadSummary | None) -> HeadVersion:
+    return None if head is None else (head.incarnation, head.updated_ms, head.copied_to, head.entry_count)
 
 
 @dataclass(slots=True)
@@ -86,12 +87,12 @@ class LeaderOwnership(Ownership):
         """Always False, because Kafka manages its own local log."""
         return False
 
-    def observe_head(self, part: PartitionId, head: Head | None) -> None:
+    def observe_head(self, part: PartitionId, head: HeadSummary | None) -> None:
         """Schedule a head write if a scan found another writer's head. The write shows whether the scan was stale."""
         term = self.terms.get(part)
         if term is not None and self._is_foreign(term, head) and head_version(head) != term.observed_head:
             term.observed_head = head_version(head)
             self.context.catalog.mark_head_dirty(part)
 
-    def _is_foreign(self, term: Term, head: Head | None) -> bool:
+    def _is_foreign(self, term: Term, head: Head | HeadSummary | None) -> bool:
         return head is not None and head.incarnation != self.incarnation and head_version(head) != term.loaded_head

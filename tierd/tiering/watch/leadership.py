@@ -309,7 +309,8 @@ class LeadershipManager:
         head = result.head
         self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
         if not result.is_head_corrupt:
-            self.publisher.remember(part, result.stored)
+            pinned = self.pins.segments(part)
+            self.publisher.remember(part, result.stored, pinned.closed[0].base if pinned and pinned.closed else None)
         if head is not None and (head.epoch, head.node) == (epoch, context.node):
             return result  # no other leader has written since
         if not await self.publisher.write_heads([part]):

@@ -13,11 +13,12 @@ from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers
 from tierd.base.text import counted
-from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.metadata.heads import Gap
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.gap_records import DroppedOffsets
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.head_coverage import divergence_start
@@ -83,7 +84,7 @@ class PinManager:
     dropped: DroppedPins
     max_bytes: int | None
     """The limit for pins of segments that Kafka has deleted. Beyond it, the oldest are dropped."""
-    durable_ranges: Callable[[PartitionId], tuple[Head | None, Sequence[Span]]]
+    durable_ranges: Callable[[PartitionId], tuple[HeadSummary | None, Sequence[Span]]]
     """See `BucketInventory.durable_ranges`."""
     is_vouched_for: Callable[[str], bool]
     """Whether `watch.pin.vouched` names a topic."""

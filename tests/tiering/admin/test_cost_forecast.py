@@ -109,3 +109,13 @@ def test_watch_mode_forecast_prices_partial_uploads_but_not_for_idle_partitions(
     assert (second["partial_uploads_per_month"], second["per_month"]["cost"]) == (0, 0)
     assert document["partial"] == {"uploads": 690, "objects": 2070, "cost": pytest.approx(690 * 7 / 1000)}
     assert document["partial"]["cost"] < document["months"][0]["partial_cost"] < document["months"][1]["partial_cost"]
+
+
+def test_watch_mode_forecast_counts_the_snapshots_of_group_offsets() -> None:
+    idle = replace(PARTITION, history=WriteHistory(since_ms=0, last_append_ms=0, size_bytes=0, records=0))
+    often, rarely = (
+        forecast_costs(PRICES, RemoteSettings(groups_interval_ms=ms), [idle], replace(ASSUMED, watch_nodes=3))["beside"]
+        for ms in (HOUR_MS, 2 * HOUR_MS)
+    )
+    added = {name: often["requests"][name] - rarely["requests"][name] for name in ("PutObject", "ListObjectsV2")}
+    assert added == {"PutObject": 360, "ListObjectsV2": 6 * 360}

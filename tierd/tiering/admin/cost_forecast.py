@@ -20,6 +20,7 @@ from tierd.tiering.admin.watch_forecast import (
     WriteHistory,
     count_idle_requests,
     count_metadata_requests,
+    count_snapshot_requests,
     count_uploads,
 )
 from tierd.tiering.model.options import OWNER_CHECK_INTERVAL_MS
@@ -132,7 +133,7 @@ def _forecast(
         fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_CHECK_INTERVAL_MS)
     else:
         growth = _estimate_watch_growth(partitions, remote, assumptions, nodes)
-        fixed = count_idle_requests(len(partitions), remote, nodes)
+        fixed = count_idle_requests(len(partitions), remote, nodes) + count_snapshot_requests(remote, nodes)
     by_topic: dict[str, list[tuple[PartitionSizes, _Growth]]] = {}
     for partition, added in zip(partitions, growth, strict=True):
         by_topic.setdefault(partition.topic, []).append((partition, added))

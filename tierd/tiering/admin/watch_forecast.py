@@ -14,6 +14,8 @@ KAFKA_SEGMENT_MS = 7 * DAY_MS
 _IDLE_AFTER_MS = 7 * DAY_MS
 _MIN_SPAN_MS = HOUR_MS
 _REPORT_INTERVAL_MS = 60_000
+_LISTS_PER_POLL = 3
+"""Group offsets, topic settings and topic ids."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,3 +68,9 @@ def count_idle_requests(partitions: int, remote: RemoteSettings, nodes: int) -> 
     scans = nodes * (MONTH_MS // remote.refresh_interval_ms)
     listings = 2 + max(1, math.ceil(partitions / KEYS_PER_LIST))  # claims, topic files and heads
     return Counter(ListObjectsV2=scans * listings, GetObject=scans, PutObject=nodes * MONTH_MS // _REPORT_INTERVAL_MS)
+
+
+def count_snapshot_requests(remote: RemoteSettings, nodes: int) -> Counter[str]:
+    """Count the monthly requests for Kafka's group offsets, if some group commits in every interval."""
+    intervals = MONTH_MS // remote.groups_interval_ms
+    return Counter(ListObjectsV2=intervals * (nodes + _LISTS_PER_POLL), PutObject=intervals)

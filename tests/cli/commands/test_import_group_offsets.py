@@ -1,10 +1,12 @@
 """`tierd import` of `__consumer_offsets` directories, and `serve --recover` on the result."""
 
 import shutil
+import struct
 
 import pytest
 
-from kit.builders.kafka_log_dirs import ImportHarness, write_partition
+from kit.builders.kafka_log_dirs import ImportHarness, write_partition, write_segment
+from kit.builders.legacy import message
 from kit.clients.traffic import committed_confluent
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import alter, copy
@@ -33,7 +35,7 @@ def archived(importer):
     return ArchivedMetadata.in_folder(importer.bucket)
 
 
-def write_commits(importer, number, *commits, epoch=0):
+def write_commits(importer, number, *commits, epoch=0, committed_epoch=None):
     """Replace all offsets partitions by one with these (group, topic, offset or None for a tombstone)."""
     for old in importer.source.glob("__consumer_offsets-*"):
         shutil.rmtree(old)
@@ -41,7 +43,7 @@ def write_commits(importer, number, *commits, epoch=0):
     log.parent.mkdir()
     with log.open("wb") as file:
         for at, (group, topic, offset) in enumerate(commits):
-            saved = OffsetCommit(offset=offset, leader_epoch=None, metadata="", commit_ms=1000 + at)
+            saved = OffsetCommit(offset=offset, leader_epoch=committed_epoch, metadata="", commit_ms=1000 + at)
             value = None if offset is None else encode_commit(saved)
             record = Record(at, 1000, encode_commit_key(CommitKey(group, topic, 0)), value)
             file.write(encode_batch([record], leader_epoch=epoch))
@@ -103,6 +105,47 @@ def test_torn_tail_is_ignored_but_a_corrupt_closed_segment_fails(importer, archi
     for options in ([], ["--dry-run"]):
         code, report = importer.run(*options)
         assert (code, [row["topic"] for row in report["left"]]) == (1, ["__consumer_offsets"])
+
+
+@pytest.mark.parametrize("magic", [0, 1])
+def test_offsets_in_old_message_formats_are_imported(importer, archived, magic):
+    value = encode_commit(OffsetCommit(offset=3, leader_epoch=None, metadata="", commit_ms=1000))
+    write_commits(importer, 0).write_bytes(message(magic, 0, 1000, encode_commit_key(CommitKey("g", "t", 0)), value))
+    assert (importer.run()[0], archived.offsets("g")) == (0, {"t": 3})
+
+
+def test_segment_that_the_cleaner_is_deleting_is_no_failure(importer, archived, monkeypatch):
+    log = write_commits(importer, 0, ("g", "t", 3))
+    write_segment(log.parent, 100, range(100, 200))
+    log.with_name(f"{100:020}.log").unlink()
+    indexes = list(log.parent.glob("*index"))
+    monkeypatch.setattr("time.sleep", lambda _: [path.unlink(missing_ok=True) for path in indexes])
+    assert (importer.run()[0], archived.offsets("g")) == (0, {"t": 3})
+
+
+def test_crash_that_lost_the_last_commits_keeps_the_earlier_ones(importer, archived):
+    log = write_commits(importer, 0, ("g", "t", 3))
+    log.with_suffix(".index").write_bytes(struct.pack(">ii", 50, 5000))
+    code, report = importer.run()
+    assert (code, archived.offsets("g")) == (0, {"t": 3})
+    assert "may be outdated" in report["warnings"][0]["reason"]
+
+
+@pytest.mark.e2e
+def test_recovered_group_skips_no_records(importer, tmp_path):
+    """The group has read offsets 5 to 7 of `t` before an unclean election replaced them."""
+    write_partition(importer.source, "late-0", [50, 60, 70])
+    elected = write_partition(importer.source, "t-0", [0, 10, 20])
+    with (elected / f"{0:020}.log").open("wb") as file:
+        for at in range(10):
+            file.write(encode_batch([Record(at, 1000, None, b"x")], leader_epoch=at // 5))
+    for index in elected.glob(f"{0:020}.*index"):
+        index.unlink()
+    (elected / "leader-epoch-checkpoint").write_text("0\n2\n0 0\n1 5\n")
+    write_commits(importer, 0, ("g", "t", 8), ("g", "late", 3), committed_epoch=0)
+    assert importer.run()[0] == 0
+    with running(tmp_path / "new", importer.remote, "--recover", "--take-over") as recovered:
+        assert [committed_confluent(recovered.address, topic, "g") for topic in ("t", "late")] == [5, 50]
 
 
 def test_verify_reports_corrupt_offsets_and_another_import_repairs_them(importer, archived):

@@ -5,6 +5,7 @@ replicated yet is still a position that its consumer has reached.
 """
 
 import os
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,12 +31,15 @@ from tierd.tiering.importing.group_offsets import OffsetsPartition, SourceOffset
 from tierd.tiering.importing.source_logs import Notice
 
 _ATTEMPTS = 3
+_RETRY_PAUSE_S = 0.05
 
 
 @dataclass(slots=True)
 class _Replay(GroupReplay):
     committers: set[str] = field(default_factory=set)
     """The groups with an offset record, which includes those whose offsets were deleted."""
+    lacks_tail: bool = False
+    """Whether the active segment ends before its indexes do, as after a crash."""
 
     def _apply_commit(self, header: BatchHeader, record: Record, key: CommitKey) -> None:
         self.committers.add(key.group)
@@ -57,6 +61,8 @@ def read_source_offsets(log_dirs: Iterable[Path], is_selected: Callable[[str], b
                 continue
             if problem := next(replay.errors, None):
                 warnings.append(Notice(name, f"group offsets may be outdated: {problem.rpartition('; ')[0]}"))
+            elif replay.lacks_tail:
+                warnings.append(Notice(name, "group offsets may be outdated: the last commits were not flushed"))
             if name not in newest or position > newest[name].position:
                 newest[name] = OffsetsPartition(name, position, _collect_groups(replay, is_selected))
     return SourceOffsets(tuple(newest.values()), is_selected, errors, warnings)
@@ -66,8 +72,8 @@ def _replay_retrying(directory: Path) -> tuple[_Replay, LogPosition]:
     for _ in range(_ATTEMPTS - 1):
         try:
             return _replay(directory)
-        except FileNotFoundError:
-            continue  # the cleaner of a running broker has replaced a segment
+        except (FileNotFoundError, CorruptFile):
+            time.sleep(_RETRY_PAUSE_S)  # the cleaner of a running broker replaces a segment's files one by one
     return _replay(directory)
 
 
@@ -84,16 +90,17 @@ def _replay(directory: Path) -> tuple[_Replay, LogPosition]:
                 raise FileNotFoundError(f"{path} keeps being replaced")
             _require_intact(extent, is_active=base == bases[-1])
             _feed(replay, file.fileno(), extent)
+        replay.lacks_tail = extent.indexed_to > extent.next_offset
         if (last := extent.last_batch) is not None:
             position = LogPosition(last.leader_epoch, last.next_offset)
     return replay, position
 
 
 def _require_intact(extent: SegmentExtent, *, is_active: bool) -> None:
-    """Raise CorruptFile if the segment lacks records. Only an active one may end in an incomplete write."""
+    """Raise CorruptFile if the segment lacks records. Only an active one may end early or in an incomplete write."""
     if extent.damage is not None and (not is_active or isinstance(extent.damage, UnknownFormat)):
         raise extent.damage
-    if extent.indexed_to > extent.next_offset:
+    if extent.indexed_to > extent.next_offset and (not is_active or extent.damage is not None):
         raise CorruptFile(str(extent.files.path()), extent.valid_bytes, "it lacks records that its indexes mention")
 
 

@@ -17,10 +17,10 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.kafka_settings import apply_kafka_settings
-from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
 from tierd.remote.status.views import ClaimState
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.tiering.metadata.kafka_restore_policy import merge_group_files
+from tierd.tiering.metadata.kafka_restore_policy import clamp_offset, merge_group_files
 from tierd.tiering.model.options import OpenReport, TopicState
 from tierd.tiering.service.client import TiererClient
 
@@ -49,7 +49,7 @@ class DisasterRecovery:
         """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
         partitions, backups = broker.partitions, MetadataBackupClient(tierer)
         coordinator = broker.components.coordinator
-        from_kafka = _with_commit_time(await backups.newest_kafka_groups(), coordinator.wall_ms())
+        from_kafka = _adapt_kafka_offsets(await backups.newest_kafka_groups(), partitions, coordinator.wall_ms())
         file = merge_group_files(await backups.newest_groups(), from_kafka)
         if file is None:
             log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
@@ -108,15 +108,22 @@ def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> N
         )
 
 
-def _with_commit_time(file: GroupFile | None, now_ms: int) -> GroupFile | None:
-    """Restart the expiry of Kafka's offsets. Kafka kept them while their group had members, however old they were."""
+def _adapt_kafka_offsets(file: GroupFile | None, partitions: PartitionManager, now_ms: int) -> GroupFile | None:
+    """Fit Kafka's offsets to the recovered logs. `restore_groups` then lowers and counts those beyond the log end.
+
+    Their expiry starts again, because Kafka kept them while their group had members, however old they were.
+    """
     if file is None:
         return None
-    groups = (
-        replace(group, offsets=tuple(replace(entry, commit_ms=now_ms, expire_ms=None) for entry in group.offsets))
-        for group in file.groups
-    )
-    return replace(file, groups=tuple(groups))
+
+    def adapt(entry: GroupOffset) -> GroupOffset:
+        if (partition := partitions.get(entry.topic, entry.partition)) is not None:
+            # The epoch that this recovery has begun is empty, and Kafka's logs may have had one with the same number.
+            starts = {e.epoch: e.start_offset for e in partition.log.epochs if e.start_offset < partition.log.log_end}
+            entry = clamp_offset(entry, partition.log.log_start, entry.offset, starts)
+        return replace(entry, commit_ms=now_ms, expire_ms=None)
+
+    return replace(file, groups=tuple(replace(g, offsets=tuple(map(adapt, g.offsets))) for g in file.groups))
 
 
 def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:

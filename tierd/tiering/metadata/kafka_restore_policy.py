@@ -1,10 +1,10 @@
 """Decides which of Kafka's archived group offsets and topic settings a restore or recovery applies. Pure."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tierd.config.topic_definitions import BY_NAME, TopicConfigError, check_overrides
-from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 
 _POLICY = "cleanup.policy"
@@ -39,6 +39,20 @@ def merge_group_files(own: GroupFile | None, kafka: GroupFile | None, until_ms: 
     known = {group.group for group in winner.groups}
     groups = [*winner.groups, *(group for group in other.groups if group.group not in known)]
     return GroupFile(winner.taken_ms, tuple(sorted(groups, key=lambda group: group.group)))
+
+
+def clamp_offset(committed: GroupOffset, start: int, end: int, epoch_starts: Mapping[int, int]) -> GroupOffset:
+    """Move *committed* into a restored log, given the first offset of each of its leader epochs.
+
+    An offset outside the log would let `auto.offset.reset` skip records. So would one after the end of its leader
+    epoch, where an unclean election replaced what the group had read.
+    """
+    epoch = committed.leader_epoch
+    later_starts = [first for other, first in epoch_starts.items() if epoch is not None and other > epoch]
+    offset = max(start, min(committed.offset, end, *later_starts))
+    # Consumers ignore metadata with a leader epoch below the committed one.
+    keeps_epoch = offset == committed.offset and epoch in epoch_starts
+    return replace(committed, offset=offset, leader_epoch=epoch if keeps_epoch else None)
 
 
 @dataclass(frozen=True, slots=True)

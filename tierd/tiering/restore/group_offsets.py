@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
+from tierd.tiering.metadata.kafka_restore_policy import clamp_offset
 from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
 
 
@@ -47,19 +48,10 @@ def clamp_offsets(file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], 
 
 
 def _clamped(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:
-    """An offset outside the log would let `auto.offset.reset` skip records. So would one after the end of its leader
-    epoch, where an unclean election replaced what the group had read."""
-    epoch = committed.leader_epoch
-    later_starts = [item.start for item in part.epochs if epoch is not None and item.epoch > epoch]
-    offset = max(part.log_start, min(committed.offset, part.log_end, *later_starts))
-    # Consumers ignore metadata with a leader epoch below the committed one.
-    keeps_epoch = offset == committed.offset and any(item.epoch == epoch for item in part.epochs)
     return replace(
-        committed,
+        clamp_offset(committed, part.log_start, part.log_end, {item.epoch: item.start for item in part.epochs}),
         topic=part.name.topic,
         topic_id=topic_id,
-        offset=offset,
-        leader_epoch=epoch if keeps_epoch else None,
         commit_ms=now_ms,
         expire_ms=None if committed.expire_ms is None else now_ms + max(0, committed.expire_ms - committed.commit_ms),
     )

@@ -88,7 +88,7 @@ def parse_groups(raw: bytes, where: str) -> GroupFile:
                 return GroupFile(taken_ms, tuple(groups))
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(row) for row in line["offsets"])))
             count += len(groups[-1].offsets)
-    except (ValueError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
+    except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not a group file: {error!r}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 

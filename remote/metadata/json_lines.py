@@ -31,7 +31,10 @@ def read_lines(raw: bytes, where: str) -> Iterator[dict[str, Any]]:
     with zstandard.ZstdDecompressor().stream_reader(raw) as plain:
         text = io.BufferedReader(plain)
         while line := text.readline(_MAX_LINE):
-            value = json.loads(line)
+            try:
+                value = json.loads(line)
+            except RecursionError:
+                raise CorruptFile(where, 0, "a line is nested too deeply") from None
             if not isinstance(value, dict):
                 raise CorruptFile(where, 0, "a line is not a JSON object")
             yield value

@@ -43,7 +43,7 @@ def parse_kafka_groups(raw: bytes, where: str) -> KafkaGroupFile:
         return KafkaGroupFile(offsets)
     try:
         return KafkaGroupFile(offsets, {int(number): LogPosition(int(epoch), int(end)) for number, epoch, end in rows})
-    except (ValueError, TypeError) as error:
+    except (ValueError, OverflowError, TypeError) as error:
         raise CorruptFile(where, 0, f"invalid field `imported`: {error!r}") from error
 
 

@@ -74,7 +74,7 @@ def parse_kafka_topics(raw: bytes, where: str) -> KafkaTopicFile:
                     raise CorruptFile(where, 0, f"found {counted(len(topics), 'topic')}, expected {line['topics']!r}")
                 return KafkaTopicFile(taken_ms, tuple(topics))
             topics.append(_TOPIC.validate_python(line))
-    except (ValueError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
+    except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not a file of topic settings: {error!r}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 

@@ -131,6 +131,7 @@ def denied(kafka: Kafka, *rules: tuple[ResourceType, str, AclOperation]) -> Iter
         future.result(START_S)
 
 
+@pytest.mark.full
 def test_missing_permissions_are_named_and_erase_nothing(
     kafka: Kafka, archived: ArchivedMetadata, tmp_path: Path
 ) -> None:

@@ -64,7 +64,7 @@ class WatchTiererHarness:
         )
 
         self.tierer.pipeline.gap_filler.random_between = lambda least, most: 0
-        self.tierer.kafka_metadata.complete_copy = AsyncMock(side_effect=lambda result, _: result)
+        self.tierer.kafka_metadata.complete_copy = AsyncMock(side_effect=lambda result, *_, **__: result)
 
     async def pin(self) -> None:
         """Do only the work that does not need the bucket."""

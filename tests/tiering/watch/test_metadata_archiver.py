@@ -1,20 +1,24 @@
 """Archiving of Kafka's group offsets and topic settings, by several instances, against a scripted cluster."""
 
 import asyncio
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+import zstandard
 from confluent_kafka.admin import ConfigEntry, ConfigSource
 
 from kit.fakes.clock import FakeClock
 from kit.harnesses.kafka_metadata import ArchivedMetadata
-from tierd.base.errors import RemoteUnavailable
+from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
 from tierd.remote.metadata.topic_ids import TOPIC_IDS, TopicHistory, TopicIdFile
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.store_factory import Bucket
@@ -110,8 +114,9 @@ class Fleet:
     def step(self, *nodes):
         return [asyncio.run(self.nodes[node].step()) for node in nodes or (1,)]
 
-    def copy(self, node=1):
-        return asyncio.run(self.nodes[node].complete_copy(CommandResult(outcome=Outcome.DONE), None))
+    def copy(self, node=1, *, required=True):
+        done = CommandResult(outcome=Outcome.DONE)
+        return asyncio.run(self.nodes[node].complete_copy(done, None, required=required))
 
     def by_id(self, group="g"):
         return {entry.topic_id: entry.offset for entry in self.archived.entries(group)}
@@ -308,6 +313,55 @@ def test_unreachable_or_replaced_cluster_changes_nothing(fleet, cluster_id):
     files = fleet.archived.files()
     fleet.kafka.cluster_id, fleet.kafka.topics, fleet.kafka.groups = cluster_id, {}, {}
     assert (fleet.step(), fleet.copy().outcome, fleet.archived.files()) == ([False], Outcome.PINNED, files)
+
+
+@pytest.mark.parametrize("problem", ["cluster", "group", "hang"])
+def test_kafka_that_cannot_be_read_is_only_a_warning_unless_required(fleet, problem, monkeypatch):
+    if problem == "hang":
+        monkeypatch.setattr("tierd.tiering.watch.metadata_archiver._OPTIONAL_WAIT_MS", 100)
+    released = threading.Event()
+    fleet.kafka.cluster_id = None if problem == "cluster" else "cluster"
+    fleet.kafka.unreadable = {"g": Unreadable.FAILED} if problem == "group" else {}
+    fleet.kafka.after_fetch = released.wait if problem == "hang" else lambda: None
+    try:
+        result = fleet.copy(required=False)
+    finally:
+        released.set()
+    assert (result.outcome, "offsets" in result.detail) == (Outcome.DONE, True)
+
+
+def test_unexpected_error_is_reported_and_does_not_stop_the_tierer(fleet, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet.kafka, "describe_configs", lambda names: ConfigSource(99))
+        assert (fleet.step(), fleet.copy().outcome) == ([False], Outcome.FAILED)
+        assert fleet.copy(required=False).outcome is Outcome.DONE
+    assert [failure.operation for failure in fleet.failures.current()] == ["kafka_metadata"]
+    fleet.step()
+    assert (fleet.archived.offsets("g"), fleet.failures.current()) == ({"t": 5}, [])
+
+
+def test_writer_that_reuses_a_pruned_number_replaces_nothing(fleet):
+    fleet.step()
+    fleet.kafka.groups["g"]["t"] = 6
+
+    def overtake():
+        for offset in range(100, 125):
+            fleet.kafka.groups["g"]["t"] = offset
+            fleet.copy(2)
+
+    fleet.kafka.after_fetch = overtake
+    fleet.step()
+    assert fleet.bucket.keys.kafka_snapshot(KafkaSeries.GROUPS, 1) in fleet.archived.files()
+    fleet.kafka.unreadable["g"], fleet.kafka.groups["h"] = Unreadable.DENIED, {"t": 1}
+    fleet.copy()
+    assert (fleet.archived.offsets("g"), fleet.archived.offsets("h")) == ({"t": 124}, {"t": 1})
+
+
+@pytest.mark.parametrize("line", [b"[" * 100_000, b'{"version":1,"taken_ms":1e999}'], ids=["nested", "infinite"])
+@pytest.mark.parametrize("parse", [parse_kafka_groups, parse_kafka_topics])
+def test_extreme_json_is_a_corrupt_file(parse, line):
+    with pytest.raises(CorruptFile):
+        parse(zstandard.compress(line), "key")
 
 
 def test_failed_write_is_reported_and_repeated(fleet, monkeypatch):

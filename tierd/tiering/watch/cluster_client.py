@@ -158,7 +158,7 @@ class ClusterClient:
         resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
         settings = self._client.describe_configs(resources, request_timeout=self._timeout_s)
         for name, resource in zip(names, resources, strict=True):
-            self._details.pop(name, None)
+            before = self._details.pop(name, None)
             try:
                 topic_id = Uuid.parse(str(described[name].result().topic_id))
                 policy, delay_ms = _read_settings(settings[resource])
@@ -166,6 +166,9 @@ class ClusterClient:
                 if error.args[0].code() not in _VANISHED:
                     raise
                 continue
+            is_same_topic = before is not None and before.id == topic_id != NO_ID
+            if policy is None and before and is_same_topic and "compact" in (before.cleanup_policy or ""):
+                policy, delay_ms = before.cleanup_policy, before.delete_delay_ms  # the permission was revoked
             self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, policy, delay_ms)
 
     def notes(self) -> Iterator[str]:

@@ -344,11 +344,12 @@ class LeadershipManager:
         if first is None or not self.broker.leads(first):
             return
         topic, known = self.broker.topics[first.name.topic], self.context.catalog.topic(part.topic_id)
+        config = {"cleanup.policy": "compact"} if topic.compacted else {}
         current = TopicState(
             topic=first.name.topic,
             topic_id=part.topic_id,
             partitions=len(topic.partitions),
-            config={"cleanup.policy": "compact"} if topic.compacted else {},
+            config=config if topic.is_policy_known or known is None else known[0].config,
             created_ms=_created_ms(first, self.context.clock.now_ms()) if known is None else known[0].created_ms,
             adopted=True,
         )

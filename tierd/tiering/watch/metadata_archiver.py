@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 _RETRY_MS = 5_000
 _COPY_ATTEMPTS = 5
 _COPY_PAUSE_S = 0.2
+_OPTIONAL_WAIT_MS = 60_000
+"""How long `copy --wait` waits for a state that it does not require. Each batch of groups can time out."""
 _SUBJECT = "Kafka's group offsets and topic settings"
 
 
@@ -62,7 +64,7 @@ class MetadataArchiver:
         self._reader.close()
 
     async def run(self) -> None:
-        """Run until cancelled. Start this once the bucket has been scanned. Only unexpected errors are raised."""
+        """Run until cancelled. Start this once the bucket has been scanned."""
         clock, self._is_started = self._context.clock, True
         while True:
             started_ms, interval_ms = clock.monotonic_ms(), self._context.options.remote.groups_interval_ms
@@ -72,7 +74,8 @@ class MetadataArchiver:
             await asyncio.sleep(max(interval_ms - elapsed_ms, interval_ms / 2) / 1000)
 
     async def step(self) -> bool:
-        """Do the work of one interval. Return False if the bucket or the cluster failed."""
+        """Do the work of one interval. Return False if it failed. No error is raised, because that would stop the
+        tierer, and with it the archiving of records."""
         try:
             async with self._lock:
                 if self._schedule.is_due(other_has_written=await self._context.blocking(self._groups.poll)):
@@ -81,20 +84,23 @@ class MetadataArchiver:
             pass  # another instance has just written, and the next interval shows whether it continues
         except ClusterUnavailable:
             return False
-        except BUCKET_ERRORS as error:
+        except Exception as error:  # noqa: BLE001 - logged and reported
             self._record_failure(error)
             return False
         self._context.failures.succeeded(Operation.KAFKA_METADATA)
         self._log_throttle.well(Operation.KAFKA_METADATA)
         return True
 
-    async def complete_copy(self, result: CommandResult, timeout_ms: int | None) -> CommandResult:
+    async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
         """Archive the current state for `tierd copy --wait`, and add any problem to its *result*.
 
-        A missing permission is only a warning, because waiting does not resolve it.
+        Only a bucket error changes the outcome, unless the state is *required*. A missing permission is always just a
+        warning, because waiting does not resolve it.
         """
         if result.outcome not in (Outcome.DONE, Outcome.PINNED):
             return result
+        if not required:
+            timeout_ms = min(timeout_ms or _OPTIONAL_WAIT_MS, _OPTIONAL_WAIT_MS)
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 await self._archive_now()
@@ -105,10 +111,15 @@ class MetadataArchiver:
         except BUCKET_ERRORS as error:
             self._record_failure(error)
             outcome, problem = outcome_of(error), f"{_SUBJECT} are not in the bucket: {printable(str(error))}"
+            required = True
+        except Exception as error:  # noqa: BLE001 - logged and reported
+            self._record_failure(error)
+            outcome, problem = Outcome.FAILED, f"{_SUBJECT} are not up to date: {printable(repr(error))}"
         else:
             self._context.failures.succeeded(Operation.KAFKA_METADATA)
             outcome, problem = Outcome.PINNED if self._failed else result.outcome, "; ".join(self.notes())
-        return replace(result, outcome=outcome, detail="; ".join(filter(None, (result.detail, problem))))
+        detail = "; ".join(filter(None, (result.detail, problem)))
+        return replace(result, outcome=outcome if required else result.outcome, detail=detail)
 
     async def _archive_now(self) -> None:
         """Poll again after losing a race, because the winner may have read Kafka before this call."""
@@ -201,7 +212,8 @@ class MetadataArchiver:
 
     def _record_failure(self, error: Exception) -> None:
         if (times := self._log_throttle.failed(Operation.KAFKA_METADATA)) is not None:
-            log.warning("cannot archive %s: %s", _SUBJECT, error, extra={"times": times})
+            trace = None if isinstance(error, BUCKET_ERRORS) else error
+            log.warning("cannot archive %s: %s", _SUBJECT, error, extra={"times": times}, exc_info=trace)
         self._context.failures.failed(Operation.KAFKA_METADATA, error)
 
 

@@ -32,7 +32,7 @@ class WatchCopy:
         result = await self._copy_until(targets, deadline_ms, report)
         if result.outcome is Outcome.DONE:
             result = self._with_unarchived(result, targets, roll=roll)
-        result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms))
+        result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms), required=roll)
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
             await pipeline.run_once()  # so that the recovery points of idle partitions are later than the group offsets
             await tierer.reporter.write()

@@ -303,3 +303,36 @@ def test_pins_of_expired_offsets_are_not_uploaded_again(tmp_path: Path) -> None:
         assert (archive.state, archive.pipeline.pin_manager.pins.parts) == (DELETED, ())
 
     run(tmp_path, test)
+
+
+def test_gap_fill_below_the_first_archived_offset_is_not_taken_for_expired_data(tmp_path: Path) -> None:
+    async def test(archive: Archive) -> None:
+        filled, folder = archive.head, KEYS.partition_folder("orders", archive.part.topic_id, 0)
+
+        def fill_after_the_head_was_read(operation: str, key: str) -> None:
+            if (operation, key) == ("list", folder):
+                HEAD.put(archive.store, KEYS.head("orders", archive.part.topic_id, 0), filled)
+
+        archive.configure(topics={"orders": {"retention.ms": str(100 * DAY_MS), "tierd.delete.delay.ms": "0"}})
+        archive.put_head(log_start=4, begun_at=4, entries=filled.entries[1:])
+        await archive.check(node := archive.node(), times=1)
+        archive.store.before = fill_after_the_head_was_read
+        await node.run_once()
+        assert archive.state == INTACT
+
+    run(tmp_path, test)
+
+
+def test_tail_that_is_uploaded_during_retention_expires_like_the_rest(tmp_path: Path) -> None:
+    async def test(archive: Archive) -> None:
+        archive.put_head(entries=archive.head.entries[:2], copied_to=8)  # the leader's last head write did not happen
+        await release(archive, node := archive.node())
+        await archive.pipeline.gap_filler.fill_now()
+        await archive.check(node)
+        assert (archive.state, len(archive.keys), archive.errors) == (DELETED, 6, "")
+        for _ in range(2):
+            archive.clock.advance(100 * DAY_MS)
+            await archive.check(node)
+        assert (archive.state, archive.errors) == ((12, [], []), "")
+
+    run(tmp_path, test)

@@ -67,6 +67,8 @@ class LeaderlessRetention:
         if stored is None or stored.head.node is None:
             return RetentionPass(None if stored is None else stored.head)
         listed = list_segments(store, keys, keys.partition_folder(name.topic, part.topic_id, part.partition))
+        if not stored.head.released_to:  # anything below the log start offset is a gap fill since the head was read
+            listed = [segment for segment in listed if segment.name.base >= stored.head.log_start]
         self._load(part, stored.head, listed)
         expiries = plan_total_retention(
             _view(name, part, settings, stored.head),

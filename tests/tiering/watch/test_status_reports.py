@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from kit.builders import legacy
 from kit.builders.kafka_log_dirs import remove_segment, write_partition, write_segment
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import WatchTiererHarness
+from kit.harnesses.watched_replica import WatchedReplica, fail_uploads, with_watched_replica
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.topic_precedence import TopicDefaults
@@ -22,6 +24,7 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.admin.fleet import build_fleet_rows
 from tierd.tiering.model.excluded_topics import ExcludedTopic, summarize_exclusions
 from tierd.tiering.service.admin_handlers import explain_partition
+from tierd.tiering.watch.cluster_client import ClusterUnavailable
 
 ORDERS = TopicPartition("orders", 0)
 HOUR_MS = 3_600_000
@@ -112,6 +115,46 @@ def test_untiered_topic_has_no_archive_lag(tmp_path: Path, is_acquired: bool) ->
             assert watched.tierer.reporter.build_report().unarchived_since_ms is None
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("cause", ["topic deleted", "cluster unreachable"])
+@with_watched_replica()
+async def test_pinned_records_without_a_leader_count_as_archive_lag(watched: WatchedReplica, cause: str) -> None:
+    watched.replica.append(3)
+    appended_ms = watched.clock.now_ms()
+    await watched.commit()
+    watched.store.before = fail_uploads
+    if cause == "topic deleted":
+        watched.delete_topic()
+    else:
+        watched.cluster.topics = Mock(side_effect=ClusterUnavailable("no response"))
+        await watched.restart()
+    await watched.cycle(HOUR_MS)
+    await watched.tierer.unacquired.refresh()
+    assert watched.tierer.reporter.build_report().unarchived_since_ms == appended_ms
+    watched.store.before = lambda operation, key: None
+    await watched.cycle()
+    await watched.tierer.unacquired.refresh()
+    assert watched.tierer.reporter.build_report().unarchived_since_ms is None
+
+
+@pytest.mark.parametrize("is_reassigned", [False, True])
+@with_watched_replica()
+async def test_pins_of_a_removed_log_are_not_growth(watched: WatchedReplica, is_reassigned: bool) -> None:
+    watched.replica.append(3)
+    await watched.commit()
+    watched.replica.append(3)
+    watched.delete_topic()
+    if is_reassigned:
+        watched.report_ends(leader=2)
+    await watched.cycle()
+    watched.replica.delete()
+    await watched.cycle()
+    for _ in range(15):
+        watched.clock.advance(60_000)
+        await watched.tierer.pin_space.tick()
+    (space,) = watched.tierer.pin_space.forecasts
+    assert (space.sole_copy_bytes, space.time_left_ms) == (len(watched.replica.log), None)
 
 
 def test_follower_names_the_leader(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """Lists the offsets that this instance's pins may be the only copy of, for its node report. No I/O."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import merge_spans, uncovered
@@ -35,6 +35,15 @@ def list_held_ranges(
                 (gaps if held.start < remote_end else others).append(held)
     found = (*gaps, *others)
     return found[:MAX_HELD_RANGES], len(found[MAX_HELD_RANGES:])
+
+
+def list_append_times_ms(held: Iterable[HeldRange], pins: PinStore) -> Iterator[int]:
+    """Yield, for each stable range, when the segment with its first offset was last appended to."""
+    for item in held:
+        pinned = pins.segments(PartitionId(item.topic_id, item.partition)) if item.stable else None
+        closed = () if pinned is None else pinned.closed
+        if (first := next((segment for segment in closed if segment.next_base > item.start), None)) is not None:
+            yield first.append_ms
 
 
 def _missing(

@@ -15,7 +15,7 @@ from tierd.remote.status.failures import Operation, summarize
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.scheduler import UploadScheduler
-from tierd.tiering.watch.held_ranges import list_held_ranges
+from tierd.tiering.watch.held_ranges import list_append_times_ms, list_held_ranges
 from tierd.tiering.watch.pipeline import WatchPipeline
 from tierd.tiering.watch.recovery_points import RecoveryPointTracker
 from tierd.tiering.watch.unacquired_status import UnacquiredStatus
@@ -53,6 +53,7 @@ class NodeReporter:
         held, omitted = list_held_ranges(
             pipeline.broker, pipeline.pin_manager.pins, pipeline.leadership.inventory.heads
         )
+        since_ms += list_append_times_ms(held, pipeline.pin_manager.pins)
         return NodeReport(
             node=self.context.options.node_id,
             host=socket.gethostname(),

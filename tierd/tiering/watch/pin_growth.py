@@ -4,7 +4,8 @@ A pin costs no space while Kafka has the segment, but it keeps Kafka's retention
 stuck, the disk can fill as fast as new segments are pinned. That rate gives the earliest time before Kafka has deleted
 a pinned segment, and the actual time afterwards.
 
-Only overdue pins count towards a rate. In normal operation, every pin is released before it is overdue.
+Only overdue pins count towards a rate. In normal operation, every pin is released before it is overdue. The
+exception is the tail of a deleted or reassigned partition, which is a single step and therefore does not count.
 """
 
 from collections import deque
@@ -24,6 +25,8 @@ class ObservedPin(NamedTuple):
     is_sole_copy: bool
     grace_ms: int
     """How long the pin may exist in normal operation."""
+    has_log: bool = True
+    """Whether the broker still has the partition, so that more pins can follow."""
 
 
 @dataclass(slots=True)
@@ -95,6 +98,8 @@ class PinGrowth:
             )
         if now_ms < tracked.overdue_at_ms:
             return False
+        if not pin.has_log:
+            return True
         if not tracked.is_overdue:
             tracked.is_overdue = True
             self._backlog.total_bytes += tracked.size_bytes if tracked.is_new_data else 0

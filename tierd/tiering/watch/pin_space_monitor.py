@@ -73,9 +73,10 @@ class PinSpaceMonitor:
                 continue
             topic_folder = pinned.directory.parent
             if (directory := directories.get(topic_folder.parent)) is not None:
+                has_log = part in self.pin_manager.broker.replicas
                 for segment in pinned.closed:
                     key, age_ms = (part, segment.base), now_ms - segment.append_ms
-                    pin = ObservedPin(segment.size_bytes, age_ms, key in sole, grace_ms(topic_folder.name))
+                    pin = ObservedPin(segment.size_bytes, age_ms, key in sole, grace_ms(topic_folder.name), has_log)
                     observed.setdefault(directory, {})[key] = pin
         return observed
 

@@ -75,12 +75,18 @@ class UnacquiredStatus:
         return (placement is None or placement.leader in (None, broker.node)) and broker.is_wanted(replica)
 
     def _has_backlog(self, replica: Replica) -> bool:
-        ends = self.pipeline.poller.end_offsets.by_partition.get(replica.id)
-        end = 0 if ends is None else ends.high_watermark
+        end = self._find_end(replica)
         has_records = end > replica.bases[0] and end > self._copied_to(replica.id)
         if not has_records and self._first_uncopied(replica.id) is None:
             return False
         return self.context.options.topics.resolve_watched(replica.name.topic).remote_storage_enable
+
+    def _find_end(self, replica: Replica) -> int:
+        """Return the high watermark, or the end of the pinned active segment if the cluster has not reported one."""
+        if (ends := self.pipeline.poller.end_offsets.by_partition.get(replica.id)) is not None:
+            return ends.high_watermark
+        tail = self.pipeline.pin_manager.pins.tail(replica.id)
+        return 0 if tail is None or tail.active is None else tail.active.next_base
 
     async def _find_since(self, replica: Replica, start: int) -> int | None:
         """Return when the record at *start* was appended. For one from before this run, its timestamp must do."""

@@ -50,5 +50,12 @@ def _describe_holder(holder: GapHolder) -> str:
     else:
         text = f"{node} holds {offsets} in its pins" + ("" if holder.stale else " and will upload them")
     if holder.stale:
-        text += f", but has not reported since {format_utc(holder.reported_ms)}: check that its tierd is running"
+        text += f", but has not reported since {_format_time(holder.reported_ms)}: check that its tierd is running"
     return text
+
+
+def _format_time(at_ms: int) -> str:
+    try:
+        return format_utc(at_ms)
+    except (OverflowError, ValueError, OSError):
+        return "an invalid time"

@@ -87,3 +87,13 @@ def test_invalid_arguments_exit_2(capsys: pytest.CaptureFixture[str], words: lis
     result = tierd(capsys, "gaps", *words, "--state", "s")
     assert result.code == 2
     assert line in result.err
+
+
+def test_list_tolerates_any_text_and_time_from_the_bucket(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    holder = {**HOLDER, "stale": True, "reported_ms": 10**18}
+    row = {**ACCEPTED, "who": "a\x1b[2J", "why": "b\nc", "accepted_ms": 10**18, "held_by": [holder]}
+    with fake_daemon(tmp_path / "s", {"result": [row], "exit": 0}):
+        result = tierd(capsys, "gaps", "list", "--state", tmp_path / "s")
+    assert (result.code, result.err) == (0, "")
+    assert r"accepted by a\x1b[2J: b\nc; " in result.out
+    assert "has not reported since an invalid time" in result.out

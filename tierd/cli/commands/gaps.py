@@ -13,6 +13,7 @@ from tierd.cli.common.options import dry_run_option, json_option, location_optio
 from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import OffsetRangeType, PartitionType
 from tierd.config.load import CommandLineOptions, load
+from tierd.remote.status.failures import printable
 from tierd.remote.status.gap_holders import GapHolder, HoldState, describe_holders
 
 
@@ -84,7 +85,8 @@ def _print_gaps(reply: Reply, *, as_json: bool, label: str = "accepted") -> None
         print_json(reply.result)
         return
     for row in reply.result:
-        detail = f"{label} by {row['who']}{_accepted_at(row)}: {row['why']}" if row["accepted"] else row["why"]
+        why = printable(row["why"])
+        detail = f"{label} by {printable(row['who'])}{_accepted_at(row)}: {why}" if row["accepted"] else why
         if holders := [GapHolder(**{**held, "state": HoldState(held["state"])}) for held in row.get("held_by", ())]:
             status = f"{detail}; consumers may skip them, although" if row["accepted"] else "not in the bucket yet:"
             detail = f"{status} {describe_holders(row['start'], row['stop'], holders)}"
@@ -93,4 +95,7 @@ def _print_gaps(reply: Reply, *, as_json: bool, label: str = "accepted") -> None
 
 def _accepted_at(row: dict[str, Any]) -> str:
     ms = row["accepted_ms"]
-    return "" if ms is None else datetime.fromtimestamp(ms / 1000, UTC).strftime(", %Y-%m-%d %H:%M UTC")
+    try:
+        return "" if ms is None else datetime.fromtimestamp(ms / 1000, UTC).strftime(", %Y-%m-%d %H:%M UTC")
+    except (OverflowError, ValueError, OSError):
+        return ""

@@ -18,8 +18,8 @@ from tierd.tiering.admin.watch_forecast import (
     KEYS_PER_LIST,
     MONTH_MS,
     WriteHistory,
-    count_idle_requests,
     count_metadata_requests,
+    count_node_requests,
     count_snapshot_requests,
     count_uploads,
 )
@@ -129,11 +129,12 @@ def _forecast(
     prices: Prices, remote: RemoteSettings, partitions: Sequence[PartitionSizes], assumptions: Assumptions
 ) -> dict[str, Any]:
     if (nodes := assumptions.watch_nodes) is None:
-        growth = _estimate_own_growth(partitions, remote, assumptions)
+        growth = list(_estimate_own_growth(partitions, remote, assumptions))
         fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_CHECK_INTERVAL_MS)
     else:
-        growth = _estimate_watch_growth(partitions, remote, assumptions, nodes)
-        fixed = count_idle_requests(len(partitions), remote, nodes) + count_snapshot_requests(remote, nodes)
+        growth = list(_estimate_watch_growth(partitions, remote, assumptions, nodes))
+        uploads = sum(added.segments + added.partial_uploads for added in growth)
+        fixed = count_node_requests(len(partitions), uploads, remote, nodes) + count_snapshot_requests(remote, nodes)
     by_topic: dict[str, list[tuple[PartitionSizes, _Growth]]] = {}
     for partition, added in zip(partitions, growth, strict=True):
         by_topic.setdefault(partition.topic, []).append((partition, added))

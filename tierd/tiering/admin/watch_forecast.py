@@ -63,11 +63,16 @@ def count_metadata_requests(uploads: int, remote: RemoteSettings, nodes: int, *,
     return +Counter(PutObject=heads, ListObjectsV2=nodes * scans, GetObject=reads, DeleteObjects=2 * uploads * expires)
 
 
-def count_idle_requests(partitions: int, remote: RemoteSettings, nodes: int) -> Counter[str]:
-    """Count the monthly requests of nodes that upload nothing: their bucket scans and their reports."""
+def count_node_requests(partitions: int, uploads: int, remote: RemoteSettings, nodes: int) -> Counter[str]:
+    """Count the monthly requests that belong to no partition: bucket scans and node reports.
+
+    *uploads* is the monthly total of all partitions. A node also reports soon after an upload.
+    """
     scans = nodes * (MONTH_MS // remote.refresh_interval_ms)
-    listings = 2 + max(1, math.ceil(partitions / KEYS_PER_LIST))  # claims, topic files and heads
-    return Counter(ListObjectsV2=scans * listings, GetObject=scans, PutObject=nodes * MONTH_MS // _REPORT_INTERVAL_MS)
+    listings = scans * (3 + max(1, math.ceil(partitions / KEYS_PER_LIST)))  # claims, topic files, topic ids and heads
+    most_reports = nodes * MONTH_MS // min(remote.head_interval_ms, _REPORT_INTERVAL_MS)
+    reports = min(nodes * MONTH_MS // _REPORT_INTERVAL_MS + uploads, most_reports)
+    return Counter(ListObjectsV2=listings, GetObject=scans, PutObject=reports)
 
 
 def count_snapshot_requests(remote: RemoteSettings, nodes: int) -> Counter[str]:

@@ -135,3 +135,17 @@ def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool) 
         assert restoring.run(plan) == expected
         assert files(restoring.target) == complete
     assert steps > 50
+
+
+@pytest.mark.parametrize("ranges", [[(0, 9)], [(0, 3), (5, 9)], [(0, 3), (5, 7)]])
+def test_directory_that_an_earlier_release_finished_gets_its_markers(
+    tmp_path: Path, ranges: list[tuple[int, int]]
+) -> None:
+    """Such a release wrote the same directories for Kafka as for tierd."""
+    restoring = for_kafka(tmp_path, interleaved(), *ranges)
+    expected, complete, journal = restoring(), files(restoring.target), restoring.journal
+    shutil.rmtree(restoring.target / "t-0")
+    restoring.journal = replace(journal, asked=replace(journal.asked, kafka=False))
+    restoring()
+    restoring.journal = journal
+    assert (restoring(), files(restoring.target)) == (expected, complete)

@@ -134,6 +134,10 @@ class PartitionDirectory:
     def path(self) -> Path:
         return staging_path(self.root, self.plan.name, self.topic_id)
 
+    def lacks_markers(self) -> bool:
+        """Return whether the finished directory may be from an earlier release, which wrote no ABORT markers."""
+        return self.writes_markers and bool((found := self.result(())).dropped) and not found.markers
+
     def finish(self, disk: Disk) -> None:
         """Make the directory complete and durable, and rename it. The caller syncs *root*. Raises DiskFull, OSError."""
         prefixes = [item for item in self.plan.prefixes if item.base not in self.failed]

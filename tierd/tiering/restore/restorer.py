@@ -95,6 +95,10 @@ class Restorer:
             is_finished = folder.final.exists()
             if is_finished and read_topic_id(folder.final) != folder.topic_id:
                 raise StartRefused(f"{folder.final} belongs to another topic with this name; restore elsewhere")
+            if is_finished and folder.lacks_markers():
+                self.disk.replace(folder.final, folder.path)
+                self.disk.fsync_dir(self.root)
+                is_finished = False
             is_started = not is_finished and folder.path.exists()
             prefixes = enumerate(() if is_finished else plan.prefixes)
             missing = {at: item.segment for at, item in prefixes if not (is_started and is_restored(folder.path, item))}

@@ -20,6 +20,7 @@ from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.remote_batches import iter_batches
 from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache, open_segment
+from tierd.tiering.restore.abort_markers import read_txn_index
 from tierd.tiering.restore.background_sync import BackgroundSyncWriter
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before
 from tierd.tiering.verify.content_check import check_content
@@ -74,9 +75,12 @@ def _truncated_time_index(files: IndexFiles, prefix: SegmentPrefix, latest_ms: i
 
 
 def is_restored(folder: Path, prefix: SegmentPrefix) -> bool:
-    """Return whether an earlier run restored the segment. The `.log` gets its name only when that is complete."""
+    """Return whether an earlier run restored the segment. The `.log` gets its name only when that is complete. A
+    segment in which that run aborted transactions at a gap is downloaded again, because the gap may have closed."""
     path = folder / log_file(prefix.base)
-    return path.exists() and path.stat().st_size == prefix.size_bytes
+    if not path.exists() or path.stat().st_size != prefix.size_bytes:
+        return False
+    return all(entry.marker_offset < prefix.stop for entry in read_txn_index(folder / _name(prefix, Suffix.TXN_INDEX)))
 
 
 def fetch_segment(

@@ -14,6 +14,8 @@ log = logging.getLogger(__name__)
 
 STALE_AFTER_MS = 180_000
 """A running instance rewrites its report at least once a minute."""
+MAX_CLOCK_SKEW_MS = 500
+"""The difference between the brokers' clocks that a consistent restore allows for."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,7 +24,7 @@ MINUTE_MS = 60_000
 
 def find_cut(bucket: Bucket, root: Path, until_ms: int, seen: list[RestoreProgress] | None = None) -> ConsistentCut:
     plans = RestoreHarness(bucket, root).plan().partitions
-    return ConsistentCutFinder(bucket, until_ms, ([] if seen is None else seen).append).run(plans)
+    return ConsistentCutFinder(bucket, until_ms, ([] if seen is None else seen).append, skew_ms=0).run(plans)
 
 
 def ends_at(bucket: Bucket, root: Path, until_ms: int) -> list[int]:
@@ -179,7 +179,8 @@ def test_records_after_an_open_transaction_are_kept(tmp_path: Path) -> None:
         ([100, 200, 300, 550, 400, 600], (300, 600), 5),
         ([100, 200, 300, 9_999, 500, 600], (300, 600), 4),
         ([9_100, 9_200, 9_300, 9_400, 9_500, 9_600], (300, 600), 6),
-        ([9_100, 9_200, 9_300, 9_400, 9_500, 9_600], (460, 600), 3),
+        ([9_100, 9_200, 9_300, 9_400, 9_500, 9_600], (460, 600), 6),
+        ([START_MS] * 6, (20 * MINUTE_MS, 21 * MINUTE_MS), 3),
         ([1, 2, 3, 4, 5, 6], (300, 600), 6),
     ],
 )
@@ -242,3 +243,62 @@ def test_corrupt_segment_near_the_time_is_refused(tmp_path: Path) -> None:
     replaced(bucket.store, plan.segments[1].log_key, flip)
     with pytest.raises(CutPointUnreadable, match="cannot find a consistent end of one-0"):
         find_cut(bucket, tmp_path, START_MS + 2 * MINUTE_MS)
+
+
+def test_late_file_time_of_a_slice_does_not_split_a_transaction(tmp_path: Path) -> None:
+    """The first slice of `two` ended at an open transaction, and was cut when the file was five minutes newer."""
+    one, two, producer = PartitionBuilder("one"), PartitionBuilder("two"), (7, 0)
+    two.data(START_MS)
+    for log in (one, two):
+        log.data(START_MS + 1, producer=producer)
+    one.marker(START_MS + 10, producer)
+    two.marker(START_MS + 12, producer)
+    two.data(START_MS + 5 * MINUTE_MS)
+    one.append_ms, two.append_ms = {2: START_MS + 10}, dict.fromkeys((1, 4), START_MS + 5 * MINUTE_MS)
+    assert ends_at(bucket_of([(one, [(0, 2)]), (two, [(0, 1), (1, 4)])]), tmp_path, START_MS + 11) == [0, 1]
+
+
+def test_future_timestamp_at_the_end_of_a_slice_does_not_discard_the_next(tmp_path: Path) -> None:
+    part = PartitionBuilder("t", append_ms=dict.fromkeys((1, 5), START_MS + 5 * MINUTE_MS))
+    part.data(START_MS + 2 * MINUTE_MS)
+    part.data(START_MS + 1, producer=(7, 0))
+    part.data(START_MS + 2)
+    part.data(START_MS + 4 * MINUTE_MS)
+    part.marker(START_MS + 5 * MINUTE_MS, (7, 0))
+    assert ends_at(bucket_of([(part, [(0, 1), (1, 5)])]), tmp_path, START_MS + MINUTE_MS) == [3]
+
+
+def test_marker_in_an_earlier_slice_separates_transactions(tmp_path: Path) -> None:
+    """The records have event times, so only the other producer's marker shows that the open transaction is later."""
+    one, two = PartitionBuilder("one"), PartitionBuilder("two")
+    one.data(1, producer=(7, 0))
+    one.marker(START_MS, (7, 0))
+    two.data(1, producer=(8, 0))
+    two.marker(START_MS + 100, (8, 0))
+    two.data(1, producer=(7, 0))
+    assert ends_at(bucket_of([(one, [(0, 2)]), (two, [(0, 2), (2, 3)])]), tmp_path, START_MS + 200) == [2, 2]
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_clock_skew_within_the_margin_does_not_split_a_transaction(tmp_path: Path, is_archived: bool) -> None:
+    """The clock of `one` is behind, so its marker is dated before the transaction's record in `two`."""
+    one, two = PartitionBuilder("one"), PartitionBuilder("two")
+    one.data(START_MS - 400, producer=(7, 0))
+    one.marker(START_MS - 300, (7, 1))
+    two.data(START_MS - 400, producer=(8, 0))
+    two.marker(START_MS + 1, (8, 1), abort=True)
+    two.data(START_MS + 2, producer=(7, 0))
+    two.append_ms = {2: START_MS + 1, 3: START_MS + 2}
+    plans = RestoreHarness(bucket := bucket_of([(one, [(0, 2)]), (two, [(0, 2 + is_archived)])]), tmp_path).plan()
+    cut = ConsistentCutFinder(bucket, START_MS, skew_ms=500).run(plans.partitions)
+    assert ([plan.log_end for plan in cut.plans], cut.complete_ms) == ([0, 0], START_MS - 300)
+
+
+def test_history_with_future_timestamps_is_not_read(tmp_path: Path) -> None:
+    part, seen = PartitionBuilder("t"), list[RestoreProgress]()
+    for hour in range(50):
+        part.data(2 * START_MS, producer=(7, 0))
+        part.marker(time_ms := START_MS + hour * 60 * MINUTE_MS, (7, 0))
+        part.append_ms[part.end] = time_ms
+    cut = find_cut(bucket_of([(part, list(pairwise(range(0, 101, 2))))]), tmp_path, time_ms + 1, seen)
+    assert (cut.plans[0].log_end, len(seen)) == (100, 1)

@@ -6,13 +6,16 @@ import threading
 import pytest
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, with_watched_replica
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.watch.upload_views import UploadViewBuilder
+from tierd.tiering.watch.watch_copy import _SKEW_WAIT_MS
 
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
     monkeypatch.setattr("tierd.tiering.watch.watch_copy._STABLE_PAUSE_S", 0)
+    monkeypatch.setattr("tierd.tiering.watch.watch_copy._SKEW_WAIT_MS", 0)
     monkeypatch.setattr("tierd.tiering.watch.pipeline._CATCH_UP_PAUSE_S", 0)
 
 
@@ -95,3 +98,19 @@ async def test_copy_roll_does_not_succeed_for_an_unacquired_partition(watched):
     gate.set()
     assert spans == []
     assert result.outcome is not Outcome.DONE
+
+
+@with_watched_replica(max_age_ms=-1)
+async def test_copy_with_roll_leaves_a_recovery_point_that_allows_for_clock_skew(watched, monkeypatch):
+    async def sleep(seconds, real=asyncio.sleep):
+        watched.clock.advance(round(seconds * 1000) if seconds > 0.5 else 0)
+        await real(0 if seconds > 0.5 else seconds)
+
+    watched.replica.append(5)
+    watched.report_ends()
+    written_ms = watched.clock.now_ms()
+    with monkeypatch.context() as patch:
+        patch.setattr("tierd.tiering.watch.watch_copy._SKEW_WAIT_MS", _SKEW_WAIT_MS)
+        patch.setattr(asyncio, "sleep", sleep)
+        await watched.copy(roll=True)
+    assert await watched.recovery_point_ms() - MAX_CLOCK_SKEW_MS > written_ms

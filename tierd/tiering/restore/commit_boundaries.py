@@ -58,16 +58,23 @@ class CommitCuts:
 
 
 def find_commit_cuts(
-    ends: Mapping[PartitionId, int], markers: Iterable[Marker], unfinished: Sequence[TransactionPart], until_ms: int
+    ends: Mapping[PartitionId, int],
+    markers: Iterable[Marker],
+    unfinished: Sequence[TransactionPart],
+    until_ms: int,
+    skew_ms: int,
 ) -> CommitCuts:
-    """Lower *ends* until no transaction has a COMMIT marker in only some partitions.
+    """Lower *ends* until no transaction has a COMMIT marker in only some partitions, or in the last *skew_ms*.
 
     *markers* were written before *until_ms*, and *unfinished* are the parts that had no marker by then. The result is
     valid if *markers* is complete from `MAX_SEARCH_MS + SPREAD_MS` before its `earliest_ms`.
     """
     by_epoch: dict[tuple[int, int], list[Marker]] = defaultdict(list)
+    ends = dict(ends)
     for marker in markers:
         by_epoch[marker.part.producer_id, marker.part.epoch].append(marker)
+        if marker.is_commit and marker.time_ms >= until_ms - skew_ms:
+            ends[marker.part.partition] = min(ends[marker.part.partition], marker.offset)
     sequences = {key: _MarkerSequence(found) for key, found in by_epoch.items()}
     certain = _lower_ends(ends, sequences, unfinished, until_ms, is_estimate=False)
     probable = _lower_ends(ends, sequences, unfinished, until_ms, is_estimate=True)

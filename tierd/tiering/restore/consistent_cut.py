@@ -12,21 +12,21 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.tiering.inventory.remote_batches import remote_batches
 from tierd.tiering.restore.commit_boundaries import MAX_SEARCH_MS, Marker, TransactionPart, find_commit_cuts
-from tierd.tiering.restore.plan import PartitionPlan
+from tierd.tiering.restore.journal import ConsistentTime
+from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
 from tierd.tiering.restore.point_in_time import CutPointUnreadable
 from tierd.tiering.restore.restorer import RestoreProgress
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_after, producers_before
-from tierd.tiering.restore.segment_timeline import SegmentTimeline
+from tierd.tiering.restore.segment_timeline import MAX_DELAY_MS, SegmentTimeline
 from tierd.tiering.restore.transaction_boundaries import SPREAD_MS
 from tierd.tiering.verify.stoppable_group import stoppable_group
 
-_MAX_DELAY_MS = 15 * 60_000
-"""How far from the cut a transaction's other records and markers are searched: Kafka's longest transaction timeout."""
 _CONTEXT_MS = MAX_SEARCH_MS + SPREAD_MS
 
 
@@ -37,6 +37,8 @@ class ConsistentCut:
     """Whether the logs did not show for certain which markers belong to the same transaction."""
     with_gaps: tuple[str, ...]
     """The partitions that lack offsets which may be from before the time, even if they are after the new end."""
+    complete_ms: int
+    """The time of the earliest COMMIT marker that was removed, or else the requested time."""
 
 
 @dataclass(slots=True)
@@ -47,6 +49,8 @@ class _Log:
     visited: set[int] = field(default_factory=set)
     unfinished: list[TransactionPart] = field(default_factory=list)
     """The transactions that were open at the time of the cut."""
+    unread_from: int | None = None
+    """Where the search for markers stopped, if before the end of the log."""
 
     @property
     def prefixes(self) -> Sequence[SegmentPrefix]:
@@ -59,11 +63,10 @@ class _Log:
 
     @property
     def cut(self) -> int:
-        """The end offset according to the time alone. A marker before the time overrules earlier client timestamps."""
+        """The end offset according to the time alone. A batch before the time overrules earlier client timestamps."""
         stop, timelines = self.broker_cut, self.timelines.values()
-        markers = (timeline.markers[-1].offset for timeline in timelines if timeline.markers)
-        start = max((offset for offset in markers if offset < stop), default=-1)
-        cuts = (timeline.client_cut for timeline in timelines)
+        start = max((timeline.last_early for timeline in timelines if timeline.last_early < stop), default=-1)
+        cuts = (self.unread_from, *(timeline.client_cut for timeline in timelines))
         return min([stop, *(cut for cut in cuts if cut is not None and cut > start)])
 
     @property
@@ -109,6 +112,9 @@ class ConsistentCutFinder:
     until_ms: int
     report: Callable[[RestoreProgress], None] = lambda _: None
     """Receives the number and size of the segments read so far."""
+    skew_ms: int = MAX_CLOCK_SKEW_MS
+    """Commits that are dated this close to the time are removed, because the records of their transaction may be after
+    it on another broker's clock."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _read: int = 0
     _bytes: int = 0
@@ -120,19 +126,20 @@ class ConsistentCutFinder:
             list(group.imap(self._read_forward, logs))
             unfinished = [log.with_start(part) for log in logs for part in log.unfinished]
             opened_ms = min([self.until_ms, *(part.began_ms or 0 for part in unfinished)])
-            earliest_ms = max(opened_ms, self.until_ms - _MAX_DELAY_MS)
+            earliest_ms = max(opened_ms, self.until_ms - MAX_DELAY_MS)
             while True:
                 since_ms = earliest_ms - 2 * _CONTEXT_MS
                 for future in [group.submit(self._read_since, log, since_ms) for log in logs]:
                     future.result()
                 markers = (marker for log in logs for marker in log.markers())
                 ends = {log.plan.source: log.cut for log in logs}
-                cuts = find_commit_cuts(ends, markers, unfinished, self.until_ms)
+                cuts = find_commit_cuts(ends, markers, unfinished, self.until_ms, self.skew_ms)
                 if cuts.earliest_ms - _CONTEXT_MS >= since_ms:
                     break
                 earliest_ms = 2 * cuts.earliest_ms - self.until_ms  # doubling the distance bounds the number of rounds
         truncated = [log.truncated_plan(cuts.ends[log.plan.source]) for log in logs]
-        return ConsistentCut(truncated, cuts.is_estimate, tuple(str(log.plan.name) for log in logs if log.has_gap))
+        with_gaps = tuple(str(log.plan.name) for log in logs if log.has_gap)
+        return ConsistentCut(truncated, cuts.is_estimate, with_gaps, cuts.earliest_ms)
 
     def _read_forward(self, log: _Log) -> None:
         """Find the cut, and the transactions that are open at its time. Each round reads twice as many segments."""
@@ -141,12 +148,13 @@ class ConsistentCutFinder:
             return
         later = [at for at, item in enumerate(prefixes) if (item.segment.largest_timestamp_ms or 0) >= until_ms]
         # Timestamps in the future do not make a segment later, but its markers must be checked.
-        self._visit(log, [at for at in later if prefixes[at].segment.append_ms < until_ms])
+        self._visit(log, [at for at in later if until_ms - MAX_DELAY_MS <= prefixes[at].segment.append_ms < until_ms])
         later = [at for at in later if prefixes[at].segment.append_ms >= until_ms]
         start, count = 0, 1
         while start < len(later) and prefixes[later[start]].base < log.broker_cut:
             has_cut = log.cut < log.plan.log_end
-            if has_cut and _is_after(prefixes[later[start] - 1], until_ms + _MAX_DELAY_MS):
+            if has_cut and _is_after(prefixes[later[start] - 1], until_ms + MAX_DELAY_MS):
+                log.unread_from = prefixes[later[start]].base
                 break
             self._visit(log, later[start : start + count], is_required=not has_cut)
             start, count = start + count, 2 * count
@@ -162,9 +170,12 @@ class ConsistentCutFinder:
     def _read_since(self, log: _Log, since_ms: int) -> None:
         """Read the segments that may have markers between *since_ms* and the cut."""
         before = enumerate(log.prefixes[: log.index_of(log.broker_cut) + 1])
-        self._visit(
-            log, [at for at, item in before if since_ms <= (item.segment.largest_timestamp_ms or 0) < self.until_ms]
-        )
+        self._visit(log, [at for at, item in before if since_ms <= self._last_batch_ms(item) < self.until_ms])
+
+    def _last_batch_ms(self, prefix: SegmentPrefix) -> int:
+        """Return the segment's largest timestamp, or its append time if that timestamp is not before the cut."""
+        largest_ms = prefix.segment.largest_timestamp_ms or 0
+        return largest_ms if largest_ms < self.until_ms else prefix.segment.append_ms
 
     def _visit(self, log: _Log, indexes: Iterable[int], *, is_required: bool = False) -> None:
         """Read those of the segments that may have transactions, or all if *is_required*."""
@@ -207,6 +218,21 @@ class ConsistentCutFinder:
             return producers_after(self.bucket, log.prefixes, at).entries()
         except (NotFound, CorruptFile) as error:
             raise _unreadable(log, error) from error
+
+
+def cut_plan(
+    bucket: Bucket, plan: RestorePlan, time: ConsistentTime, report: Callable[[RestoreProgress], None]
+) -> tuple[RestorePlan, ConsistentTime]:
+    """Return *plan* cut at *time*, and *time* with the findings. Raises as `ConsistentCutFinder.run` does.
+
+    Deleted topics are cut separately, so that the markers which they never got do not move the other topics back.
+    """
+    names = set(time.deleted_topics)
+    live = (part for part in plan.partitions if part.name.topic not in names)
+    deleted = (part for part in plan.partitions if part.name.topic in names)
+    cut, other = (ConsistentCutFinder(bucket, time.time_ms, report).run(parts) for parts in (live, deleted))
+    found = replace(time, is_estimate=cut.is_estimate, with_gaps=cut.with_gaps, complete_ms=cut.complete_ms)
+    return plan.with_partitions([*cut.plans, *other.plans]), found
 
 
 def _is_after(prefix: SegmentPrefix, time_ms: int) -> bool:

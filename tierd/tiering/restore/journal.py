@@ -81,6 +81,10 @@ class ConsistentTime:
     """Whether the logs did not show for certain which markers belong to the same transaction."""
     with_gaps: tuple[str, ...] = ()
     """The partitions that lack offsets which may be from before the time."""
+    deleted_topics: tuple[str, ...] = ()
+    """The topics that Kafka has deleted and that are not known to be archived through the time."""
+    complete_ms: int | None = None
+    """The time of the earliest COMMIT marker that was removed, or else `time_ms`. None until the logs are read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,8 +101,9 @@ class RestoreJournal:
 
     @property
     def cut_ms(self) -> int | None:
-        """The time at which the logs are cut, if any."""
-        return self.asked.until_ms if self.consistent is None else self.consistent.time_ms
+        """The time from which the restore lacks commits, if it cuts by time. Group offsets must not be later."""
+        cut = self.consistent
+        return self.asked.until_ms if cut is None else cut.complete_ms or cut.time_ms
 
     def new_id(self, source: Uuid) -> Uuid:
         return next(mapping.topic_id for mapping in self.topics if mapping.source == source)

@@ -1,7 +1,8 @@
 """Scans a segment for its transactions, and for the batches that were appended after a time on the broker's clock.
 
 Markers and LogAppendTime batches carry that clock. Other timestamps come from clients and may be anything, so they
-end the log only if no earlier timestamp follows in the segment.
+end the log only if no earlier timestamp follows. A segment's append time is only an upper bound: a slice has the time
+of its whole file, which kept growing while a transaction held back the rest.
 """
 
 from collections.abc import Iterable
@@ -15,7 +16,9 @@ from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.remote_batches import Batches
 from tierd.tiering.restore.commit_boundaries import Marker, TransactionPart
-from tierd.tiering.restore.transaction_boundaries import SPREAD_MS
+
+MAX_DELAY_MS = 15 * 60_000
+"""How long a transaction is assumed to stay open at most: Kafka's longest transaction timeout."""
 
 
 @dataclass(slots=True)
@@ -28,6 +31,8 @@ class SegmentTimeline:
     """The offset of the first batch that a broker dated `until_ms` or later. The scan ignores all from there on."""
     client_cut: int | None = None
     """The offset from which clients dated all batches `until_ms` or later."""
+    last_early: int = -1
+    """The offset of the last batch that is dated before `until_ms`, and may have been appended before it."""
     markers: list[Marker] = field(default_factory=list)
     open: dict[int, TransactionPart] = field(default_factory=dict)
     """The transactions that are open at the end of the scan, by producer id."""
@@ -37,13 +42,14 @@ class SegmentTimeline:
 
     def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "SegmentTimeline":
         """Scan *batches*, starting from the producer state *producers*. Raises whatever *batches* raises."""
-        partition, end = self.segment.part, (self.segment.base, 0)
+        partition, end, broker_ms = self.segment.part, (self.segment.base, 0), -1
         for entry in producers:
             if entry.txn_first_offset is not None:
                 self.open[entry.producer_id] = TransactionPart(
                     partition=partition, producer_id=entry.producer_id, epoch=entry.epoch, first=entry.txn_first_offset
                 )
-        broker_ms = self.previous_append_ms - SPREAD_MS  # a file's time may be later than its last archived batch
+            elif entry.coordinator_epoch is not None:  # its last batch is a marker
+                broker_ms = max(broker_ms, entry.timestamp_ms)
         for position, header, batch in batches:
             if header.control or header.log_append_time:
                 self.trimmed[header.base_offset] = end
@@ -62,12 +68,15 @@ class SegmentTimeline:
         return self
 
     def _note_timestamp(self, header: BatchHeader, end: tuple[int, int]) -> None:
+        is_late = self.previous_append_ms - MAX_DELAY_MS >= self.until_ms
         if header.max_timestamp_ms < self.until_ms or self.segment.append_ms < self.until_ms:
             self.client_cut = None
+            if header.control or not is_late:
+                self.last_early = header.base_offset
             return
         # A timestamp after the segment's last append says nothing about the time at which the batch was appended.
         is_plausible = header.max_timestamp_ms <= self.segment.append_ms
-        if self.client_cut is None and (is_plausible or self.previous_append_ms >= self.until_ms):
+        if self.client_cut is None and (is_plausible or is_late):
             self.client_cut = header.base_offset
             self.trimmed[header.base_offset] = end
 

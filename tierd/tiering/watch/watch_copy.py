@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from tierd.base.ids import PartitionId
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback, UnfinishedPartition
 from tierd.tiering.watch.watch_tierer import WatchTierer
@@ -12,6 +13,8 @@ from tierd.tiering.watch.watch_tierer import WatchTierer
 _STABLE_ATTEMPTS = 8
 _STABLE_PAUSE_S = 0.25
 """`--roll` waits this long between polls for the transactions that are open when it starts."""
+_SKEW_WAIT_MS = 2 * MAX_CLOCK_SKEW_MS
+"""`--roll` lasts at least this long, because a consistent restore drops the commits just before a recovery point."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,8 @@ class WatchCopy:
             result = self._with_unarchived(result, targets, roll=roll)
         result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms), required=roll)
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
+            if roll:
+                await asyncio.sleep(max(0, started_ms + _SKEW_WAIT_MS - tierer.context.clock.monotonic_ms()) / 1000)
             await pipeline.run_once()  # so that the recovery points of idle partitions are later than the group offsets
             await tierer.reporter.write()
         return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)

@@ -236,3 +236,75 @@ def test_zookeeper_commands_have_the_ids_and_epochs_of_the_directories(restore: 
     assert nodes["/config/topics/payments"]["config"]["retention.ms"] == "-1"
     assert int(nodes["/latest_producer_id_block"]["block_end"]) > 7
     assert "it is aborted" in result.out
+
+
+@pytest.mark.parametrize("age_ms", [MINUTE_MS, 2 * DAY_MS, None], ids=["recent", "stale", "unreported"])
+def test_deleted_topic_does_not_affect_the_cut(restore: Restore, age_ms: int | None) -> None:
+    """`payments` was deleted before its marker was written."""
+    archive, now_ms = restore.archive, START_MS + 3 * MINUTE_MS
+    archive.report(1, orders=now_ms, idle=now_ms)
+    archive.report(2, **({} if age_ms is None else {"payments": now_ms - age_ms}))
+    archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=START_MS + 20))
+    assert "deleted topics are restored outside this guarantee: payments" in restore("--consistent", "--dry-run").out
+    assert ends(restore.json("--consistent", "--dry-run", "--topic", "payments")) == {"payments": 2}
+    document = restore.json("--consistent")
+    assert (document["consistent"]["time_ms"], document["consistent"]["deleted_topics"]) == (now_ms, ["payments"])
+    assert ends(document) == {"idle": 0, "orders": 4, "payments": 2}
+
+
+def test_topic_that_was_deleted_after_the_cut_is_within_the_guarantee(restore: Restore) -> None:
+    archive = restore.archive
+    archive.report(1, orders=START_MS + MINUTE_MS, idle=START_MS + MINUTE_MS, payments=START_MS + 2 * MINUTE_MS)
+    archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=START_MS + 3 * MINUTE_MS))
+    document = restore.json("--consistent")
+    assert (document["consistent"]["deleted_topics"], ends(document)["orders"]) == ([], 2)
+
+
+def test_topic_whose_name_was_reused_counts_as_deleted(restore: Restore) -> None:
+    archive = restore.archive
+    old_name = f"payments.{archive.logs['payments'].topic_id}"
+    archive.add_topic("payments").data(START_MS + MINUTE_MS)
+    archive.logs["payments"].append_ms[1] = START_MS + MINUTE_MS
+    archive.logs["payments"].upload(archive.store, (0, 1))
+    archive.report(3, payments=START_MS + 3 * MINUTE_MS)
+    cut = restore.json("--consistent")["consistent"]
+    assert (cut["partition"], cut["deleted_topics"]) == ("idle-0", [old_name])
+
+
+@pytest.mark.parametrize(
+    ("created_ms", "has_kafka_id", "has_history", "code"),
+    [(20, True, False, 0), (5, True, False, 4), (20, False, False, 4), (20, True, True, 4)],
+)
+def test_topic_that_was_created_after_the_cut_needs_no_recovery_point(
+    restore: Restore, created_ms: int, has_kafka_id: bool, has_history: bool, code: int
+) -> None:
+    """Without Kafka's topic id, or with history, the creation time may be only when tierd first saw the topic."""
+    log = restore.archive.add_topic("new", created_ms=START_MS + created_ms)
+    if has_history:
+        log.data(START_MS)
+        restore.archive.upload()
+    settings = restore.archive.settings_of("new", {})
+    restore.archive.put_settings(replace(settings, kafka_topic_id=log.topic_id if has_kafka_id else None))
+    assert restore("--consistent").code == code
+
+
+def test_group_offsets_are_from_before_a_removed_commit(restore: Restore) -> None:
+    """The later offsets may be those of the removed transaction, whose input the group would then skip."""
+    restore.archive.report(2, payments=START_MS + MINUTE_MS)
+    restore.archive.commit(START_MS + 5, orders=1)
+    restore.archive.commit(START_MS + 500, orders=2)
+    assert restore.json("--consistent")["groups"]["taken_ms"] == START_MS + 5
+
+
+@pytest.mark.parametrize("target", [(), ("--kafka",)])
+@pytest.mark.parametrize("policy", ["compact", "delete,compact", None])
+def test_compacted_topic_keeps_its_policy_and_history(
+    restore: Restore, policy: str | None, target: tuple[str, ...]
+) -> None:
+    restore.archive.add_topic("state", config={"cleanup.policy": "compact"})
+    if policy is not None:
+        overrides = {"cleanup.policy": policy, "retention.ms": "1", "retention.bytes": "1"}
+        restore.archive.put_settings(restore.archive.settings_of("state", overrides))
+    (topic,) = restore.json("--topic", "state", *target)["topics"]
+    limits = {"retention.ms": "-1", "retention.bytes": "-1"} if target else {}
+    assert topic["settings"] == limits | {"cleanup.policy": policy or "compact"}

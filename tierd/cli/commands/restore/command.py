@@ -47,6 +47,7 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY, RESTORE
 from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
@@ -56,7 +57,7 @@ from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.segment_cache import SegmentCache
 from tierd.tiering.restore import journal
 from tierd.tiering.restore.archived_metadata import read_metadata
-from tierd.tiering.restore.consistent_cut import ConsistentCutFinder
+from tierd.tiering.restore.consistent_cut import cut_plan
 from tierd.tiering.restore.dropped_transactions import predict_dropped
 from tierd.tiering.restore.glacier_thaw import TIERS
 from tierd.tiering.restore.group_offsets import RestoredOffsets, clamp_offsets
@@ -182,16 +183,17 @@ def restore(
 def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> RestoreSummary:
     request = job.asked
     with stoppable_group(inventory.bucket) as (bucket, group):
+        reading = None if request.consistent else group.submit(read_metadata, bucket, job.cut_ms)
         if request.consistent and job.consistent is None:
             # In a running cluster, a report that is read after the listing may cover segments that the listing lacks.
             reports = list(read_nodes(bucket.store, bucket.keys))
+            described = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
             plan = make_plan(inventory, request.wanted)
-            job = replace(job, consistent=choose_time(plan, reports, request))
-            reading = group.submit(read_metadata, bucket, job.cut_ms)
+            job = replace(job, consistent=choose_time(plan, reports, described.result(), request))
         else:
-            reading = group.submit(read_metadata, bucket, job.cut_ms)
             plan = make_plan(inventory, request.wanted)
         plan, job = _apply_bounds(plan, inventory.bucket, job)
+        reading = reading or group.submit(read_metadata, bucket, job.cut_ms)
         check_ids(plan, job)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
@@ -216,9 +218,8 @@ def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> tup
     with progress_bar("restore") as update_progress:
         report = _progress_callback(update_progress)
         if job.consistent is not None and not job.ends:
-            cut = ConsistentCutFinder(bucket, job.consistent.time_ms, report).run(plan.partitions)
-            plan = plan.with_partitions(cut.plans)
-            job = replace(job, consistent=replace(job.consistent, is_estimate=cut.is_estimate, with_gaps=cut.with_gaps))
+            plan, consistent = cut_plan(bucket, plan, job.consistent, report)
+            job = replace(job, consistent=consistent)
         else:
             finder = CutPointFinder(bucket, None, report)
             plan = plan.with_partitions(

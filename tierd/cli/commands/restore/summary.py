@@ -106,6 +106,8 @@ class RestoreSummary:
         yield f"cut at {format_utc(cut.time_ms)} ({cut.time_ms} ms), {reason}, {newest}"
         limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._consistency_limits()]
         yield from limits or ["each transaction is committed in all of its restored partitions or in none"]
+        if cut.deleted_topics:
+            yield f"deleted topics are restored outside this guarantee: {list_names(cut.deleted_topics)}"
 
     def _consistency_limits(self) -> Iterator[str]:
         """Yield the reasons why a consistent restore cannot guarantee that no transaction is split."""

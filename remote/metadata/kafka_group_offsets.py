@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.metadata.group_offset_files import GroupFile, parse_groups, to_lines
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups, to_lines
 from tierd.remote.metadata.json_lines import read_lines, write_lines
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.object_keys import KafkaSeries, Keys
@@ -51,12 +51,27 @@ def read_kafka_group_offsets(store: ObjectStore, keys: Keys, until_ms: int | Non
     """Return the newest archived offsets that were read by *until_ms*, or None if the bucket has no readable ones.
 
     If all are later, return the earliest complete snapshot; the caller clamps its offsets to the restored logs.
+    An offset that the snapshot lacks comes from the earliest later one that has it, because `auto.offset.reset` could
+    otherwise skip records that the group has not read.
     Blocking. Raises NewerFormat, RemoteUnavailable.
     """
     found = None
     for file in read_snapshots(store, list_snapshots(store, keys, KafkaSeries.GROUPS), parse_kafka_groups):
-        found = file.offsets
+        found = file.offsets if found is None else _add_missing_offsets(file.offsets, found)
         # The files before an imported one lack the groups of the brokers that were imported later.
         if until_ms is None or found.taken_ms <= until_ms or file.imported is not None:
             break
     return found
+
+
+def _add_missing_offsets(file: GroupFile, later: GroupFile) -> GroupFile:
+    def identify(group: GroupOffsets, entry: GroupOffset) -> object:
+        return group.group, entry.topic_id or entry.topic, entry.partition
+
+    known = {identify(group, entry) for group in file.groups for entry in group.offsets}
+    added = [
+        GroupOffsets(group.group, missing)
+        for group in later.groups
+        if (missing := tuple(entry for entry in group.offsets if identify(group, entry) not in known))
+    ]
+    return GroupFile(file.taken_ms, tuple(sorted((*file.groups, *added), key=lambda group: group.group)))

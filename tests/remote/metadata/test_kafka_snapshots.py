@@ -72,3 +72,23 @@ def test_offsets_are_read_as_of_a_time_but_not_from_an_incomplete_import(until_m
         put_snapshot(store, KEYS, KafkaSeries.GROUPS, sequence, raw)
     put_snapshot(store, KEYS, KafkaSeries.GROUPS, 4, b"corrupt")
     assert read_kafka_group_offsets(store, KEYS, until_ms).taken_ms == taken_ms
+
+
+def test_offsets_that_a_snapshot_lacks_come_from_the_next_one_that_has_them():
+    def group(name, offset, *partitions):
+        return GroupOffsets(name, tuple(GroupOffset("t", ID, number, offset, 2, "", 8) for number in partitions))
+
+    store = MemoryStore(FakeClock())
+    snapshots = {
+        10: (group("deleted", 1, 0),),
+        20: (group("old", 2, 0),),
+        30: (group("new", 3, 0), group("old", 3, 0, 1)),
+        40: (group("new", 4, 0), group("old", 4, 0, 1)),
+    }
+    for sequence, snapshot in enumerate(snapshots.items()):
+        put_snapshot(
+            store, KEYS, KafkaSeries.GROUPS, sequence, encode_kafka_groups(KafkaGroupFile(GroupFile(*snapshot)))
+        )
+    found = read_kafka_group_offsets(store, KEYS, 25)
+    offsets = [(item.group, entry.partition, entry.offset) for item in found.groups for entry in item.offsets]
+    assert (found.taken_ms, sorted(offsets)) == (20, [("new", 0, 3), ("old", 0, 2), ("old", 1, 3)])

@@ -122,8 +122,8 @@ def test_history_of_a_topic_name(broker, remote_bucket, tmp_path):
     cluster_workload.verify(remote_bucket)
     assert {path.name for path in remote_bucket.folder.glob("t-*")} == {f"t-{topic_id}" for topic_id in ids}
     with cluster_workload.archive(tmp_path, remote_bucket) as archive:
-        for name, records in zip((f"t.{ids[0]}", f"t.{ids[1]}", "t"), (first, second, third), strict=True):
-            assert read_to_end(archive.address, name, 2) == without_last_offset(records), name
+        for name, records in {f"t.{ids[0]}": first, f"t.{ids[1]}": second, "t": without_last_offset(third)}.items():
+            assert read_to_end(archive.address, name, 2) == records, name  # deleted topics keep their active segments
 
 
 def test_unarchived_partitions_are_reported_until_they_are_archived(broker, remote_bucket, tmp_path):
@@ -193,7 +193,8 @@ def test_two_brokers_agree_on_ids(broker, remote_bucket, tmp_path):
     assert (len(ids), len(list_ids(remote_bucket, "replicated"))) == (2, 1)
     cluster_workload.verify(remote_bucket)
     with cluster_workload.archive(tmp_path, remote_bucket) as archive:
-        for name, written in {f"t.{ids[0]}": first, "t": second, "replicated": records}.items():
+        assert read_to_end(archive.address, f"t.{ids[0]}", 2) == first
+        for name, written in {"t": second, "replicated": records}.items():
             assert read_to_end(archive.address, name, 2) == without_last_offset(written), name
 
 

@@ -259,13 +259,16 @@ def test_gap_that_all_instances_missed_is_listed_and_can_be_accepted_anywhere(tm
 
     async def run() -> None:
         async with running_instances(tmp_path, cluster, "quiet") as instances:
-            fill(cluster, "quiet", 0, 60)
+            sent = fill(cluster, "quiet", 0, 60)
             await archive(instances)
+            fill(cluster, "quiet", 60, 60)
             cluster.alter("quiet", retention_ms=1)
-            expire(cluster, "quiet", 60)
-            await repeat_until(lambda: rounds(instances), lambda: instances[2].inventory.heads[part].copied_to == 60)
+            expire(cluster, "quiet", 120)
+            await repeat_until(lambda: rounds(instances), lambda: instances[2].inventory.heads[part].copied_to == 120)
+            await repeat_until(lambda: rounds(instances), lambda: len(instances[2].records(part)) >= 60)
+            assert instances[2].records(part) == dict(enumerate(sent))  # the confirmed part of the active segment
             (gap,) = await instances[2].tierer.gaps.list_gaps()
-            assert (gap.start, gap.stop, gap.accepted) == (len(instances[2].records(part)), 60, False)
+            assert (gap.start, gap.stop, gap.accepted) == (60, 120, False)
             accepted = await instances[2].tierer.gaps.accept("quiet", 0, None, None, who="me", why="gone", dry=False)
             assert await instances[1].tierer.gaps.list_gaps() == accepted
 

@@ -1,18 +1,22 @@
-"""A consumer reads from a watch-mode tierd, from offset 0 to the log end, while a real Kafka writes and deletes."""
+"""A watch-mode tierd next to one real Kafka: reads while Kafka writes and deletes, and uploads of active segments."""
 
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import median
 
 import confluent_kafka
 import pytest
 
 from kit.checkers.kafka_responses import LATEST, KafkaConnection
+from kit.clients.topic_writer import TopicWriter, read_to_end, running_watcher
 from kit.clients.transactions import producer, write
-from kit.harnesses.daemon_ops import until
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.daemon_ops import bases as remote_bases
+from kit.harnesses.daemon_ops import create, delete, head, http, until
 from kit.servers.kafka import Kafka, running
 from kit.servers.watch_daemon import WatchDaemon, watching
 
@@ -49,7 +53,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedKafka]:
     root = tmp_path_factory.mktemp("watch")
     with running(root / "kafka", SETTINGS) as kafka:
         kafka.tool("TopicCommand", "--create", "--topic", TOPIC, "--config", f"retention.bytes={2 * 1024 * 1024}")
-        with watching(kafka, root / "tierd") as served:
+        with watching(kafka, root / "tierd", f"watch.topics.include={TOPIC}") as served:
             yield WatchedKafka(kafka, served)
 
 
@@ -128,3 +132,94 @@ def test_tail_latency_does_not_depend_on_the_scan_interval(
         f"from Kafka's acknowledgment to the read from tierd: median {median(late_ms[10:])} ms, max {max(late_ms[10:])}"
     )
     assert median(late_ms[10:]) < 1_000
+
+
+@contextmanager
+def second_watcher(kafka: Kafka, home: Path, topics: str, *sets: str) -> Iterator[WatchDaemon]:
+    """Run another tierd, with its own pins and the bucket `home / "bucket"`."""
+    (home / "bucket").mkdir()
+    own = f"watch.topics.include={topics}", f"watch.pin.dir={home / 'pins'}"
+    with running_watcher(kafka, home, in_folder(home / "bucket"), *own, *sets) as watcher:
+        yield watcher
+
+
+def append(kafka: Kafka, topic: str, count: int) -> None:
+    writer = confluent_kafka.Producer({"bootstrap.servers": kafka.address})
+    for number in range(count):
+        writer.produce(topic, b"%d" % number, partition=0)
+    assert writer.flush(60) == 0
+
+
+def kafka_log(kafka: Kafka, topic: str) -> bytes:
+    return b"".join(path.read_bytes() for path in sorted(kafka.data.glob(f"{topic}-0/*.log")))
+
+
+def archived_log(home: Path, topic: str) -> bytes:
+    return b"".join(path.read_bytes() for path in sorted(home.glob(f"bucket/{topic}-*/0/*.log")))
+
+
+def wait_until_archived(home: Path, topic: str, end: int) -> None:
+    until(f"{topic} is archived to {end}", lambda: head(home / "bucket", topic).get("copied_to") == end)
+
+
+def test_quiet_topic_is_archived_by_age_without_changes_to_kafkas_files(watched: WatchedKafka, tmp_path: Path) -> None:
+    kafka = watched.kafka
+
+    def describe_files() -> dict[Path, tuple[int, ...]]:
+        stats = {path: path.stat() for path in (kafka.data / "quiet-0", *kafka.data.glob("quiet-0/*"))}
+        return {path: (stat.st_ino, stat.st_mode, stat.st_size, stat.st_mtime_ns) for path, stat in stats.items()}
+
+    create(kafka, "quiet")
+    with second_watcher(kafka, tmp_path, "quiet", "tierd.archive.max.age.ms=2000") as watcher:
+        for count, end in ((100, 100), (10, 110)):
+            append(kafka, "quiet", count)
+            before = describe_files()
+            wait_until_archived(tmp_path, "quiet", end)
+            until("the pin is released", lambda: not any(tmp_path.glob("pins/**/*.log")))
+            assert describe_files() == before
+        watcher.run_command("verify", "--deep")
+    assert remote_bases(tmp_path / "bucket", "quiet") == [0, 100]
+    assert archived_log(tmp_path, "quiet") == kafka_log(kafka, "quiet")
+    assert not list(kafka.data.rglob("*tierd*"))
+
+
+def test_tail_is_archived_on_request_and_when_its_topic_is_deleted(watched: WatchedKafka, tmp_path: Path) -> None:
+    kafka, ends = watched.kafka, {"tail-active": 100, "tail-closed": 110, "tail-late": 100}
+    with second_watcher(kafka, tmp_path, "tail-*") as watcher:
+        create(kafka, "tail-rolled")
+        append(kafka, "tail-rolled", 100)
+        watcher.run_command("copy", "--wait")
+        assert not archived_log(tmp_path, "tail-rolled")
+        until("the age is shown", lambda: "\ntierd_oldest_unarchived_seconds" in http(watcher, "/metrics"))
+        watcher.run_command("copy", "--wait", "--roll")
+        assert archived_log(tmp_path, "tail-rolled") == kafka_log(kafka, "tail-rolled")
+
+        for topic in ("tail-active", "tail-late"):
+            create(kafka, topic)
+            append(kafka, topic, 100)
+        writer = TopicWriter(kafka.address, "tail-closed")
+        writer.write("closed", count=100)
+        writer.write("active", count=10)
+        records, logs = {t: read_to_end(kafka.address, t) for t in ends}, {t: kafka_log(kafka, t) for t in ends}
+        for topic in ends:
+            until(f"{topic} is served", lambda topic=topic: read_to_end(watcher.address, topic) == records[topic])
+        watcher.run_command("copy", "--wait")  # confirms the records, but uploads only the closed segment
+        for topic in ("tail-active", "tail-closed"):
+            delete(kafka, topic)
+        for topic in ("tail-active", "tail-closed"):
+            wait_until_archived(tmp_path, topic, ends[topic])
+        assert not watcher.status()["failures"]
+
+        assert watcher.stop() == 0
+        append(kafka, "tail-late", 10)
+        unconfirmed = kafka_log(kafka, "tail-late")
+        delete(kafka, "tail-late")
+        until("Kafka has deleted it", lambda: not list(kafka.data.glob("tail-late-*")))
+        watcher.start()
+        wait_until_archived(tmp_path, "tail-late", 100)
+        until("health is degraded", lambda: "offsets 100 to 109 are kept in" in http(watcher, "/health"))
+        assert [failure["topic"] for failure in watcher.status()["failures"]] == ["tail-late"]
+        assert [path.read_bytes() for path in tmp_path.glob("pins/**/tail-late/*/*.log")] == [unconfirmed]
+        for topic in ends:
+            assert archived_log(tmp_path, topic) == logs[topic]
+            until(f"{topic} is served", lambda topic=topic: read_to_end(watcher.address, topic) == records[topic])

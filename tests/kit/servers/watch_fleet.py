@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,8 +10,12 @@ from kit.harnesses.bucket import BucketFixture
 from kit.servers import kafka_cluster
 from kit.servers.kafka_cluster import Cluster
 from kit.servers.watch_daemon import WatchDaemon
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import Head, read_head
+from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.inventory.bucket_inventory import BucketInventory
 
 BROKERS = {
     "log.retention.check.interval.ms": "1000",
@@ -40,6 +44,12 @@ class Fleet:
         topic, partition = part
         head = self.head(topic, ids[topic], partition)
         return 0 if head is None else head.copied_to or 0
+
+    def segments(self, part: PartitionId) -> list[RemoteSegment]:
+        """Return the partition's authoritative segments, as a new reader of the bucket finds them."""
+        with closing(Catalog.open(Path(":memory:"))) as catalog:
+            BucketInventory(self.remote_bucket.bucket, catalog).scan()
+            return [row.remote for row in catalog.segments(part, CopyState.COPY_FINISHED)]
 
 
 @contextmanager

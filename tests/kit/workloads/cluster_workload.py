@@ -3,13 +3,10 @@
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
-
-import confluent_kafka
 
 from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.daemon_ops import until
@@ -34,8 +31,6 @@ STEADY, PAID = "steady", "paid"
 KEPT_MS = 300_000
 SMALL = {"internal_segment_bytes": 100_000, "file_delete_delay_ms": 3_000, "retention_ms": KEPT_MS}
 WAIT_S = 300
-_AGAIN_S = 3
-"""The retry interval, because brokers take a moment to apply the shorter `segment.ms`."""
 
 
 class ClusterWorkload:
@@ -93,26 +88,11 @@ class ClusterWorkload:
             self.ends[part] = max(self.ends[part], self.ledger.end(part) + (part[0] == PAID))
         self.seen = self._kafka_consumer.finish(self.ends)
         compare(self._tierd_consumer.finish(self.ends), self.seen, self.ledger)
-        self._close_segments()
-
-    def _close_segments(self) -> None:
-        """Produce further records until the segments with the workload's records have been rolled and uploaded."""
-        for topic in {topic for topic, _ in self.ends}:
-            self._fleet.kafka.alter(topic, segment_ms=100)
-        producer = confluent_kafka.Producer({"bootstrap.servers": self._fleet.kafka.bootstrap, "log_level": 0})
-        due_s = 0.0
-
-        def archived() -> bool:
-            nonlocal due_s
-            missing = [part for part, end in self.ends.items() if self._fleet.copied_to(self.ids, part) < end]
-            if missing and time.monotonic() > due_s:
-                for topic, partition in missing:
-                    producer.produce(topic, b"behind", b"behind", partition=partition)
-                producer.flush(WAIT_S)
-                due_s = time.monotonic() + _AGAIN_S
-            return not missing
-
-        until("all records are uploaded", archived, timeout_s=WAIT_S)
+        until(
+            "all records are uploaded",
+            lambda: all(self._fleet.copied_to(self.ids, part) >= end for part, end in self.ends.items()),
+            timeout_s=WAIT_S,
+        )
 
     def compare(self, address: str) -> int:
         """Read everything from *address*, compare it with what was acknowledged and consumed, and return the count."""

@@ -186,9 +186,9 @@ def test_segments_closed_before_an_unobserved_deletion_need_confirmation(kafka: 
     finally:
         os.kill(kafka.pid, signal.SIGCONT)
     with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.pin.vouched=deleted") as watcher:
-        until("it is copied", lambda: copied(watcher).get("deleted") == end)
-        read = traffic.consume_confluent(watcher.address, "deleted", 0, end)
-        assert traffic.digest(read) == traffic.digest(topic.sent[:end])
+        until("it is copied", lambda: copied(watcher).get("deleted") == len(topic.sent))
+        read = traffic.consume_confluent(watcher.address, "deleted", 0, len(topic.sent))
+        assert traffic.digest(read) == traffic.digest(topic.sent)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")

@@ -80,7 +80,7 @@ class ClusterWorkload:
         )
 
     def finish(self) -> None:
-        """End the producers, and wait until the bucket has all that was written."""
+        """End the producers, and wait until the bucket has all that was written, including the active segments."""
         for writer in self._writers:
             writer.finish()
         self.ends = {part: end for part, (_, end) in offsets(self._fleet.kafka.bootstrap, self.parts).items()}

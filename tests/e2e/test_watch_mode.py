@@ -58,7 +58,7 @@ def check_archive(faults: ClusterFaults, place: Path) -> int:
     until("nothing is pinned any more", lambda: not list(place.glob("node-*/*.tierd-pins/*/*/*.log")), timeout_s=WAIT_S)
     check_segments(faults)
     owned = [name for node in running.tierds[1].status()["fleet"] for name in node["owns"]]
-    parts = [*clients.parts, *((topic.name, 0) for topic in live)]
+    parts = [*clients.parts, *((topic.name, 0) for topic in (*live, *faults.deleted))]
     assert sorted(owned) == sorted(f"{topic}-{number}" for topic, number in parts)
     for tierd in running.tierds.values():
         assert not [row for row in tierd.status()["failures"] if row["operation"] in ("archive", "upload")]

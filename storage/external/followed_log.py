@@ -120,7 +120,9 @@ class FollowedLog(Log):
         self._update_offsets()
 
     def archived(self, bucket: RemoteLogState) -> None:
-        """Set the offset range that the bucket has."""
+        """Set the offset range that the bucket has. Its end falls only if an unclean election discarded records."""
+        if bucket.end < self._bucket.end:
+            self.log_end = bucket.end
         self._bucket = bucket
         self._update_offsets()
 

@@ -196,6 +196,14 @@ def test_log_end_is_kept_when_the_replica_disappears(pair: FollowedLogPair) -> N
     assert log.read(40, 100, committed=False) is EMPTY_SLICE
 
 
+def test_log_without_a_replica_ends_where_an_unclean_election_truncated_the_bucket(pair: FollowedLogPair) -> None:
+    log = pair.log
+    log.follow(None)
+    log.archived(RemoteLogState(end=66, last_stable=66))
+    log.archived(RemoteLogState(end=36, last_stable=36))
+    assert (log.log_end, log.high_watermark, log.last_stable) == (36, 36, 36)
+
+
 def test_remote_reads_stop_at_offsets_not_yet_uploaded(pair: FollowedLogPair) -> None:
     fill(pair.writer, 60)
     pair.writer.move_log_start(pair.writer._segments[2].base)

@@ -267,6 +267,9 @@ def test_gap_that_all_instances_missed_is_listed_and_can_be_accepted_anywhere(tm
             await repeat_until(lambda: rounds(instances), lambda: instances[2].inventory.heads[part].copied_to == 120)
             await repeat_until(lambda: rounds(instances), lambda: len(instances[2].records(part)) >= 60)
             assert instances[2].records(part) == dict(enumerate(sent))  # the confirmed part of the active segment
+            async with asyncio.timeout(START_S):
+                while (await instances[1].tierer.gaps.list_gaps())[0].start < 60:  # the leader has yet to see it
+                    await rounds(instances)
             (gap,) = await instances[2].tierer.gaps.list_gaps()
             assert (gap.start, gap.stop, gap.accepted) == (60, 120, False)
             accepted = await instances[2].tierer.gaps.accept("quiet", 0, None, None, who="me", why="gone", dry=False)

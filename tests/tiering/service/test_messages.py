@@ -22,7 +22,7 @@ from tierd.ipc.codec import BadMessage, decode, encode
 from tierd.ipc.rpc import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.metadata.node_reports import NodeReport
-from tierd.remote.object_keys import Series
+from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import (
@@ -165,6 +165,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1}, {2: "not JSON"})),
         (m.GetExcludedTopics(), (ExcludedTopic("t", "internal", "why", None),)),
         (m.GetOwnReport(), m.Fleet((NODE,), {"orders-0": 1})),
+        (m.ReadKafkaSnapshot(next(iter(KafkaSeries))), b"\x28\xb5"),
         (m.OpenWatch(), None),
         (m.PollReplicas(), m.ReplicaChanges((FOLLOWED,), (PART,), complete=False)),
         (m.SetTailedPartitions((PART,)),),

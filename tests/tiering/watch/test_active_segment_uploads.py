@@ -216,6 +216,7 @@ async def test_unclean_election_replaces_the_slices_that_it_discards(watched):
     await watched.commit(MAX_AGE_MS)
     await watched.cycle(MAX_AGE_MS)
     assert watched.spans == [(0, 4), (4, 9)]
+    assert watched.harness.inventory_catalog.partition(watched.part).copied_to == 9  # as `status` reads it offline
     assert watched.archived_log == watched.replica.log
 
 

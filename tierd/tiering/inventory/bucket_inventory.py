@@ -312,22 +312,24 @@ class BucketInventory:
 
     def _record(self, part: PartitionId, topic: str, scanned: _Scanned) -> PartitionInventory:
         inventory = scanned.inventory
-        self._record_offsets(part, topic, inventory.view)
+        self._record_offsets(part, topic, inventory)
         self._partitions[part] = scanned
         self._changes.removed += inventory.removed
         if inventory.rearranged:
             self._changes.rearranged.add(part)
         return inventory
 
-    def _record_offsets(self, part: PartitionId, topic: str, view: ArchivedPartition) -> None:
+    def _record_offsets(self, part: PartitionId, topic: str, inventory: PartitionInventory) -> None:
         """Record the log start and end offsets in the catalog, for `tierd status` without a running daemon."""
-        row = self.catalog.partition(part)
+        row, view = self.catalog.partition(part), inventory.view
         if row is None:
             self.catalog.ensure_partition(part, topic)
         if view.log_start > (row.log_start or 0 if row else 0):
             self.catalog.set_log_start(part, view.log_start)
         if view.log_end > (row.copied_to or 0 if row else 0):
             self.catalog.set_copied_to(part, view.log_end)
+        elif row and inventory.head and view.log_end < (row.copied_to or 0):  # after an unclean election
+            self.catalog.rewind(part, view.log_end)
 
     def _drop(self, parts: Iterable[PartitionId]) -> None:
         """Remove partitions that are no longer in the bucket from the catalog."""

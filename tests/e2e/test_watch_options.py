@@ -182,7 +182,7 @@ def test_segments_closed_before_an_unobserved_deletion_need_confirmation(kafka: 
         with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.rescan.interval.ms=1s") as watcher:
             until("it is pinned", lambda: any(kafka.home.rglob(f"*.tierd-pins/deleted/*/{end:020}.snapshot")))
             os.kill(kafka.pid, signal.SIGCONT)
-            wait_for_status(watcher, "see watch.pin.vouched")
+            wait_for_status(watcher, "in watch.pin.vouched")
     finally:
         os.kill(kafka.pid, signal.SIGCONT)
     with watching(kafka, tmp_path, "watch.topics.include=deleted", "watch.pin.vouched=deleted") as watcher:

@@ -7,9 +7,10 @@ import pytest
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, with_watched_replica
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
+from tierd.remote.status.views import WaitReason
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.watch.upload_views import UploadViewBuilder
-from tierd.tiering.watch.watch_copy import _SKEW_WAIT_MS
+from tierd.tiering.watch.watch_copy import _SKEW_WAIT_MS, WatchCopy
 
 
 @pytest.fixture(autouse=True)
@@ -114,3 +115,32 @@ async def test_copy_with_roll_leaves_a_recovery_point_that_allows_for_clock_skew
         patch.setattr(asyncio, "sleep", sleep)
         await watched.copy(roll=True)
     assert await watched.recovery_point_ms() - MAX_CLOCK_SKEW_MS > written_ms
+
+
+@pytest.mark.parametrize("revoked", [False, True])
+@with_watched_replica()
+async def test_topic_that_the_cluster_hides_is_a_failure(watched, revoked):
+    """Without the Describe permission, the cluster does not list a topic."""
+    if revoked:
+        watched.replica.append(2)
+        await watched.commit(MAX_AGE_MS)
+    watched.cluster.leaders.clear()
+    watched.cluster.end_offsets.clear()
+    await watched.cycle()
+    watched.replica.append(5)
+    result = await watched.copy(roll=True)
+    assert result.outcome is not Outcome.DONE
+    assert ["check the Describe permission" in failure for failure in watched.failures] == [True]
+
+
+@with_watched_replica()
+async def test_open_transaction_is_the_reason_in_status_and_in_the_dry_run(watched):
+    watched.replica.append(2)
+    await watched.commit()
+    assert "tierd.archive.max.age.ms is 1m" in (await watched.status()).waiting.detail
+    watched.replica.append(producer=1)
+    await watched.commit(MAX_AGE_MS)
+    waiting = (await watched.status()).waiting
+    assert (watched.spans, waiting.reason) == ([(0, 2)], WaitReason.OPEN_TRANSACTION)
+    assert [row.waiting for row in (await WatchCopy(watched.tierer).plan(roll=True)).left] == [waiting]
+    assert (await watched.copy(roll=False)).outcome is Outcome.DONE

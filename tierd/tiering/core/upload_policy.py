@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from tierd.config.units import show_ms
 from tierd.remote.status.views import ClaimState, Waiting, WaitReason
 from tierd.storage.view import PartitionView, SegmentView
 
@@ -71,7 +72,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
         if waiting is not None:
             return UploadPlan(tuple(ready), waiting, _wait_ends_ms(view, segment, waiting))
         ready.append(segment)
-    return UploadPlan(tuple(ready), _wait_for_roll(view, ready))
+    return UploadPlan(tuple(ready), _wait_for_roll(view, ready, inputs.now_ms))
 
 
 def as_if_rolled(view: PartitionView, now_ms: int) -> PartitionView:
@@ -205,7 +206,14 @@ def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Wai
     return Waiting(WaitReason.LAG, f"tierd.copy.lag.ms delays segment {segment.base} for another {left_s} s")
 
 
-def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView]) -> Waiting | None:
+def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView], now_ms: int) -> Waiting | None:
     if ready or view.active_bytes == 0:
         return None
-    return Waiting(WaitReason.ACTIVE, f"segment {view.active_base} is still active ({view.active_bytes} bytes)")
+    if not view.is_external:
+        return Waiting(WaitReason.ACTIVE, f"segment {view.active_base} is still active ({view.active_bytes} bytes)")
+    offsets, limit_ms = f"offsets {view.active_base} to {view.log_end - 1}", view.settings.tierd_archive_max_age_ms
+    is_overdue = limit_ms is not None and now_ms - (view.unarchived_since_ms or now_ms) > limit_ms
+    if view.last_stable <= view.active_base or (is_overdue and view.last_stable < view.log_end):
+        return Waiting(WaitReason.OPEN_TRANSACTION, f"{offsets} wait for an open transaction: {view.pinned_by}")
+    limit = "-1, so they wait for the roll" if limit_ms is None else show_ms(limit_ms)
+    return Waiting(WaitReason.ACTIVE, f"{offsets} are in Kafka's active segment; tierd.archive.max.age.ms is {limit}")

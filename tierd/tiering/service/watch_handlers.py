@@ -86,9 +86,7 @@ class WatchModeHandlers:
         return m.Fleet((report,), {str(view.name): report.node for _, view in views.items()})
 
     async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
-        await self._pipeline.run_once()
-        await self._pipeline.leadership.wait_for_slices()
-        return await self._tierer.commands.plan_copy(roll=request.roll)
+        return await WatchCopy(self._tierer).plan(roll=request.roll)
 
     async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
         return await WatchCopy(self._tierer).run(

@@ -250,8 +250,9 @@ class GapFillScheduler:
 
     def notes(self) -> list[str]:
         parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}
-        subject = counted(len(parts), "partition has", "partitions have")
-        return [f"{subject} pinned records that no leader will upload"] if parts else []
+        names = sorted(str(name) for name in map(self.pins.name_of, parts) if name is not None)
+        others = f" and {counted(len(names) - 1, 'other partition')}" if names[1:] else ""
+        return [f"{names[0]}{others}: this node will upload pinned records in place of a leader"] if names else []
 
     @property
     def _may_copy(self) -> bool:

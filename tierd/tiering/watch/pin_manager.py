@@ -378,7 +378,7 @@ class PinManager:
             offsets = f"offsets {stranded.start} to {stranded.stop - 1}"
             reason = (
                 f"{offsets} are kept in {stranded.folder}: Kafka removed them, and the cluster never confirmed them as "
-                "committed; see watch.pin.vouched"
+                "committed. To archive them anyway, restart tierd once with this topic in watch.pin.vouched"
             )
             yield _make_failure(reason, TopicPartition(stranded.folder.parent.name, stranded.part.partition))
 

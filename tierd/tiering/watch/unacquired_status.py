@@ -56,6 +56,10 @@ class UnacquiredStatus:
         """Explain why this instance does not upload the partition. None if it has nothing to upload."""
         broker = self.pipeline.broker
         if (replica := broker.replicas.get(part)) is None:
+            name = self.pipeline.pin_manager.pins.name_of(part)
+            if name is not None and not broker.is_led_elsewhere(name.topic, part):
+                detail = "Kafka has removed the partition; its confirmed records are uploaded from the pins shortly"
+                return Explanation(reason=WaitReason.COPYING, detail=detail)
             return Explanation(reason="not leader", detail="this broker has no replica of the partition")
         if not self._is_responsible(replica):
             placement = broker.get_placement(replica)

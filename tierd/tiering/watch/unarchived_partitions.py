@@ -104,10 +104,18 @@ class UnarchivedPartitions:
             return self._check_unconfirmed(replica)
         if self.broker.leads(replica):
             return self._check_led(replica)
-        has_unconfirmed_pins = self.pin_manager.pins.unconfirmed_end(replica.id) is not None
-        if has_unconfirmed_pins and (reason := self._explain_missing_leader(replica)):
+        if self._needs_leader(replica) and (reason := self._explain_missing_leader(replica)):
             return _Finding(replica.name, reason, is_transient=True)
         return None  # the leader's instance archives it, or this one fills in its stable pins
+
+    def _needs_leader(self, replica: Replica) -> bool:
+        """Return whether the replica has records that only a leader can confirm.
+
+        An unreachable cluster is reported once, so then only closed segments count.
+        """
+        if self.pin_manager.pins.unconfirmed_end(replica.id) is not None:
+            return True
+        return self.poller.error is None and replica.id in self.poller.unanswered
 
     def _check_unconfirmed(self, replica: Replica) -> _Finding | None:
         if (error := self.ids.get_error(replica.name.topic)) is not None:
@@ -136,13 +144,13 @@ class UnarchivedPartitions:
         return _Finding(replica.name, self.poller.error or reason, is_transient=True)
 
     def _explain_missing_leader(self, replica: Replica) -> str | None:
-        """Why no instance is known to archive the replica's closed segments. None if another broker leads it."""
+        """Why no instance is known to archive the replica's records. None if another broker leads it."""
         if self.poller.error is not None:
             return self.poller.error
         placement = self.broker.get_placement(replica)
         if placement is None:
             return (
-                f"{replica.directory} has closed segments, but the cluster does not list this partition;"
+                f"{replica.directory} has records, but the cluster does not list this partition;"
                 " check the Describe permission, and whether the directory is left over from a deleted topic"
             )
         return "the partition has no leader" if placement.leader is None else None

@@ -21,6 +21,19 @@ _SKEW_WAIT_MS = 2 * MAX_CLOCK_SKEW_MS
 class WatchCopy:
     tierer: WatchTierer
 
+    async def plan(self, *, roll: bool) -> CommandResult:
+        """Return what `run` would upload now, and with *roll*, the active segments that it would have to leave."""
+        tierer = self.tierer
+        await tierer.pipeline.run_once()
+        await tierer.leadership.wait_for_slices()
+        result = await tierer.commands.plan_copy(roll=roll)
+        left = {row.part: row for row in result.left}
+        for part, view in tierer.context.views.items() if roll else ():
+            waiting = tierer.scheduler.waiting(part) if view.active_bytes else None
+            if waiting is not None and waiting.reason is WaitReason.OPEN_TRANSACTION:
+                left.setdefault(part, UnfinishedPartition(part, view.name.topic, view.active_base, waiting))
+        return replace(result, left=tuple(left.values()))
+
     async def run(self, *, wait: bool, roll: bool, timeout_ms: int | None, report: ProgressCallback) -> CommandResult:
         """Upload the segments closed so far and, with *roll*, the stable part of the active ones."""
         tierer, pipeline, totals = self.tierer, self.tierer.pipeline, self.tierer.scheduler.totals

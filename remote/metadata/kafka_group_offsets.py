@@ -50,9 +50,9 @@ def parse_kafka_groups(raw: bytes, where: str) -> KafkaGroupFile:
 def read_kafka_group_offsets(store: ObjectStore, keys: Keys, until_ms: int | None = None) -> GroupFile | None:
     """Return the newest archived offsets that were read by *until_ms*, or None if the bucket has no readable ones.
 
-    If all are later, return the earliest complete snapshot; the caller clamps its offsets to the restored logs.
-    An offset that the snapshot lacks comes from the earliest later one that has it, because `auto.offset.reset` could
-    otherwise skip records that the group has not read.
+    If all are later, return the earliest complete snapshot. An offset that the snapshot lacks comes from the earliest
+    later one that has it, so that the caller knows of every group. The caller must not resume a group at an offset
+    whose `commit_ms` is after *until_ms*.
     Blocking. Raises NewerFormat, RemoteUnavailable.
     """
     found = None

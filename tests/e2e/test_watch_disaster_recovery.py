@@ -264,10 +264,12 @@ def resume(broker: kafka.Kafka, loss: Loss, summary: dict) -> Records:
     with closing(new_consumer(broker.address, GROUP, "error")) as consumer:
         consumer.subscribe(list(SETTINGS))
         resumed = read_to_new_records(consumer, PARTS)
+    # With an interval of one second, the snapshots from before a consistent cut may already have been pruned.
+    reset = {(row["topic"], row["partition"]) for row in summary["groups"]["reset_to_log_start"]}
     for part in PARTS:
         last_read, _ = loss.clients.consumed[part][-1]
         assert {row for row in restored[part] if row.offset > last_read.offset} <= set(resumed[part]), part
-        assert restored[part][0] not in resumed[part], f"{part}: the group started over"
+        assert part in reset or restored[part][0] not in resumed[part], f"{part}: the group started over"
     with closing(new_consumer(broker.address, STOPPED_GROUP, "error")) as consumer:
         consumer.assign([TopicPartition(*BUSY[0])])
         assert read_to_new_records(consumer, BUSY[:1])[BUSY[0]] == restored[BUSY[0]][STOPPED_AT:]

@@ -58,9 +58,12 @@ class WatchArchive:
         report = NodeReport(node=node, host="h", tierd="0", oldest_waiting_ms=None, recovery_points=points, **counts)
         put_node(self.store, self.keys, report)
 
-    def commit(self, taken_ms: int, **offsets: int) -> None:
+    def commit(self, taken_ms: int, commit_ms: int | None = None, **offsets: int) -> None:
         """Archive offsets of `GROUP`, committed in a later leader epoch than any in the bucket."""
-        rows = (GroupOffset(name, self.logs[name].topic_id, 0, at, EPOCH + 9, "", 1) for name, at in offsets.items())
+        rows = (
+            GroupOffset(name, self.logs[name].topic_id, 0, at, EPOCH + 9, "", commit_ms or taken_ms)
+            for name, at in offsets.items()
+        )
         file = KafkaGroupFile(GroupFile(taken_ms, (GroupOffsets(GROUP, tuple(rows)),)))
         self._sequence += 1
         self.put(self.keys.kafka_snapshot(KafkaSeries.GROUPS, self._sequence), encode_kafka_groups(file))

@@ -51,3 +51,12 @@ def test_only_broker_defaults_that_applications_depend_on_are_applied():
     inherited = {"max.message.bytes": "7", "segment.bytes": "2000000", "cleanup.policy": "compact"}
     result = split({}, inherited, {"cleanup.policy": "compact"})
     assert result.applied == {"max.message.bytes": "7", "cleanup.policy": "compact"}
+
+
+def test_inherited_builtin_defaults_do_not_become_overrides():
+    defaults = {"min.insync.replicas": "1", "max.message.bytes": "1048588", "message.timestamp.type": "CreateTime"}
+    assert split({}, defaults).applied == {}
+    assert split(defaults, defaults).applied == defaults
+    result = split({}, {"min.insync.replicas": "2", "retention.ms": "604800000"})
+    assert (result.applied, result.unsupported) == ({}, {"min.insync.replicas": "2"})
+    assert result.retention == {"retention.ms": "604800000"}

@@ -91,6 +91,17 @@ def test_group_resumes_inside_the_log_and_its_leader_epochs(
     assert [(entry.offset, entry.leader_epoch) for entry in group.offsets] == [restored]
 
 
+@pytest.mark.parametrize(("cut_ms", "offset"), [(999, 5), (1_000, 12)])
+def test_commit_after_the_cut_is_reset_to_the_log_start(tmp_path: Path, cut_ms: int, offset: int) -> None:
+    part = PartitionBuilder("t")
+    for number in range(4):
+        part.data(number, 5)
+    plan = RestoreHarness(bucket_of([(part, [(5, 20)])]), tmp_path).plan()
+    file = GroupFile(2_000, (GroupOffsets("g", (replace(COMMITTED, offset=12),)),))
+    (group,) = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000, cut_ms).groups
+    assert [entry.offset for entry in group.offsets] == [offset]
+
+
 def test_backup_in_a_newer_format_is_an_error() -> None:
     bucket = bucket_of([])
     put_backup(bucket, 1, 0, encode_groups(100, []))

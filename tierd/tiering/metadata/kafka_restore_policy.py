@@ -9,22 +9,20 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 
 _POLICY = "cleanup.policy"
 _RETENTION_LIMITS = ("retention.ms", "retention.bytes")
-_INHERITED = frozenset(
-    {
-        _POLICY,
-        *_RETENTION_LIMITS,
-        "compression.type",
-        "delete.retention.ms",
-        "max.compaction.lag.ms",
-        "max.message.bytes",
-        "message.timestamp.after.max.ms",
-        "message.timestamp.before.max.ms",
-        "message.timestamp.type",
-        "min.compaction.lag.ms",
-        "min.insync.replicas",
-    }
-)
-"""The broker defaults on which applications depend. The others tune the brokers of the old cluster."""
+_LONG_MAX = str(2**63 - 1)
+_KAFKA_DEFAULTS = {
+    _POLICY: "delete",
+    "compression.type": "producer",
+    "delete.retention.ms": "86400000",
+    "max.compaction.lag.ms": _LONG_MAX,
+    "max.message.bytes": "1048588",
+    "message.timestamp.after.max.ms": "3600000",
+    "message.timestamp.before.max.ms": _LONG_MAX,
+    "message.timestamp.type": "CreateTime",
+    "min.compaction.lag.ms": "0",
+    "min.insync.replicas": "1",
+}
+"""Kafka 4's built-in values of the broker defaults on which applications depend. The others tune the old brokers."""
 
 
 def merge_group_files(own: GroupFile | None, kafka: GroupFile | None, until_ms: int | None = None) -> GroupFile | None:
@@ -72,10 +70,14 @@ def split_settings(settings: KafkaTopicSettings, topic_config: Mapping[str, str]
 
     *topic_config* is the `config` of the topic file. Compaction counts as retention unless that shows that the topic
     was archived as a compacted one, because it would otherwise remove records that were archived as plain history.
+    An inherited value that equals Kafka's built-in default is omitted, because as an override it would hide later
+    changes of the cluster's default. Retention limits are kept, because a restored topic has none otherwise.
     """
-    inherited = {name: text for name, text in settings.inherited.items() if name in _INHERITED}
-    if inherited.get(_POLICY) == "delete":
-        del inherited[_POLICY]  # the default of both Kafka and tierd
+    inherited = {
+        name: text
+        for name, text in settings.inherited.items()
+        if name in _RETENTION_LIMITS or text != _KAFKA_DEFAULTS.get(name, text)
+    }
     was_compacted = "compact" in topic_config.get(_POLICY, "")
     applied, retention, unsupported = dict[str, str](), dict[str, str](), dict[str, str]()
     for name, text in sorted({**inherited, **(settings.overrides or {})}.items()):

@@ -48,7 +48,7 @@ def read_metadata(bucket: Bucket, until_ms: int | None) -> ArchivedMetadata:
 
 
 def find_offsets_backup(bucket: Bucket, until_ms: int | None) -> GroupFile | None:
-    """Return the newest backup taken by *until_ms*, or else the oldest one, whose later commits will be clamped. Return
+    """Return the newest backup taken by *until_ms*, or else the oldest one, whose later commits will be reset. Return
     None if the bucket has no valid backup. Raises NewerFormat, RemoteUnavailable."""
     last = None
     for file in _files(bucket):

@@ -1,9 +1,9 @@
 """Restores consumer group offsets from a backup in the bucket, clamped to the restored logs."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tierd.base.ids import Uuid
+from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.tiering.metadata.kafka_restore_policy import clamp_offset
 from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
@@ -19,18 +19,27 @@ class RestoredOffsets:
     """The number of offsets that were lowered to the end of the restored log or of their leader epoch."""
     dropped: int
     """The number of offsets for partitions that are not restored."""
+    reset: Mapping[str, Sequence[TopicPartition]]
+    """By group, the partitions whose offset became the log start offset because it was committed after the cut."""
 
     @property
     def offsets(self) -> int:
         return sum(len(group.offsets) for group in self.groups)
 
 
-def clamp_offsets(file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], now_ms: int) -> RestoredOffsets:
+def clamp_offsets(
+    file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], now_ms: int, cut_ms: int | None = None
+) -> RestoredOffsets:
     """Map the offsets in *file* to the restored partitions. *ids* maps source topic ids to restored ones. The commit
-    time becomes *now_ms*, so that the offsets do not expire before the group can reconnect."""
+    time becomes *now_ms*, so that the offsets do not expire before the group can reconnect.
+
+    An offset that was committed after *cut_ms* becomes the log start offset. With that offset, the group would skip
+    input whose output the cut has removed, and without any, `auto.offset.reset` could skip it too.
+    """
     by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
     by_name = {(entry.name.topic, entry.name.partition): entry for entry in plan.partitions}
     groups, lowered, dropped = list[GroupOffsets](), 0, 0
+    reset: dict[str, list[TopicPartition]] = {}
     for group in file.groups:
         kept = []
         for entry in group.offsets:
@@ -40,11 +49,16 @@ def clamp_offsets(file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], 
             if part is None:
                 dropped += 1
                 continue
-            kept.append(_clamped(entry, part, ids[part.source.topic_id], now_ms))
-            lowered += kept[-1].offset < entry.offset
+            restored = _clamped(entry, part, ids[part.source.topic_id], now_ms)
+            if cut_ms is not None and entry.commit_ms > cut_ms and restored.offset > part.log_start:
+                restored = replace(restored, offset=part.log_start, leader_epoch=None, metadata="")
+                reset.setdefault(group.group, []).append(part.name)
+            else:
+                lowered += restored.offset < entry.offset
+            kept.append(restored)
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
-    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), lowered=lowered, dropped=dropped)
+    return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), lowered=lowered, dropped=dropped, reset=reset)
 
 
 def _clamped(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:

@@ -173,7 +173,24 @@ def test_group_offsets_are_those_before_the_cut(restore: Restore) -> None:
     groups = restore.json("--dry-run")["groups"]
     assert (groups["taken_ms"], groups["offsets"], groups["set_back"]) == (START_MS + MINUTE_MS, 3, 2)
     assert restore.json("--dry-run", "--consistent")["groups"]["taken_ms"] == START_MS + 5
-    assert "no group offsets from before the cut" in restore("--dry-run", "--until", str(START_MS + 1)).out
+
+
+@pytest.mark.parametrize("has_earlier_snapshot", [True, False])
+def test_offset_committed_after_the_cut_becomes_the_log_start(restore: Restore, has_earlier_snapshot: bool) -> None:
+    if has_earlier_snapshot:
+        restore.archive.commit(START_MS + 5, orders=1)
+    restore.archive.commit(START_MS + MINUTE_MS, payments=2)
+    out = restore("--consistent", "--dry-run").out
+    assert "WARNING: group 'readers' restarts at the log start offset of payments-0" in out
+    assert "before the cut (2023-11-14" in out
+    reset = restore.json("--consistent")["groups"]["reset_to_log_start"]
+    assert reset == [{"group": "readers", "topic": "payments", "partition": 0}]
+
+
+def test_offset_that_is_unchanged_since_before_the_cut_is_kept(restore: Restore) -> None:
+    restore.archive.commit(START_MS + MINUTE_MS, START_MS + 5, payments=2)
+    groups = restore.json("--consistent")["groups"]
+    assert (groups["offsets"], groups["reset_to_log_start"]) == (1, [])
 
 
 SETTINGS = {

@@ -240,6 +240,7 @@ def test_group_offsets_are_restored_and_limited_to_the_log_end(restore: RestoreC
     file.parent.mkdir(parents=True)
     file.write_bytes(encode_groups(9, [GroupOffsets("readers", tuple(rows))]))
     offsets_file = json.loads(restore("--dry-run", "--json").out)["groups"]
+    assert offsets_file.pop("reset_to_log_start") == []
     assert offsets_file == {"taken_ms": 9, "groups": 1, "offsets": 2, "set_back": 1, "dropped": 1}
     result = restore()
     assert "51.9 KiB; 2 offsets of 1 group, 1 lowered to the log end offset" in result.out

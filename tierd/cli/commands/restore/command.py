@@ -232,7 +232,7 @@ def _group_offsets(file: GroupFile | None, plan: RestorePlan, job: RestoreJourna
     """Return the consumer group offsets to restore, or None if the bucket has none for the planned topics."""
     if file is None:
         return None
-    clamped = clamp_offsets(file, plan, job.ids, SystemClock().now_ms())
+    clamped = clamp_offsets(file, plan, job.ids, SystemClock().now_ms(), job.cut_ms)
     return clamped if clamped.groups else None
 
 

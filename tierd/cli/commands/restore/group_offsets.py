@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +76,9 @@ def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
         "offsets": clamped.offsets,
         "set_back": clamped.lowered,
         "dropped": clamped.dropped,
+        "reset_to_log_start": [
+            {"group": group, **asdict(name)} for group, names in clamped.reset.items() for name in names
+        ],
     }
 
 

@@ -86,13 +86,16 @@ class RestoreSummary:
 
     def _metadata_notes(self) -> Iterator[str]:
         """Yield what is missing from the group offsets and the topic settings."""
-        file, cut_ms = self.metadata.offsets, self.job.cut_ms
         if self.metadata.are_offsets_unreadable:
             yield "WARNING: consumer group offsets are in the bucket, but are unreadable and not restored"
         elif self.groups is None:
             yield "the bucket has no consumer group offsets for these topics; consumers start at auto.offset.reset"
-        if self.groups is not None and file is not None and cut_ms is not None and file.taken_ms > cut_ms:
-            yield f"WARNING: the bucket has no group offsets from before the cut; those of {file.taken_ms} ms are used"
+        if self.groups is not None and self.job.cut_ms is not None:
+            for group, names in self.groups.reset.items():
+                yield (
+                    f"WARNING: group {group!r} restarts at the log start offset of {list_names(names)}: the bucket "
+                    f"has no offset that it committed there before the cut ({format_utc(self.job.cut_ms)})"
+                )
         if self.metadata.are_settings_unreadable:
             yield "WARNING: Kafka's topic settings are in the bucket, but are unreadable and not restored"
         elif unknown := [name for name, topic in self.settings.topics.items() if not topic.is_known]:

@@ -56,10 +56,10 @@ class DisasterRecovery:
         else:
             restored = await restore_groups(file, coordinator, partitions)
             taken = format_utc(file.taken_ms)
-            fields = {"groups": restored.groups, "offsets": restored.offsets, "as of": taken}
+            fields = {"groups": restored.groups, "offsets": restored.offsets, "as_of": taken}
             log.info("restored consumer group offsets from the bucket", extra=fields)
             if restored.clamped or restored.dropped:
-                fields = {"moved back": restored.clamped, "of topics that are gone": restored.dropped}
+                fields = {"lowered": restored.clamped, "dropped": restored.dropped}
                 log.warning(
                     "some group offsets were past the end of the bucket's logs or belonged to deleted topics",
                     extra=fields,

@@ -192,7 +192,10 @@ class PartitionScanner:
         try:
             seed = load_seed(self.bucket, [*others, last.remote], self.cache)
         except (KeyMissing, ObjectArchived) as error:
-            log.warning("cannot read a leader epoch checkpoint; using the epochs in the manifests: %s", error)
+            # A key that is not configured is reported once for the bucket, by the commands that need it.
+            is_unconfigured = last.remote.key_id is not None and last.remote.key_id not in self.bucket.ring.ids
+            level = logging.DEBUG if is_unconfigured else logging.WARNING
+            log.log(level, "cannot read a leader epoch checkpoint; using the epochs in the manifests: %s", error)
             return LogHistory(epochs_from_manifests(rows), is_provisional=True)
         found = [(entry.epoch, entry.start_offset) for entry in parse_epochs(seed.leader_epochs)]
         open_from = _open_from(seed)

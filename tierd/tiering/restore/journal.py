@@ -32,6 +32,7 @@ class RestoreRequest:
     url: str
     wanted: tuple[str, ...] = ()
     """The requested topic names. Empty means all topics."""
+    excluded: tuple[str, ...] = ()
     until_ms: int | None = None
     ends: tuple[EndOffset, ...] = ()
     """The requested end offsets. Other partitions end at their remote end offset."""
@@ -60,6 +61,7 @@ class RestoreRequest:
         ends = ", to given offsets" if self.ends else ""
         how = f"{', keeping topic ids' if self.keep_ids else ''}{', for Kafka' if self.kafka else ''}"
         flags = [
+            *(f"--exclude-topic {topic}" for topic in self.excluded),
             *(["--consistent"] if self.consistent else []),
             *(f"--assume-archived {topic}" for topic in self.assumed_archived),
             *([] if self.zookeeper_broker is None else [f"--zookeeper-broker {self.zookeeper_broker}"]),
@@ -74,7 +76,8 @@ class ConsistentTime:
 
     time_ms: int
     partition: str | None
-    """The partition with the earliest recovery point, or None if an earlier time was requested."""
+    """The partition with the earliest recovery point, or None if an earlier time was requested or all selected topics
+    are deleted."""
     newest_ms: int
     """The latest recovery point of the selected partitions."""
     is_estimate: bool = False

@@ -8,6 +8,7 @@ from itertools import pairwise
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
@@ -104,6 +105,7 @@ class RestorePlan:
     """The keys of the metadata objects that failed to parse."""
     without_topic_file: tuple[str, ...] = ()
     """The topics of a bucket written by tierd whose topic file is missing."""
+    excluded_ids: frozenset[Uuid] = frozenset()
 
     @property
     def partitions(self) -> Iterator[PartitionPlan]:
@@ -129,29 +131,39 @@ class RestorePlan:
         return replace(self, topics=tuple(topics))
 
 
-def make_plan(inventory: BucketInventory, wanted: Sequence[str]) -> RestorePlan:
-    """Plan the restore of the *wanted* topics, or of all topics if *wanted* is empty. Raises UsageError for an unknown
-    topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable, KeyMissing, DiskFull."""
+def make_plan(inventory: BucketInventory, wanted: Sequence[str], excluded: Sequence[str] = ()) -> RestorePlan:
+    """Plan the restore of the *wanted* topics, or of all topics if *wanted* is empty, without the *excluded* ones.
+    Raises UsageError for an unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable,
+    KeyMissing, DiskFull."""
     found = {topic.name: topic for topic in inventory.scan().values()}
     url = inventory.bucket.url
     if not found:
         raise StartRefused(f"{url} contains no topic to restore; check --remote")
-    for name in wanted:
+    for name in (*wanted, *excluded):
         if name not in found:
-            raise UsageError(f"{url} has no topic {name!r}{_suggestion(name, found)}")
-    chosen = [found[name] for name in sorted(set(wanted) or found)]
+            raise UsageError(_explain_missing_topic(inventory.bucket, name, found))
+    chosen = [found[name] for name in sorted(set(wanted or found) - set(excluded))]
+    if not chosen:
+        raise UsageError("--exclude-topic leaves no topic to restore")
     for topic in chosen:
         if not is_topic(topic.name):
             raise UsageError(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
     topics = (TopicPlan(topic=source, partitions=tuple(_partitions(inventory, source))) for source in chosen)
     listed = inventory.topics_with_file
     without_file = tuple(source.name for source in chosen if inventory.has_owner and source.topic_id not in listed)
-    return RestorePlan(url, inventory.has_owner, tuple(topics), inventory.unreadable, without_file)
+    excluded_ids = frozenset(found[name].topic_id for name in excluded)
+    return RestorePlan(url, inventory.has_owner, tuple(topics), inventory.unreadable, without_file, excluded_ids)
 
 
-def _suggestion(name: str, found: Mapping[str, ArchivedTopic]) -> str:
+def _explain_missing_topic(bucket: Bucket, name: str, found: Mapping[str, ArchivedTopic]) -> str:
+    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
+    if settings is not None and any(topic.topic == name and topic.deleted_ms is None for topic in settings.topics):
+        return (
+            f"the records of topic {name!r} were not archived: {bucket.url} has only its settings, which a --dry-run "
+            "without --topic prints"
+        )
     close = get_close_matches(name, found, n=1)
-    return f": did you mean {close[0]}?" if close else ""
+    return f"{bucket.url} has no topic {name!r}" + (f": did you mean {close[0]}?" if close else "")
 
 
 def _partitions(inventory: BucketInventory, topic: ArchivedTopic) -> Iterator[PartitionPlan]:

@@ -66,7 +66,7 @@ def choose_time(
     ended = (item for item in deleted if any(times.get(part.source, -1) < cut_ms for part in item.partitions))
     return ConsistentTime(
         time_ms=cut_ms,
-        partition=str(partition) if cut_ms == time_ms else None,
+        partition=str(partition) if live and cut_ms == time_ms else None,
         newest_ms=newest_ms,
         deleted_topics=tuple(planned.topic.name for planned in ended),
     )

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tierd.config.topic_definitions import TopicConfigError, check_overrides
+from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported, split_settings
@@ -30,6 +31,8 @@ class RestoredSettings:
     source: KafkaTopicSettings | None
     is_known: bool
     """Whether the bucket has the topic's own settings."""
+    is_deleted: bool
+    """Whether Kafka has reported the topic as deleted, or a newer topic has its name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +46,11 @@ class SettingsPlan:
 def plan_settings(plan: RestorePlan, file: KafkaTopicFile | None, request: RestoreRequest) -> SettingsPlan:
     by_id = {} if file is None else file.by_id()
     topics = [planned.topic for planned in plan.topics]
-    restored = {topic.topic_id for topic in topics}
+    archived = {topic.topic_id for topic in topics} | plan.excluded_ids
     others = () if file is None or request.wanted else file.topics
     return SettingsPlan(
         {topic.name: _choose_settings(topic, by_id.get(topic.topic_id), request) for topic in topics},
-        tuple(topic for topic in others if topic.topic_id not in restored and topic.deleted_ms is None),
+        tuple(topic for topic in others if topic.topic_id not in archived and topic.deleted_ms is None),
     )
 
 
@@ -78,4 +81,9 @@ def _choose_settings(
         except TopicConfigError:
             skipped.append(SkippedSetting(name, value, "this version of tierd does not accept it"))
     is_known = bool(own.keys() - _WATCHED_COMPACTED.keys()) if source is None else source.overrides is not None
-    return RestoredSettings(applied=applied, skipped=tuple(skipped), source=source, is_known=is_known)
+    original_name = topic.name.removesuffix(f".{topic.topic_id}")
+    is_replaced = original_name != topic.name and not is_internal(original_name)
+    is_deleted = is_replaced or (source is not None and source.deleted_ms is not None)
+    return RestoredSettings(
+        applied=applied, skipped=tuple(skipped), source=source, is_known=is_known, is_deleted=is_deleted
+    )

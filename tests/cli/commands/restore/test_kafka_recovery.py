@@ -70,7 +70,7 @@ def test_dropped_transactions_are_named(restore: Restore) -> None:
     assert f"{line}it would be aborted\n" in restore("--kafka", "--dry-run").out
     dropped = [{"topic": "payments", "partition": 0, "first_offset": 0, "producer_id": 7}]
     assert restore.json("--kafka", "--dry-run")["dropped_transactions"] == dropped
-    assert f"{line}it is aborted\n" in restore("--kafka").out
+    assert f"{line}it is aborted\nrestored to " in restore("--kafka").out
 
 
 def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
@@ -117,7 +117,8 @@ def test_consistent_restore_resumes_with_the_same_cut(restore: Restore, monkeypa
     restore.archive.logs["payments"].marker(START_MS + 10, (7, 0))
     restore.archive.upload()
     restore.archive.report(2, payments=START_MS + 3 * MINUTE_MS)
-    assert "--consistent): repeat that command" in restore("--kafka").err
+    refusal = restore("--kafka").err
+    assert ("--consistent): repeat that command" in refusal, "format the directory again" in refusal) == (True, True)
     document = restore.json("--kafka", "--consistent")
     assert (document["consistent"]["time_ms"], ends(document)) == (
         START_MS + 11,
@@ -284,7 +285,9 @@ def test_topic_whose_name_was_reused_counts_as_deleted(restore: Restore) -> None
     archive.logs["payments"].append_ms[1] = START_MS + MINUTE_MS
     archive.logs["payments"].upload(archive.store, (0, 1))
     archive.report(3, payments=START_MS + 3 * MINUTE_MS)
-    cut = restore.json("--consistent")["consistent"]
+    document = restore.json("--consistent")
+    assert [row["topic"] for row in document["topics"] if row["deleted"]] == [old_name]
+    cut = document["consistent"]
     assert (cut["partition"], cut["deleted_topics"]) == ("idle-0", [old_name])
 
 
@@ -325,3 +328,20 @@ def test_compacted_topic_keeps_its_policy_and_history(
     (topic,) = restore.json("--topic", "state", *target)["topics"]
     limits = {"retention.ms": "-1", "retention.bytes": "-1"} if target else {}
     assert topic["settings"] == limits | {"cleanup.policy": policy or "compact"}
+
+
+def test_deleted_topic_is_marked_and_can_be_excluded(restore: Restore) -> None:
+    archive = restore.archive
+    archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=1), archive.settings_of("idle", {}))
+    assert "topic payments: DELETED in Kafka" in restore("--dry-run").out
+    assert [row["deleted"] for row in restore.json("--dry-run")["topics"]] == [False, False, True]
+    assert "determined by no selected topic" in restore("--dry-run", "--consistent", "--topic", "payments").out
+    assert restore("--exclude-topic", "payment").code == restore("--topic=idle", "--exclude-topic=idle").code == 2
+    document = restore.json("--exclude-topic", "payments", "--exclude-topic", "idle")
+    assert (list(ends(document)), document["unarchived_topics"]) == (["orders"], [])
+
+
+def test_selected_topic_without_archived_records_is_explained(restore: Restore) -> None:
+    restore.archive.put_settings(replace(restore.archive.settings_of("orders", {}), topic="_schemas", topic_id=None))
+    result = restore("--topic", "_schemas")
+    assert (result.code, "the records of topic '_schemas' were not archived" in result.err) == (2, True)

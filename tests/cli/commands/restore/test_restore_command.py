@@ -126,12 +126,21 @@ def test_nonempty_or_used_target_is_rejected(restore: RestoreCommand) -> None:
     assert tierd(restore.capsys, "restore", "--to", restore.to).code == 2
 
 
-def test_interrupted_restore_resumes_only_with_the_same_options(restore: RestoreCommand) -> None:
-    """The first run fails because the encryption key is missing."""
+@pytest.mark.parametrize("arguments", [(), ("--dry-run",), ("--until", "4000000000000")])
+def test_missing_key_is_reported_once_before_anything_is_written(
+    restore: RestoreCommand, caplog: pytest.LogCaptureFixture, arguments: tuple[str, ...]
+) -> None:
     aiven_bucket(restore.bucket, "enc")
-    result = restore()
-    assert result.code == 5
-    assert "key1" in result.err
+    result = restore(*arguments)
+    assert (result.code, result.out, restore.to.exists(), restore.state.exists()) == (5, "", False, False)
+    assert ("'key1'" in result.err, "remote.encryption.key.files" in result.err) == (True, True)
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+
+
+def test_interrupted_restore_resumes_only_with_the_same_options(restore: RestoreCommand) -> None:
+    aiven_bucket(restore.bucket, "enc")
+    restore.state.mkdir()
+    save_journal(PosixDisk(), restore.state / RESTORE, RestoreJournal(asked=RestoreRequest(url=restore.remote.url)))
     result = restore("--topic", "plain")
     assert result.code == 4
     assert "all topics): repeat that command" in result.err

@@ -9,7 +9,7 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.base.disk import write_atomically
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import TopicPartition
 from tierd.cli.commands.restore.end_offsets import (
@@ -59,6 +59,7 @@ from tierd.tiering.restore import journal
 from tierd.tiering.restore.archived_metadata import read_metadata
 from tierd.tiering.restore.consistent_cut import cut_plan
 from tierd.tiering.restore.dropped_transactions import predict_dropped
+from tierd.tiering.restore.encryption_keys import check_keys
 from tierd.tiering.restore.glacier_thaw import TIERS
 from tierd.tiering.restore.group_offsets import RestoredOffsets, clamp_offsets
 from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
@@ -80,6 +81,7 @@ _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
 @remote_option
 @click.option("--to", metavar="DIR", type=READABLE_PATH, required=True, help="Empty directory to restore into.")
 @click.option("--topic", "topics", metavar="NAME", multiple=True, help="Select only this topic; may be repeated.")
+@click.option("--exclude-topic", "excluded", metavar="NAME", multiple=True, help="Omit this topic; may be repeated.")
 @click.option("--until", metavar="TIME", help="Restore only records before TIME (ISO 8601 or epoch milliseconds).")
 @click.option("--offsets", metavar="FILE", type=READABLE_PATH, help="End partitions at the offsets in this JSON file.")
 @click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
@@ -111,6 +113,7 @@ def restore(
     options: CommandLineOptions,
     to: Path,
     topics: tuple[str, ...],
+    excluded: tuple[str, ...],
     until: str | None,
     offsets: Path | None,
     consistent: bool,
@@ -148,12 +151,15 @@ def restore(
     Exits with 1 if offsets are missing from the bucket or its metadata is unreadable; everything else is restored.
     """
     settings = load(replace(options, data=(to,)))
+    if thaw and excluded:
+        raise UsageError("--thaw and --exclude-topic cannot be combined: select the topics with --topic")
     if thaw:
         return thaw_bucket(settings, topics, days=thaw_days, tier=thaw_tier, dry_run=dry_run, as_json=as_json)
     url = require_bucket_url(settings)
     request = RestoreRequest(
         url=url,
         wanted=tuple(sorted(set(topics))),
+        excluded=tuple(sorted(set(excluded))),
         until_ms=None if until is None else parse_time_ms(until),
         ends=() if offsets is None else read_ends(offsets),
         keep_ids=keep_ids,
@@ -188,13 +194,14 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
             # In a running cluster, a report that is read after the listing may cover segments that the listing lacks.
             reports = list(read_nodes(bucket.store, bucket.keys))
             described = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
-            plan = make_plan(inventory, request.wanted)
+            plan = make_plan(inventory, request.wanted, request.excluded)
             job = replace(job, consistent=choose_time(plan, reports, described.result(), request))
         else:
-            plan = make_plan(inventory, request.wanted)
+            plan = make_plan(inventory, request.wanted, request.excluded)
         plan, job = _apply_bounds(plan, inventory.bucket, job)
         reading = reading or group.submit(read_metadata, bucket, job.cut_ms)
         check_ids(plan, job)
+        check_keys(bucket, plan)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
@@ -254,7 +261,10 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
         return RestoreJournal(asked=request)
     if saved.asked != request:
         conflict = f"another restore was started in {to} ({saved.asked})"
-        raise StartRefused(f"{conflict}: repeat that command, or remove {to} and {file}")
+        reformat = (
+            ", and format the directory again with kafka-storage.sh" if request.kafka or saved.asked.kafka else ""
+        )
+        raise StartRefused(f"{conflict}: repeat that command, or remove {to} and {file}{reformat}")
     if file_names.META_PROPERTIES in entries:
         raise StartRefused(f"a broker used {to} before its restore was complete: restore to another directory")
     return saved

@@ -63,7 +63,7 @@ class RestoreSummary:
             _print_planned_partitions(self.plan)
         else:
             _print_losses(self.restored)
-        lines = (self._dropped_lines(), describe_settings(self.settings), self._metadata_notes(), self._cut_lines())
+        lines = (describe_settings(self.settings), self._metadata_notes(), self._dropped_lines(), self._cut_lines())
         for line in (line for part in lines for line in part):
             click.echo(line)
         if self.restored is None:
@@ -104,7 +104,12 @@ class RestoreSummary:
     def _cut_lines(self) -> Iterator[str]:
         if (cut := self.job.consistent) is None:
             return
-        reason = "requested with --until" if cut.partition is None else f"the recovery point of {cut.partition}"
+        if cut.partition is not None:
+            reason = f"the recovery point of {cut.partition}"
+        elif cut.time_ms == self.job.asked.until_ms:
+            reason = "requested with --until"
+        else:
+            reason = "determined by no selected topic"
         newest = f"{age(cut.newest_ms - cut.time_ms)} before the latest recovery point"
         yield f"cut at {format_utc(cut.time_ms)} ({cut.time_ms} ms), {reason}, {newest}"
         limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._consistency_limits()]

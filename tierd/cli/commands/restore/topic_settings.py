@@ -11,6 +11,8 @@ from tierd.tiering.restore.topic_settings import SettingsPlan
 
 def describe_settings(settings: SettingsPlan) -> Iterator[str]:
     for name, topic in settings.topics.items():
+        if topic.is_deleted:
+            yield f"topic {name}: DELETED in Kafka, but restored as a live topic; --exclude-topic omits it"
         if topic.source is not None:
             applied = _format_settings(topic.applied.items()) or "none"
             yield f"topic {name}: replication factor was {topic.source.replication_factor}; settings: {applied}"
@@ -28,6 +30,7 @@ def settings_document(settings: SettingsPlan) -> dict[str, Any]:
     topics = [
         {
             "topic": name,
+            "deleted": topic.is_deleted,
             "replication_factor": topic.source and topic.source.replication_factor,
             "settings": topic.applied,
             "not_applied": list(map(asdict, topic.skipped)),

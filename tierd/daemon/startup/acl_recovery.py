@@ -65,7 +65,7 @@ def _apply_backup(registry: Registry, file: AccessFile | None) -> None:
         local_keys = {row[:2] for row in registry.quotas()}
         registry.change_acls(file.acls, ())
         registry.change_quotas([row for row in file.quotas if row[:2] not in local_keys], ())
-        fields = {"rules": len(file.acls), "quotas": len(file.quotas), "as of": format_utc(file.taken_ms)}
+        fields = {"rules": len(file.acls), "quotas": len(file.quotas), "as_of": format_utc(file.taken_ms)}
         log.info("restored ACLs and quotas from the bucket", extra=fields)
         if file.users and not registry.passwords():
             fields = {"users": file.users}

@@ -45,7 +45,7 @@ def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest,
         )
     if request.only_if_owner_idle:
         _refuse_if_alive(bucket, newest, server_ms)
-    log.warning("taking over the archive", extra={"url": bucket.url, "was claimed by": newest.describe()})
+    log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
 
 
 def _refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:

@@ -89,6 +89,7 @@ def test_write_rate_that_cannot_be_observed_comes_from_the_assumptions() -> None
         (HOUR_MS // 2, HOUR_MS, 0, (1440, 0)),
         (DAY_MS, 60_000, 6 * HOUR_MS, (30, 30 * 3)),
         (DAY_MS, None, 0, (30, 0)),
+        (DAY_MS, 0, 0, (30, 30 * 14_399)),  # as for 6 s
     ],
 )
 def test_partial_uploads_fill_the_time_between_rolls(
@@ -129,3 +130,12 @@ def test_watch_mode_forecast_counts_polls_and_the_reports_that_follow_uploads(pa
     listings = 43_200 * (3 * 4 + 3 + 3)  # per minute: each node's scan, its check for snapshots, and one poll
     expected = {"PutObject": reports + 43_200, "ListObjectsV2": listings, "GetObject": 3 * 43_200}
     assert document["beside"]["requests"] == expected
+
+
+def test_empty_partition_does_not_make_an_unknown_write_rate_zero() -> None:
+    history = WriteHistory(since_ms=0, last_append_ms=60_000, size_bytes=500, records=5)
+    young = replace(PARTITION, closed=(), settings=TopicSettings(), history=history)
+    empty = replace(young, active_bytes=0, history=replace(history, size_bytes=0, records=0))
+    for partitions, expected in [([young], None), ([young, empty], None), ([empty], 0)]:
+        (topic,) = forecast_costs(PRICES, REMOTE, partitions, replace(ASSUMED, watch_nodes=3))["topics"]
+        assert (topic["bytes_per_day"], topic["segments_per_month"]) == (expected, expected)

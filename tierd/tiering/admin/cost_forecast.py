@@ -211,6 +211,8 @@ def _estimate_topic(
     stored = sum(uploads) + sum(partition.index_bytes for partition, _ in partitions) + MANIFEST_BYTES * len(uploads)
     upload = sum((_count_upload(size, remote, assumptions) for size in uploads), Counter(PutObject=1 + len(partitions)))
     rates = [growth.bytes_per_day for _, growth in partitions if growth.bytes_per_day is not None]
+    if len(rates) < len(partitions) and not any(rates):
+        rates = []  # idle partitions say nothing about the rate of the others
     return {
         "topic": partitions[0][0].topic,
         "partitions": len(partitions),

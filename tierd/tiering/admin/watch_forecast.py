@@ -13,6 +13,8 @@ KAFKA_SEGMENT_MS = 7 * DAY_MS
 """Kafka's default `segment.ms`."""
 _IDLE_AFTER_MS = 7 * DAY_MS
 _MIN_SPAN_MS = HOUR_MS
+_MIN_AGE_MS = 6_000
+"""New records are noticed within about this time, so a lower age limit has no further effect."""
 _REPORT_INTERVAL_MS = 60_000
 _LISTS_PER_POLL = 3
 """Group offsets, topic settings and topic ids."""
@@ -49,7 +51,7 @@ def count_uploads(roll_interval_ms: float, max_age_ms: int | None, record_interv
     rolls = MONTH_MS / max(roll_interval_ms, 1)
     if max_age_ms is None:
         return math.ceil(rolls), 0
-    per_segment = math.ceil(roll_interval_ms / max(max_age_ms, record_interval_ms, 1))
+    per_segment = math.ceil(roll_interval_ms / max(max_age_ms, record_interval_ms, _MIN_AGE_MS))
     return math.ceil(rolls), max(0, round(rolls * per_segment) - math.ceil(rolls))
 
 

@@ -123,6 +123,9 @@ def test_backlog_time_is_estimated_per_topic() -> None:
         "orders: 25 % archived, 3 segments (1800000 bytes) pending; about 20 min remaining",
     ]
     assert list(describe_backlog(waiting, 100_000)) == []
+    assert list(describe_backlog(waiting[1:], 2_000, is_failing=True)) == [
+        "clicks: 0 % archived, 1 segment (600000 bytes) pending; no estimate while uploads fail"
+    ]
     assert list(describe_backlog(waiting[1:], 0)) == [
         "clicks: 0 % archived, 1 segment (600000 bytes) pending; no recent uploads"
     ]

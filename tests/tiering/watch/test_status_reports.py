@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -17,9 +17,11 @@ from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import WatchTiererHarness
 from kit.harnesses.watched_replica import WatchedReplica, fail_uploads, with_watched_replica
 from tierd.base.clock import SystemClock
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.remote.memory_store import MemoryStore
+from tierd.remote.status.failures import Operation
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.admin.fleet import build_fleet_rows
 from tierd.tiering.model.excluded_topics import ExcludedTopic, summarize_exclusions
@@ -232,3 +234,35 @@ def test_summary_of_thousands_of_topics_is_bounded() -> None:
     assert lines[0].startswith("not archived (pattern\\x1b0): t0, t50,")
     assert lines[0].endswith("t450 and 90 more")
     assert "3000 more" in lines[-1]
+
+
+def test_outage_is_not_a_retention_failure_without_a_retention_limit(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with watching(tmp_path) as watched:
+            tierer = watched.tierer
+            await tierer.join_archive()
+            await tierer.pipeline.catch_up()
+            view = tierer.context.views[watched.part]
+            assert not view.settings.lets_go
+            for retention_ms, is_reported in [(None, False), (HOUR_MS, True)]:
+                limited = replace(view, settings=replace(view.settings, retention_ms=retention_ms))
+                with (
+                    patch.object(type(tierer.context.views), "get", return_value=limited),
+                    patch.object(tierer.retention, "_apply", side_effect=RemoteUnavailable("down")),
+                ):
+                    await tierer.retention.apply(watched.part)
+                    await tierer.retention.apply(watched.part)
+                operations = [failure.operation for failure in tierer.context.failures.current()]
+                assert (Operation.RETENTION in operations) is is_reported
+
+    asyncio.run(run())
+
+
+@with_watched_replica()
+async def test_backlog_has_no_estimate_while_uploads_fail(watched: WatchedReplica) -> None:
+    watched.store.before = fail_uploads
+    watched.replica.append(3)
+    watched.replica.roll()
+    with pytest.raises(AssertionError, match="the bucket is down"):
+        await watched.commit()
+    assert any(note.endswith("no estimate while uploads fail") for note in watched.tierer.notes())

@@ -13,7 +13,7 @@ from pathlib import Path
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import covers
-from tierd.remote.status.failures import Operation
+from tierd.remote.status.failures import Operation, is_permanent
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
@@ -114,11 +114,18 @@ class RetentionManager:
             self._record_failure(part, error)
 
     def _record_failure(self, part: PartitionId, error: TierdError) -> None:
-        """Record that the bucket is unreachable, or that the broker could not persist an offset."""
-        if part in self._context.views:
+        """Record that the bucket is unreachable, or that the broker could not persist an offset.
+
+        For Kafka's log without a retention limit, an outage only postpones the daily integrity check.
+        """
+        if (view := self._context.views.get(part)) is None:
+            return
+        if view.is_external and not view.settings.lets_go and not is_permanent(error):
+            log.info("the integrity check of %s is postponed: %s", view.name, error)
+        else:
             log.warning("retention of %s failed and will be retried: %s", self._context.views.name_of(part), error)
             self._context.partition_failed(Operation.RETENTION, error, part)
-            self._schedule.mark(part)
+        self._schedule.mark(part)
 
     async def _apply(self, part: PartitionId, listing: Listing | None = None) -> None:
         """Apply retention to one partition. A *listing* must cover all its live segments, and saves another one."""

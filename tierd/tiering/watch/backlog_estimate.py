@@ -41,9 +41,14 @@ class PartitionBacklog(NamedTuple):
     """The size of each pending segment, oldest first."""
 
 
-def describe_backlog(partitions: Sequence[PartitionBacklog], bytes_s: float) -> Iterator[str]:
+def describe_backlog(
+    partitions: Sequence[PartitionBacklog], bytes_s: float, *, is_failing: bool = False
+) -> Iterator[str]:
     """Yield a status line for each topic whose backlog takes more than a minute. Partitions are uploaded round-robin,
-    one segment at a time, so a topic is finished when its longest queue is."""
+    one segment at a time, so a topic is finished when its longest queue is.
+
+    If an upload *is_failing*, the recent rate predicts nothing, so every backlog is reported, without a time.
+    """
     rounds = zip_longest(*(partition.waiting_bytes for partition in partitions if partition.waiting_bytes), fillvalue=0)
     until_bytes = list(accumulate(map(sum, rounds), initial=0))
     topics: defaultdict[str, list[PartitionBacklog]] = defaultdict(list)
@@ -51,7 +56,9 @@ def describe_backlog(partitions: Sequence[PartitionBacklog], bytes_s: float) -> 
         topics[partition.topic].append(partition)
     for topic, backlogs in sorted(topics.items()):
         ahead_bytes = until_bytes[max(len(partition.waiting_bytes) for partition in backlogs)]
-        if ahead_bytes > _MIN_REPORTED_S * bytes_s:
+        if is_failing and ahead_bytes:
+            yield f"{topic}: {_progress(backlogs)}; no estimate while uploads fail"
+        elif ahead_bytes > _MIN_REPORTED_S * bytes_s:
             end = f"about {_duration(ahead_bytes / bytes_s)} remaining" if bytes_s else "no recent uploads"
             yield f"{topic}: {_progress(backlogs)}; {end}"
 

@@ -14,7 +14,7 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus, WaitReason
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.admin.why import Explanation
@@ -266,9 +266,14 @@ class WatchTierer(BaseTierer):
         return [
             *self.pipeline.notes(),
             *self.kafka_metadata.notes(),
-            *describe_backlog(waiting, self._upload_rate.bytes_s),
+            *describe_backlog(waiting, self._upload_rate.bytes_s, is_failing=any(map(self._is_failing, sizes))),
             *super().notes(),
         ]
+
+    def _is_failing(self, part: PartitionId) -> bool:
+        """Whether the partition's last upload attempt failed, or its current one gets no response."""
+        waiting = self.scheduler.waiting(part)
+        return self.scheduler.failures(part) > 0 or (waiting is not None and waiting.reason is WaitReason.HUNG)
 
     def _on_uploaded(self, part: PartitionId) -> None:
         """Refresh the view at once, so that the segment after a slice or a gap becomes eligible."""

@@ -123,10 +123,10 @@ def error_text(error: BaseException) -> str:
     return f"{error}; {_FREE_SPACE}" if isinstance(error, BucketFull) else str(error)
 
 
-def printable(text: str) -> str:
+def printable(text: str, max_chars: int = _MAX_ERROR_CHARS) -> str:
     """Escape control characters in text from a server and limit its length."""
-    escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:_MAX_ERROR_CHARS])
-    return escaped if len(text) <= _MAX_ERROR_CHARS else f"{escaped}..."
+    escaped = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[:max_chars])
+    return escaped if len(text) <= max_chars else f"{escaped}..."
 
 
 def summarize(failures: Iterable[Failure], limit: int = 5) -> list[str]:

@@ -125,7 +125,7 @@ def test_hanging_transaction_is_reported_with_exit_code_3(tmp_path: Path, run_co
     shutil.copy(golden("kafka") / "final" / "meta.properties", tmp_path / "data")
     with running(tmp_path / "data", f"file:{tmp_path / 'bucket'}") as tierd:
         done = tierd.run_command("copy", "--wait", "--roll", expect=3)
-        assert "left: hanging-0: pinned: " in done.stderr
+        assert "not copied: hanging-0: " in done.stderr
         assert "transaction" in done.stderr
         assert "txn-0" not in done.stderr
         left = json.loads(run_command(tierd, "copy", "--wait", "--json", code=3).out)["left"]

@@ -38,9 +38,9 @@ def test_reads_continue_while_paused_and_pause_survives_a_kill(
         left = run_command("copy", "--wait", code=3)
         assert "uploads are paused by `tierd pause`" in left.err
         assert remote_bucket.glob("t-*.rsm-manifest") == copied
-        assert "bucket: uploads are paused by `tierd pause`" in run_command("status").out
+        assert "note: uploads are paused by `tierd pause`" in run_command("status").out
         assert "tierd resume" in run_command("why", "t-0").out
         assert "resumed" in run_command("resume").out
         run_command("copy", "--wait")
         assert len(remote_bucket.glob("t-*.rsm-manifest")) > len(copied)
-        assert "bucket: uploads are paused" not in run_command("status").out
+        assert "note: uploads are paused" not in run_command("status").out

@@ -30,7 +30,7 @@ def test_blocked_segments_are_listed_and_exit_3(capsys: pytest.CaptureFixture[st
     with fake_daemon(tmp_path / "s", response(3, LEFT)):
         result = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait")
     assert result.code == 3
-    assert result.err == "left: t-0: pinned: by producer 7's transaction\n"
+    assert result.err == "not copied: t-0: by producer 7's transaction\n"
 
 
 def test_failure_prints_its_outcome(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -99,3 +99,23 @@ def test_state_directory_longer_than_a_socket_address_works(capsys: pytest.Captu
     long.symlink_to(short)
     with fake_daemon(short, response(0, [])):
         assert tierd(capsys, "evict", "--state", long).code == 0
+
+
+@pytest.mark.parametrize(
+    ("outcome", "detail", "first_lines"),
+    [
+        ("pinned", "t-0: by producer 7's transaction", []),
+        ("pinned", "u-1: not archived: stranded; see the manual", []),
+        ("pinned", "t-0: by producer 7's transaction; no permission", ["warning: no permission"]),
+        ("pinned", "v-0: try again", ["incomplete: v-0: try again"]),
+        ("done", "no permission", ["warning: no permission"]),
+    ],
+)
+def test_problems_are_printed_once_and_in_plain_words(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, outcome: str, detail: str, first_lines: list[str]
+) -> None:
+    reply, failure = response(3, LEFT), {"where": "u-1", "detail": "not archived: stranded; see the manual"}
+    reply["result"] |= {"outcome": outcome, "detail": detail, "failures": [failure]}
+    with fake_daemon(tmp_path / "s", reply):
+        lines = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait").err.splitlines()
+    assert lines == [*first_lines, "not copied: t-0: by producer 7's transaction", f"failing: u-1: {failure['detail']}"]

@@ -12,6 +12,7 @@ from rich.console import Console
 from kit.golden import golden
 from kit.harnesses.cli import fake_daemon, tierd
 from tierd.cli.commands.status import terminal_table
+from tierd.config.state_files import ARCHIVE_DATA
 
 COLUMNS = {
     "topic",
@@ -213,3 +214,22 @@ def test_why_shows_the_age_of_the_oldest_unarchived_record(
         out = tierd(capsys, "why", "orders-3", "--state", tmp_path / "s").out
     assert out.endswith("oldest unarchived record: 7m 1s old\n")
     assert "everything is copied" not in out
+
+
+def test_notes_are_not_attributed_to_the_bucket(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    bucket = {"notes": ["no permission"], "delete_refused": []}
+    with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "bucket": bucket}, "exit": 0}):
+        assert tierd(capsys, "status", "--state", tmp_path / "s").out.endswith("\nnote: no permission\n")
+
+
+def test_why_in_watch_mode_asks_for_the_daemon(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data.tierd").mkdir()
+    config = tmp_path / "watch.toml"
+    config.write_text(
+        f'mode = "watch"\nnode.id = 1\ndata = "{tmp_path}/data"\n[remote]\nurl = "file:{tmp_path}/bucket"\n'
+        '[watch]\nbootstrap = "127.0.0.1:1"\n'
+    )
+    (tmp_path / "data.tierd" / ARCHIVE_DATA).mkdir()
+    result = tierd(capsys, "why", "quiet-0", "-c", config)
+    assert (result.code, "needs the running daemon" in result.err) == (2, True), result.err

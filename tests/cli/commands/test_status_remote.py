@@ -10,6 +10,7 @@ import pytest
 from kit.harnesses.cli import tierd
 from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
+from tierd.cli.commands import status_remote
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
 from tierd.remote.metadata.node_reports import NODE, NodeReport, RecoveryPoint
 from tierd.tiering.admin.fleet import build_fleet_rows
@@ -79,11 +80,12 @@ def test_all_nodes_are_shown_without_writing(capsys: pytest.CaptureFixture[str],
     before = sorted(tmp_path.rglob("*"))
     result = tierd(capsys, "status", "--remote", url)
     lines = result.out.splitlines()
+    assert lines.pop(3) == "  a\\nb"
     assert (result.code, lines[0]) == (0, f"{url}: 6 watch mode nodes of Kafka cluster c1")
-    assert lines[1].endswith("ago: no archive lag; 2 partitions")
+    assert lines[1].endswith("ago: no archive lag; 2 non-empty partitions")
     assert lines[2].startswith("node 2 on h\\x1b[2J, ")
-    assert lines[2].endswith("ago: archive lag 2h 5m; 2 partitions; a\\nb")
-    assert lines[3] == "node 3 on host-3, STALE, last report 3h 5m ago: archive lag up to 3h 5m; 2 partitions"
+    assert lines[2].endswith("ago: archive lag 2h 5m; 2 non-empty partitions")
+    assert lines[3] == "node 3 on host-3, STALE, last report 3h 5m ago: archive lag up to 3h 5m; 2 non-empty partitions"
     assert "STALE, last report 3h 5m ago: other nodes have taken over its partitions" in lines[4]
     assert "ago: archive lag unknown" in lines[5]
     assert lines[6].startswith("node 7: archive lag unknown; cannot read its report: tierd/nodes/7.json")
@@ -104,3 +106,19 @@ def test_unused_or_missing_bucket_is_an_error(capsys: pytest.CaptureFixture[str]
     assert (result.code, "check --remote" in result.err) == (1, True)
     assert tierd(capsys, "status", "--remote", f"file:{tmp_path / 'typo'}").code != 0
     assert list(tmp_path.iterdir()) == []
+
+
+def test_problems_are_printed_in_full_one_per_line(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    problems = [f"t-{number}: not archived: {'x' * 990}; do this" for number in range(3)]
+    problems += ["3 partitions have pinned records; see the manual", "topic u is now compacted"]
+    now_ms = SystemClock().now_ms()
+    url = write_bucket(tmp_path, report(1, now_ms, trouble="; ".join(problems)))
+    assert tierd(capsys, "status", "--remote", url).out.splitlines()[2:] == [f"  {line}" for line in problems]
+    url = write_bucket(tmp_path / "b", report(1, now_ms, trouble="x" * 9_000 + "; t-0: y" * 59))
+    lines = tierd(capsys, "status", "--remote", url).out.splitlines()[2:]
+    assert (len(lines), len(lines[0]), lines[-1]) == (51, 4_005, "  and 10 more; --json lists all")
+
+
+@pytest.mark.parametrize(("url", "suggested"), [("s3://a/kafka", True), ("s3://a/kafka/", False), ("s3://a", False)])
+def test_trailing_slash_is_suggested_for_an_unused_prefix(url: str, suggested: bool) -> None:
+    assert (f"try {url}/" in status_remote.describe_unused_bucket(url)) is suggested

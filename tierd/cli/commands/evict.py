@@ -20,5 +20,6 @@ def evict(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     socket = load(options).control_socket
     with progress_bar("evict") as update_progress:
         reply = send_request(socket, "evict", on_progress=update_progress, dry_run=dry_run)
-    print_result("would be evicted" if dry_run else "evicted", reply, as_json=as_json)
+    label = "would be evicted" if dry_run else "evicted"
+    print_result(label, reply, left_label="not evicted", as_json=as_json)
     return reply.exit

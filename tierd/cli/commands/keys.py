@@ -101,5 +101,6 @@ def rotate(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     socket = load(options).control_socket
     with progress_bar("rotate") as update_progress:
         reply = send_request(socket, "rotate keys", on_progress=update_progress, dry_run=dry_run)
-    print_result("would be rewrapped" if dry_run else "rewrapped", reply, as_json=as_json)
+    label = "would be rewrapped" if dry_run else "rewrapped"
+    print_result(label, reply, left_label="not rewrapped", as_json=as_json)
     return reply.exit

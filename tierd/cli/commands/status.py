@@ -125,7 +125,7 @@ def _notes(document: Mapping[str, Any]) -> Iterator[str]:
     yield from summarize_exclusions(ExcludedTopic(**row) for row in document.get("excluded_topics") or ())
     bucket = document.get("bucket") or {"notes": (), "delete_refused": ()}
     yield from map(format_refused_delete, bucket["delete_refused"])
-    yield from (f"bucket: {note}" for note in bucket["notes"])
+    yield from (f"note: {note}" for note in bucket["notes"])
     yield from _compaction_summary(document["partitions"])
     if document.get("set_aside"):
         files = counted(

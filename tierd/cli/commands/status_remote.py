@@ -19,7 +19,7 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.failures import printable
-from tierd.remote.store_factory import open_store
+from tierd.remote.store_factory import open_store, parse_location
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
@@ -41,7 +41,7 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
         )
         archive = asyncio.run(bucket.transfers.run(lambda: read_archive(store, bucket.keys)))
     if archive is None and not reports and not unreadable:
-        raise TierdError(f"no tierd has written to {url}: check --remote, including the prefix")
+        raise TierdError(describe_unused_bucket(url))
     return {
         "version": __version__,
         "url": url,
@@ -49,6 +49,12 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
         "fleet": build_fleet_rows(reports, clock.now_ms()),
         "unreadable_nodes": build_unreadable_rows(unreadable),
     }
+
+
+def describe_unused_bucket(url: str) -> str:
+    prefix = parse_location(url).prefix
+    hint = f"; a trailing slash is part of it, so try {url}/" if prefix and not prefix.endswith("/") else ""
+    return f"no tierd has written to {url}: check --remote, including the prefix{hint}"
 
 
 def print_remote_status(document: Mapping[str, Any]) -> None:

@@ -1,5 +1,6 @@
 """Formats the watch mode instances for `tierd status`, with or without --remote."""
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -8,12 +9,17 @@ from tierd.cli.common.output import age, size
 from tierd.remote.status.failures import printable
 
 _MAX_LISTED_PARTITIONS = 4  # per node; --json lists all
+_MAX_PROBLEMS, _MAX_PROBLEM_CHARS = 50, 4_000
+_PROBLEM_SEPARATOR = re.compile(r"; (?=[\w./-]+: |\d+ |topic |cannot )")
+"""A report joins its problems with semicolons, which also precede remedies. A problem starts with its subject."""
 
 
 def format_fleet(document: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a line for each node in a status document, and advice if some have stopped reporting."""
+    """Yield the nodes in a status document with their problems, and advice if some have stopped reporting."""
     nodes = document.get("fleet") or ()
-    yield from map(_format_node, nodes)
+    for node in nodes:
+        yield _format_node(node)
+        yield from _format_problems(node.get("trouble"))
     for node in document.get("unreadable_nodes") or ():
         yield f"node {node['node']}: archive lag unknown; cannot read its report: {printable(node['error'])}"
     if error := document.get("fleet_error"):
@@ -37,9 +43,14 @@ def _format_node(node: Mapping[str, Any]) -> str:
         oldest = age(node["written_ms"] + age_ms - node["oldest_waiting_ms"] if node["oldest_waiting_ms"] else None)
         segments = counted(node["waiting_segments"], "segment")
         details.append(f"{segments} waiting ({size(node['waiting_bytes'])}, oldest {oldest})")
-    if node["trouble"]:
-        details.append(printable(node["trouble"]))
     return f"node {node['node']} on {printable(node['host'])}, {written}: {'; '.join(details)}"
+
+
+def _format_problems(trouble: str | None) -> Iterator[str]:
+    problems = _PROBLEM_SEPARATOR.split(trouble) if trouble else []
+    yield from (f"  {printable(problem, _MAX_PROBLEM_CHARS)}" for problem in problems[:_MAX_PROBLEMS])
+    if len(problems) > _MAX_PROBLEMS:
+        yield f"  and {len(problems) - _MAX_PROBLEMS} more; --json lists all"
 
 
 def _format_lag(node: Mapping[str, Any]) -> str:
@@ -55,7 +66,7 @@ def _format_lag(node: Mapping[str, Any]) -> str:
 
 def _format_partitions(node: Mapping[str, Any]) -> str:
     if "owns" not in node:
-        return counted(node["partitions"], "partition")
+        return counted(node["partitions"], "non-empty partition")
     more = len(node["owns"]) - _MAX_LISTED_PARTITIONS
     owned = printable(", ".join(node["owns"][:_MAX_LISTED_PARTITIONS])) or "nothing"
     return f"owns {owned} and {more} more" if more > 0 else f"owns {owned}"

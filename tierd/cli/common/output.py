@@ -14,6 +14,9 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeE
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
 
+_UNPRINTED_REASONS = ("pinned", "active", "passed")
+"""Wait reasons whose JSON value would mislead in a command's result. Their details explain them."""
+
 
 def print_json(document: object) -> None:
     click.echo(json.dumps(document, indent=2))
@@ -111,8 +114,11 @@ def _format_time(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="seconds").removesuffix("+00:00") + "Z"
 
 
-def print_result(label: str, reply: Reply, *, as_json: bool) -> None:
-    """Print the result of `copy`, `evict` or `keys rotate`. *label* says what happened to the segments."""
+def print_result(label: str, reply: Reply, *, left_label: str, as_json: bool) -> None:
+    """Print the result of `copy`, `evict` or `keys rotate`.
+
+    *label* says what happened to the segments, and *left_label* precedes each unfinished partition.
+    """
     result = reply.result
     if as_json:
         print_json(result)
@@ -121,9 +127,23 @@ def print_result(label: str, reply: Reply, *, as_json: bool) -> None:
         contents = f"{counted(row['segments'], 'segment')}, {size(row['bytes'])}"
         click.echo(f"{row['topic']}-{row['partition']}: offsets {row['start']} to {row['stop'] - 1}: {contents}")
     click.echo(f"{label}: {counted(result['segments'], 'segment')}, {size(result['bytes'])}")
-    if result["detail"] and all(row["detail"] != result["detail"] for row in result["left"]):
-        click.echo(format_reason(result["outcome"], result["detail"]), err=True)
-    for row in result["left"]:
-        click.echo(f"left: {row['topic']}-{row['partition']}: {format_reason(row['reason'], row['detail'])}", err=True)
-    for row in result.get("failures", ()):
-        click.echo(f"failing: {row['where']}: {row['detail']}", err=True)
+    for line in dict.fromkeys(_format_problems(result, left_label)):
+        click.echo(line, err=True)
+
+
+def _format_problems(result: Mapping[str, Any], left_label: str) -> Iterator[str]:
+    """Yield the result's detail, its unfinished partitions and its failures.
+
+    The detail often starts with one of the others, which is then removed from it.
+    """
+    left = [(f"{row['topic']}-{row['partition']}", row["reason"], row["detail"]) for row in result["left"]]
+    failures = [f"{row['where']}: {row['detail']}" for row in result.get("failures", ())]
+    listed = [*failures, *(text for name, _, detail in left for text in (f"{name}: {detail}", detail))]
+    repeated = max((text for text in listed if f"{result['detail']}; ".startswith(f"{text}; ")), key=len, default="")
+    if rest := result["detail"].removeprefix(repeated).removeprefix("; "):
+        labels = {"done": "warning", "pinned": "warning" if repeated else "incomplete", "lost": "fenced"}
+        label = labels.get(result["outcome"])
+        yield format_reason(result["outcome"], rest) if label is None else f"{label}: {rest}"
+    for name, reason, detail in left:
+        yield f"{left_label}: {name}: {detail if reason in _UNPRINTED_REASONS else format_reason(reason, detail)}"
+    yield from (f"failing: {failure}" for failure in failures)

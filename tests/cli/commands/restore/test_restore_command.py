@@ -132,7 +132,8 @@ def test_missing_key_is_reported_once_before_anything_is_written(
 ) -> None:
     aiven_bucket(restore.bucket, "enc")
     result = restore(*arguments)
-    assert (result.code, result.out, restore.to.exists(), restore.state.exists()) == (5, "", False, False)
+    assert (result.code, bool(result.out)) == ((0, True) if "--dry-run" in arguments else (5, False))
+    assert (restore.to.exists(), restore.state.exists()) == (False, False)
     assert ("'key1'" in result.err, "remote.encryption.key.files" in result.err) == (True, True)
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 

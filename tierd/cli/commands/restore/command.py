@@ -46,6 +46,7 @@ from tierd.cli.common.output import print_json, progress_bar
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY, RESTORE
+from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.node_reports import read_nodes
@@ -201,7 +202,7 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
         plan, job = _apply_bounds(plan, inventory.bucket, job)
         reading = reading or group.submit(read_metadata, bucket, job.cut_ms)
         check_ids(plan, job)
-        check_keys(bucket, plan)
+        _check_keys(bucket, plan, dry_run=dry_run)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
@@ -216,6 +217,16 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
         dropped=dropped,
         restored=None,
     )
+
+
+def _check_keys(bucket: Bucket, plan: RestorePlan, *, dry_run: bool) -> None:
+    """Raise KeyMissing. A dry run only warns, because sizes and offsets are known without the keys."""
+    try:
+        check_keys(bucket, plan)
+    except KeyMissing as error:
+        if not dry_run:
+            raise
+        click.echo(f"WARNING: the restore would fail, and open transactions cannot be listed: {error}", err=True)
 
 
 def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> tuple[RestorePlan, RestoreJournal]:

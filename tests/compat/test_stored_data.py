@@ -81,6 +81,8 @@ def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_p
     assert ended.code == 0, ended
     with running(restored) as daemon:
         assert read_records(daemon.address, archived) == archived
+        if "group_offset" in expected[mode]:
+            assert transactions.committed_offset(daemon.address, "plain", GROUP) == expected[mode]["group_offset"]
 
 
 @pytest.mark.kafka

@@ -197,7 +197,7 @@ def write_own(checkout):
 
 
 def write_watch(checkout):
-    """Plain and transformed segments, a gap, and segments that Kafka has deleted and only the pins still hold."""
+    """Plain, transformed and partial segments, a gap, group offsets, and records that only the pins still hold."""
     installation = _install("watch", checkout, WATCH)
     with kafka.running(installation.root / "kafka", {"log.retention.check.interval.ms": "500"}) as broker:
         workload = Workload(broker.address)
@@ -227,11 +227,23 @@ def write_watch(checkout):
             write_and_archive()
         workload.write("gap", 10)
         delete_closed_segments("gap")
+        shutil.rmtree(broker.data.with_name("data.tierd-pins") / "gap")  # the pin of its active segment has the records
         with installation.watch(*TRANSFORMED):
             write_and_archive()
             _accept_gap(installation, workload)
-            archived = {topic: [r for r in workload.records[topic] if r[0] < active_base(topic)] for topic in topics}
+            workload.create("deleted", {"max.message.bytes": "2000000", "file.delete.delay.ms": "0"})
+            workload.write("deleted", 5)
+            workload.commit("plain", 25)
+            installation.json("copy", "--wait", "--roll")
+            archived = copy.deepcopy(workload.records)
             installation.json("pause", "--why", "keep segments in the pins")
+            workload.write("deleted", 5)
+            tail = broker.data.with_name("data.tierd-pins") / "deleted"
+            until(
+                "its tail is confirmed",
+                lambda: any(f.read_text().startswith("0 10 ") for f in tail.glob("*/confirmed")),
+            )
+            _wait(workload.admin.delete_topics(["deleted"]))
             workload.write("plain", 10)
             workload.write("plain", 10)
             last_closed = f" {active_base('plain')} "
@@ -239,7 +251,7 @@ def write_watch(checkout):
             until("the pins are stable", lambda: any(last_closed in f.read_text() for f in pins.glob("*/stable")))
             delete_closed_segments("plain")
             pinned_to = active_base("plain")
-    return {"records": workload.records, "archived": archived, "pinned_to": pinned_to}
+    return {"records": workload.records, "archived": archived, "pinned_to": pinned_to, "group_offset": 25}
 
 
 def _pack(mode, target):

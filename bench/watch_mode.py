@@ -152,7 +152,9 @@ def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> 
     rows = [(ALONE, timed(idle, {"kafka": kafka.pid}), {"kafka": private_mib(kafka.pid)})]
     with _watching(kafka, home) as (watcher, pids):
         until("status lists all partitions", lambda: len(watcher.status()["partitions"]) >= partitions, timeout_s=600)
-        idle()
+        watcher.run_command("copy", "--wait", "--roll", timeout_s=1_200)  # the state after the age limit has passed
+        pins = kafka.data.with_name(f"{kafka.data.name}.tierd-pins")
+        until("all pins are released", lambda: not (pins / MANY).exists(), timeout_s=1_200)
         sample = timed(idle, pids)
         rows.append((WITH_TIERD, sample, {name: private_mib(pid) for name, pid in pids.items()}))
     lines = [f"| {partitions:,} idle partitions | CPU, % of a core | private MiB |", "| --- | --- | --- |"]

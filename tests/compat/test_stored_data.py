@@ -96,8 +96,8 @@ def test_watch_mode_upgrade_uploads_what_only_the_pins_hold(release, expected, t
             assert installation.json("resume")["changed"], "the pause survives the upgrade"
 
             def is_uploaded():
-                rows = daemon.status()["partitions"]
-                return ("plain", expected["watch"]["pinned_to"]) in {(row["topic"], row["copied_to"]) for row in rows}
+                ends = {row["topic"]: row["copied_to"] or 0 for row in daemon.status()["partitions"]}
+                return ends.get("plain", 0) >= expected["watch"]["pinned_to"]  # the active segment may follow at once
 
             until("the pinned segments are uploaded", is_uploaded, timeout_s=120)
             until("all records are served", lambda: read_records(daemon.address, records) == records, timeout_s=120)

@@ -26,8 +26,9 @@ def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
             assert watcher.stop() == 0
             traffic.produce_confluent(kafka.address, TOPIC, sent[COUNT // 2 :])
             kafka.stop()
-            end = max(int(path.stem) for path in (kafka.data / f"{TOPIC}-0").glob("*.log"))
-            assert end > COUNT // 2
+            active_base = max(int(path.stem) for path in (kafka.data / f"{TOPIC}-0").glob("*.log"))
+            assert COUNT // 2 < active_base < COUNT
+            end = COUNT  # without a leader, the confirmed part of the active segment is uploaded too
             watcher.start().run_command("copy", "--wait")  # checked against Kafka's own files
             assert watcher.stop() == 0
     with pytest.raises(StartupFailed, match="--recover"):

@@ -72,6 +72,16 @@ class WatchedReplica:
     async def copy(self, *, roll):
         return await WatchCopy(self.tierer).run(wait=True, roll=roll, timeout_ms=None, report=lambda _: None)
 
+    async def wait_for_upload_attempt(self):
+        """Wait until the upload in progress has succeeded or failed."""
+        scheduler, changed = self.tierer.scheduler, asyncio.Event()
+        await self.tierer.leadership.wait_for_slices()
+        scheduler.listeners.append(listener := lambda _: changed.set())
+        while scheduler.in_progress:
+            await changed.wait()
+            changed.clear()
+        scheduler.listeners.remove(listener)
+
     async def status(self):
         (row,) = await self.tierer.status()
         return row

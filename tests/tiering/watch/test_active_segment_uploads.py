@@ -1,6 +1,5 @@
 """`tierd.archive.max.age.ms` in watch mode: the stable part of an active segment is uploaded in slices."""
 
-import asyncio
 import os
 import random
 from dataclasses import replace
@@ -173,8 +172,8 @@ async def test_slice_with_an_unknown_outcome_is_not_overlapped_by_its_closed_seg
     watched.store.after = lose_response
     watched.clock.advance(MAX_AGE_MS)
     await watched.tierer.pipeline.run_once()
-    while watched.tierer.scheduler.error(watched.part) is None:
-        await asyncio.sleep(0.01)
+    await watched.wait_for_upload_attempt()
+    assert watched.tierer.scheduler.error(watched.part) is not None
     watched.replica.append(2)
     watched.replica.roll()
     watched.report_ends()
@@ -199,8 +198,8 @@ async def test_truncation_during_an_upload_prevents_its_commit(watched):
     watched.store.before = truncate
     watched.clock.advance(MAX_AGE_MS)
     await watched.tierer.pipeline.run_once()
-    while watched.tierer.scheduler.error(watched.part) is None and not watched.spans:
-        await asyncio.sleep(0.01)
+    await watched.wait_for_upload_attempt()
+    assert watched.tierer.scheduler.error(watched.part) is not None
     assert watched.spans == []
     await watched.commit(MAX_AGE_MS)
     assert watched.archived_log == watched.replica.log

@@ -9,6 +9,7 @@ from kit.harnesses.watched_replica import MAX_AGE_MS, with_watched_replica
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.views import WaitReason
 from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.watch.leadership import LeadershipManager
 from tierd.tiering.watch.upload_views import UploadViewBuilder
 from tierd.tiering.watch.watch_copy import _SKEW_WAIT_MS, WatchCopy
 
@@ -57,16 +58,23 @@ async def test_copy_waits_for_a_slice_that_replaces_one_in_progress(watched, mon
     await watched.commit(MAX_AGE_MS)
     replica.append(3)
     await watched.commit()
-    real = UploadViewBuilder.prepare_slice
+    slicing, copy_is_waiting = threading.Event(), threading.Event()
+    prepare_slice, wait_for_slices = UploadViewBuilder.prepare_slice, LeadershipManager.wait_for_slices
 
-    def slow(self, request):
-        threading.Event().wait(0.5)
-        real(self, request)
+    def prepare_once_copy_waits(self, request):
+        slicing.set()
+        assert copy_is_waiting.wait(60)
+        prepare_slice(self, request)
 
-    monkeypatch.setattr(UploadViewBuilder, "prepare_slice", slow)
+    async def release_and_wait(self):
+        copy_is_waiting.set()
+        await wait_for_slices(self)
+
+    monkeypatch.setattr(UploadViewBuilder, "prepare_slice", prepare_once_copy_waits)
+    monkeypatch.setattr(LeadershipManager, "wait_for_slices", release_and_wait)
     watched.clock.advance(MAX_AGE_MS)
     await watched.tierer.pipeline.run_once()
-    await asyncio.sleep(0.01)
+    assert await asyncio.to_thread(slicing.wait, 60)
     replica.append(1)
     replica.roll()
     watched.report_ends()

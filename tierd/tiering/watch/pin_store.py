@@ -52,8 +52,6 @@ class SoleCopy:
     part: PartitionId
     folder: Path
     view: SegmentView
-    stable: bool
-    """Whether the cluster has confirmed all of its records."""
     disk_bytes: int
     """The disk space that dropping the pin would free."""
 
@@ -326,8 +324,7 @@ class PinStore:
                 path, pin = pinned.folder / file_names.log_file(base), pinned.pins[base]
                 stat = os.stat(path)
                 if stat.st_nlink == 0 or (stat.st_nlink == 1 and not path.is_symlink()):
-                    is_confirmed = pinned.confirmed_to(base) == pin.view.next_base
-                    found.append(SoleCopy(part, pinned.folder, pin.view, is_confirmed, stat.st_blocks * 512))
+                    found.append(SoleCopy(part, pinned.folder, pin.view, stat.st_blocks * 512))
         return sorted(found, key=lambda copy: (copy.view.append_ms, copy.view.base))
 
     def _empty(self, replica: Replica) -> _PartitionPins:

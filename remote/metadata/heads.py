@@ -65,13 +65,18 @@ class HeadFields:
     """Ranges [start, stop) that the local log lost before they were uploaded. A segment may still span them."""
     compacted_below: int | None = None
     """Compaction may have removed records below this offset, and none at or above it. None: unknown."""
+    erased_to: int = 0
+    """`tierd erase` has erased the offsets below this one. They are never read or uploaded again.
+
+    Every write keeps it, and keeps `log_start` at or above it.
+    """
     pages: tuple[Page, ...] = field(default=(), compare=False)
     """The pages that hold the older entries. `update_head` sets this field."""
 
     @property
     def released_to(self) -> int:
         """The offset below which data has been released for deletion."""
-        return 0 if self.log_start == self.begun_at else self.log_start
+        return self.erased_to if self.log_start == self.begun_at else self.log_start
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,10 +232,21 @@ def _put_head(
 ) -> StoredHead:
     if old is not None and _fences(old, new):
         raise ClaimLost(f"{key} was written by epoch {old.epoch}, which fences this writer's epoch {new.epoch}")
+    new = with_erased_to(new, old.erased_to if old else 0)
     built = list(_write_pages(store, keys, new, old.pages if old else ()))
     new = replace(new, pages=tuple(sorted((*kept, *built), key=lambda page: page.start)))
     newest = replace(new, entries=new.entries[sum(page.entries for page in built) :])
     return StoredHead(new, HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag).etag)
+
+
+def with_erased_to(head: Head, offset: int) -> Head:
+    """Return *head* with `erased_to` and the log start offset raised to at least *offset*."""
+    erased_to = max(head.erased_to, offset)
+    if not erased_to or head.log_start > erased_to:
+        return replace(head, erased_to=erased_to)
+    # Without `begun_at`, a release that does not know `erased_to` treats the offsets as expired.
+    copied_to = head.copied_to if head.node is None else max(head.copied_to or 0, erased_to)
+    return replace(head, erased_to=erased_to, log_start=erased_to, begun_at=None, copied_to=copied_to)
 
 
 def _fences(stored: Head, new: Head) -> bool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -104,3 +105,12 @@ def test_paged_heads_work_on_file_and_s3_stores(tmp_path: Path, weed_server: Sea
                 write(store, now)
                 assert bases(store) == list(now)
             assert pages(store)
+
+
+def test_no_write_lowers_the_erased_offset() -> None:
+    store = MemoryStore(FakeClock())
+    first = Head(topic="t", topic_id=ID, partition=0, epoch=1, node=1, incarnation=ID, updated_ms=0, begun_at=0)
+    for head in (replace(first, erased_to=7), replace(first, epoch=2, log_start=3, begun_at=3)):
+        stored = update_head(store, KEYS, lambda _, new=head: new, topic="t", topic_id=ID, partition=0).head
+        assert (stored.erased_to, stored.log_start, stored.released_to, stored.begun_at) == (7, 7, 7, None)
+    assert load_head(store, KEYS, KEY)[0] == stored

@@ -60,13 +60,28 @@ def load(options: CommandLineOptions, *, base: Path | None = None, need_data: bo
     for relative paths on the command line. Commands that run a daemon pass *need_data*; for the others, a state
     directory is sufficient.
     """
-    cwd = base or Path.cwd()
+    return _validate(_read_draft(options, base or Path.cwd()), need_data=need_data)
+
+
+def load_for_reading(options: CommandLineOptions) -> Settings:
+    """Like `load`, for a command that only reads the bucket and therefore needs no data or state directory."""
+    draft = _read_draft(options, Path.cwd())
+    if not draft.daemon.keys() & {"data", "state", "watch.kafka.config", "watch.log.dirs"}:
+        draft.daemon["state"] = Path("/nonexistent")
+    return _validate(draft, need_data=False)
+
+
+def _read_draft(options: CommandLineOptions, cwd: Path) -> SettingsDraft:
     draft = SettingsDraft()
     if options.config is not None:
         _read_file(draft, absolute(options.config, cwd))
     for assignment in options.sets:
         _read_set(draft, assignment, cwd)
     _read_options(draft, options, cwd)
+    return draft
+
+
+def _validate(draft: SettingsDraft, *, need_data: bool) -> Settings:
     apply_mode_defaults(draft, need_data=need_data)
     settings = _build(draft)
     if settings is not None:

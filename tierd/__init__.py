@@ -1,7 +1,21 @@
 """tierd stores Kafka-format logs on local disk and tiers them to S3-compatible storage."""
 
+from typing import TYPE_CHECKING, Any
+
 from tierd import moved_names
+
+if TYPE_CHECKING:
+    from tierd.api import open_archive as open_archive
 
 __version__ = "0.1.0"
 
 moved_names.install()
+
+
+def __getattr__(name: str) -> Any:
+    """Import `open_archive` on first use, so that the commands and processes that do not need it start faster."""
+    if name != "open_archive":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from tierd.api import open_archive
+
+    return open_archive

@@ -1,38 +1,14 @@
-"""Opens a bucket read-only with a temporary catalog, for commands that need no state directory."""
+"""Opens a bucket for the commands that scan it in their own process."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from contextlib import AbstractContextManager
 
-from tierd.base.clock import SystemClock
 from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.config.model import Settings
-from tierd.config.state_files import CATALOG
-from tierd.remote.segment.keyring import load_key_ring
-from tierd.remote.store_factory import open_store
-from tierd.remote.wrappers.read_only import ReadOnlyStore
-from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.temporary_inventory import open_inventory
 
 
-@contextmanager
-def scan_bucket(settings: Settings, url: str) -> Iterator[BucketInventory]:
-    """Open the bucket read-only and yield an inventory that can scan it into a temporary catalog.
-
-    Nothing has been scanned yet. The catalog is deleted when the block ends.
-    """
-    disk, clock = PosixDisk(), SystemClock()
+def scan_bucket(settings: Settings, url: str) -> AbstractContextManager[BucketInventory]:
+    """Like `open_inventory`, and configure the allocator for large downloads."""
     reuse_freed_buffers()
-    ring = load_key_ring(settings.remote.encryption.key_files)
-    writable = open_store(url, settings.remote, disk=disk, clock=clock)
-    bucket = replace(writable, store=ReadOnlyStore(writable.store), ring=ring)
-    with TemporaryDirectory(prefix="tierd-") as directory:
-        catalog = Catalog.open(Path(directory) / CATALOG)
-        try:
-            yield BucketInventory(bucket, catalog)
-        finally:
-            catalog.close()
-            bucket.store.close()
+    return open_inventory(settings, url)

@@ -1,10 +1,12 @@
-"""Click parameter types: partitions, offset ranges, percentages, sizes, durations and months."""
+"""Click parameter types: partitions, offset ranges, percentages, sizes, durations, times and months."""
 
 import re
 from typing import Any
 
 import click
 
+from tierd.base.clock import SystemClock
+from tierd.config.times import parse_time_ms
 from tierd.config.units import parse_bytes, parse_ms
 
 _PARTITION = re.compile(r"(?P<topic>.+)-(?P<partition>[0-9]{1,10})")
@@ -22,6 +24,18 @@ class PartitionType(click.ParamType[tuple[str, int]]):
         if match is None:
             self.fail(f"{value!r} is not TOPIC-PARTITION, such as orders-0", param, ctx)
         return match["topic"], int(match["partition"])
+
+
+class PartitionListType(click.ParamType[tuple[int, ...]]):
+    """Partition numbers, such as `3` or `0,3`."""
+
+    name = "partitions"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[int, ...]:
+        numbers = [number.strip() for number in str(value).split(",")]
+        if not all(re.fullmatch(r"[0-9]{1,10}", number) for number in numbers):
+            self.fail(f"{value!r} is not a partition number or a list such as 0,3", param, ctx)
+        return tuple(map(int, numbers))
 
 
 class OffsetRangeType(click.ParamType[tuple[int, int]]):
@@ -84,6 +98,18 @@ class DurationType(click.ParamType[int]):
         if duration_ms < 0:
             self.fail(f"{value} is negative", param, ctx)
         return duration_ms
+
+
+class TimeType(click.ParamType[int]):
+    """A time in ISO 8601 or epoch milliseconds, or an age such as `2h`. It is converted to epoch milliseconds."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        try:
+            return parse_time_ms(str(value), SystemClock().now_ms())
+        except ValueError as error:
+            self.fail(f"{value!r}: {error}", param, ctx)
 
 
 class MonthType(click.ParamType[str]):

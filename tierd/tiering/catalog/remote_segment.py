@@ -43,6 +43,9 @@ class RemoteSegment:
     stored_bytes: int | None = None
     """The size of the `.log` object if it is compressed or encrypted. None if it is identical to the local file."""
     key_id: str | None = None
+    smallest_timestamp_ms: int | None = None
+    """The smallest timestamp of any record, or None if it is unknown. It is -1 if a record has no timestamp or a batch
+    header lacks its max timestamp; any other value also confirms `largest_timestamp_ms` and the time index."""
 
     @property
     def log_bytes(self) -> int:

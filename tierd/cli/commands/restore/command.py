@@ -15,7 +15,7 @@ from tierd.base.ids import TopicPartition
 from tierd.cli.commands.restore.end_offsets import (
     check_ids,
     check_request,
-    parse_time_ms,
+    parse_until_ms,
     read_ends,
     requested_bounds,
     restore_warnings,
@@ -161,7 +161,7 @@ def restore(
         url=url,
         wanted=tuple(sorted(set(topics))),
         excluded=tuple(sorted(set(excluded))),
-        until_ms=None if until is None else parse_time_ms(until),
+        until_ms=None if until is None else parse_until_ms(until),
         ends=() if offsets is None else read_ends(offsets),
         keep_ids=keep_ids,
         kafka=kafka,

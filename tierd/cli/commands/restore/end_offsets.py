@@ -1,8 +1,6 @@
 """Parses and checks where a restore ends: `--until TIME` and `--offsets FILE`."""
 
-import re
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -10,12 +8,10 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from tierd.base.clock import format_utc
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import PartitionId
+from tierd.config.times import parse_time_ms
 from tierd.tiering.restore.journal import EndOffset, RestoreJournal, RestoreRequest
 from tierd.tiering.restore.plan import RestorePlan
 from tierd.tiering.restore.point_in_time import CutTarget
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_TIME_FORMATS = "a time with its zone, such as 2026-07-01T12:00:00Z, or epoch milliseconds, such as 1782907200000"
 
 
 def check_request(request: RestoreRequest) -> None:
@@ -28,48 +24,12 @@ def check_request(request: RestoreRequest) -> None:
         raise UsageError("--assume-archived requires --consistent")
 
 
-def parse_time_ms(text: str) -> int:
-    """Parse epoch milliseconds, or an ISO 8601 time with a zone, into epoch milliseconds. Raise UsageError."""
-    text = text.strip()
-    if re.fullmatch(r"\d+", text, re.ASCII):
-        return _epoch_ms(text)
+def parse_until_ms(text: str) -> int:
+    """Raise UsageError. An age is not accepted, because repeating an interrupted restore must give the same time."""
     try:
-        time = datetime.fromisoformat(text)
-        time.astimezone(UTC)
-    except (ValueError, OverflowError):
-        time = None
-    if time is None or time.tzinfo is None:
-        raise UsageError(f"--until {text!r}: expected {_TIME_FORMATS}")
-    return (time - _EPOCH) // timedelta(milliseconds=1)
-
-
-def _epoch_ms(digits: str) -> int:
-    """Parse an all-digit --until value as epoch milliseconds.
-
-    Raise UsageError if it looks like a date, or is not plausible as epoch milliseconds (1973 to 2286).
-    """
-    date = _compact_date(digits)
-    if date is not None:
-        advice = f"this looks like a date; write it with its zone, such as {date:%Y-%m-%dT%H:%M:%S}Z"
-    elif len(digits) in (12, 13) and not digits.startswith("0"):
-        return int(digits)
-    elif len(digits) == 10:
-        advice = f"this looks like epoch seconds; in milliseconds it is {digits}000"
-    elif len(digits) in (16, 19):
-        advice = f"this looks like epoch microseconds or nanoseconds; in milliseconds it is {digits[:13]}"
-    else:
-        advice = f"not a plausible time; expected {_TIME_FORMATS}"
-    raise UsageError(f"--until {digits}: {advice}")
-
-
-def _compact_date(digits: str) -> datetime | None:
-    """Parse YYYYMMDD, optionally followed by hh, hhmm or hhmmss."""
-    if len(digits) not in (8, 10, 12, 14) or not digits.startswith(("19", "20")):
-        return None
-    try:
-        return datetime.fromisoformat(f"{digits[:8]}T{digits[8:]:0<6}")
-    except ValueError:
-        return None
+        return parse_time_ms(text)
+    except ValueError as error:
+        raise UsageError(f"--until {text!r}: {error}") from None
 
 
 class _OffsetRow(BaseModel):

@@ -1,9 +1,8 @@
-"""How `restore --until` reads a time."""
+"""Parsing points in time."""
 
 import pytest
 
-from tierd.base.errors import UsageError
-from tierd.cli.commands.restore.end_offsets import parse_time_ms
+from tierd.config.times import parse_time_ms
 
 
 @pytest.mark.parametrize(
@@ -14,6 +13,7 @@ from tierd.cli.commands.restore.end_offsets import parse_time_ms
         ("946684800000", 946_684_800_000),
         (" 2023-11-14T22:13:35Z\n", 1_700_000_015_000),
         ("20231114T231335+0100", 1_700_000_015_000),
+        ("2023-11-14 22:13:35 UTC", 1_700_000_015_000),
         ("1970-01-01T00:00:01.001Z", 1001),
     ],
 )
@@ -39,5 +39,15 @@ def test_unambiguous_time_is_accepted(text, expected_ms):
     ],
 )
 def test_number_that_is_not_plausible_as_milliseconds_is_refused(text, advice):
-    with pytest.raises(UsageError, match=advice):
+    with pytest.raises(ValueError, match=advice):
+        parse_time_ms(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "age_ms"),
+    [("now", 0), ("2h", 7_200_000), ("-2h", 7_200_000), ("1h 30m ago", 5_400_000), ("500ms", 500), ("1w", 604_800_000)],
+)
+def test_age_counts_back_from_now_only_where_that_is_allowed(text, age_ms):
+    assert parse_time_ms(text, 10**12) == 10**12 - age_ms
+    with pytest.raises(ValueError, match="with its zone"):
         parse_time_ms(text)

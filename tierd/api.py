@@ -1,0 +1,141 @@
+"""The Python API for reading an archive without a broker (docs/reading.md). Its entry point is `tierd.open_archive`."""
+
+import os
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import ExitStack, closing
+from datetime import datetime, timedelta
+from itertools import repeat
+from pathlib import Path
+from typing import Literal, NamedTuple, Self
+
+from tierd.base.clock import SystemClock
+from tierd.base.errors import UsageError
+from tierd.config.load import CommandLineOptions, load_for_reading
+from tierd.config.model import Settings
+from tierd.config.times import parse_time_ms
+from tierd.storage.format.record_columns import Headers
+from tierd.tiering.inventory.temporary_inventory import open_inventory
+from tierd.tiering.records.archive_reader import ArchiveReader
+from tierd.tiering.records.events import MissingCause, MissingRecords, MissingRecordsError
+from tierd.tiering.records.reader import RecordReader
+from tierd.tiering.records.selection import Selection
+
+__all__ = ["Archive", "MissingCause", "MissingRecords", "MissingRecordsError", "Record", "open_archive"]
+
+Time = datetime | int | str
+"""A datetime with a time zone, epoch milliseconds, or text as `--since` takes it."""
+
+
+class Record(NamedTuple):
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+    """In milliseconds since the epoch; -1 if the record has none."""
+    key: bytes | None
+    value: bytes | None
+    headers: Headers
+
+
+class Archive:
+    """A bucket that is open for reading. Use it from one thread, and close it or use it in a `with` block."""
+
+    def __init__(self, settings: Settings, url: str) -> None:
+        """Use `open_archive` instead."""
+        self._resources = ExitStack()
+        self.reader = ArchiveReader(self._resources.enter_context(open_inventory(settings, url)))
+        """The column-oriented reader that the commands use. It is not part of the stable API."""
+
+    def read(
+        self,
+        topic: str,
+        *,
+        partitions: int | Iterable[int] | None = None,
+        since: Time | None = None,
+        until: Time | None = None,
+        from_offset: int | None = None,
+        to_offset: int | None = None,
+        key: bytes | str | None = None,
+        limit: int | None = None,
+        isolation: Literal["read_committed", "read_uncommitted"] = "read_committed",
+        max_lateness: timedelta | None = None,
+        on_missing: Callable[[MissingRecords], object] | None = None,
+    ) -> Generator[Record, None, None]:
+        """Return the selected records, one partition after another, each in offset order. Ranges are half-open.
+
+        The call raises UsageError for an unknown topic or an invalid argument. Iteration raises MissingRecordsError at
+        offsets that cannot be read; with *on_missing*, it reports them there and continues. Both raise
+        RemoteUnavailable during an outage.
+        """
+        if isolation not in ("read_committed", "read_uncommitted"):
+            raise UsageError(f"isolation must be read_committed or read_uncommitted, got {isolation!r}")
+        selection = Selection(
+            partitions=None if partitions is None else (partitions,) if isinstance(partitions, int) else (*partitions,),
+            since_ms=_to_ms("since", since),
+            until_ms=_to_ms("until", until),
+            from_offset=from_offset,
+            to_offset=to_offset,
+            key=key.encode() if isinstance(key, str) else key,
+            limit=limit,
+            read_committed=isolation == "read_committed",
+            max_lateness_ms=None if max_lateness is None else max_lateness // timedelta(milliseconds=1),
+        )
+        return _iter_records(topic, self.reader.read(topic, selection), on_missing)
+
+    def close(self) -> None:
+        self._resources.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def open_archive(
+    url: str | None = None,
+    *,
+    config: str | os.PathLike[str] | None = None,
+    settings: Mapping[str, object] | None = None,
+) -> Archive:
+    """Open the archive at *url*, such as `s3://BUCKET/PREFIX/` or `file:DIR`. It is only read.
+
+    *config* is a tierd.toml, which may have the URL, and *settings* overrides its values like `--set`.
+    Raises UsageError.
+    """
+    sets = tuple(f"{name}={_setting_text(value)}" for name, value in (settings or {}).items())
+    loaded = load_for_reading(
+        CommandLineOptions(config=None if config is None else Path(config), remote=url, sets=sets)
+    )
+    if loaded.remote.url is None:
+        raise UsageError("no bucket given: pass its URL, or a configuration file that sets remote.url")
+    return Archive(loaded, loaded.remote.url)
+
+
+def _setting_text(value: object) -> str:
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, value))
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _to_ms(name: str, time: Time | None) -> int | None:
+    if time is None or isinstance(time, int):
+        return time
+    try:
+        return parse_time_ms(time.isoformat() if isinstance(time, datetime) else str(time), SystemClock().now_ms())
+    except ValueError as error:
+        raise UsageError(f"{name}={time!r}: {error}") from None
+
+
+def _iter_records(
+    topic: str, reader: RecordReader, on_missing: Callable[[MissingRecords], object] | None
+) -> Generator[Record, None, None]:
+    with closing(reader.events(skip_missing=True)) as events:
+        for event in events:
+            if not isinstance(event, MissingRecords):
+                rows = zip(repeat(topic), repeat(event.partition), *event.records.columns, strict=False)
+                yield from map(Record._make, rows)
+            elif on_missing is None:
+                raise MissingRecordsError(event)
+            else:
+                on_missing(event)

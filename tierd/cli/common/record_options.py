@@ -1,0 +1,122 @@
+"""The options of the commands that read records from a bucket: where the archive is, and which records to select."""
+
+import binascii
+import os
+from base64 import b64decode
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import click
+
+from tierd.api import Archive
+from tierd.base.errors import StartRefused, UsageError
+from tierd.cli.common.allocator import reuse_freed_buffers
+from tierd.cli.common.control_client import NoStateDirectory
+from tierd.cli.common.options import location_options, remote_option, set_option
+from tierd.cli.common.parameter_types import DurationType, PartitionListType, TimeType
+from tierd.config.load import CommandLineOptions, load_for_reading
+from tierd.config.model import Settings
+from tierd.tiering.records.selection import Selection
+
+_OFFSET = click.IntRange(0, 2**63 - 1)
+_SELECTION_OPTIONS = (
+    click.option(
+        "--partition",
+        "partitions",
+        metavar="N",
+        type=PartitionListType(),
+        multiple=True,
+        help="Select these partitions, such as 0,3; may be repeated.",
+    ),
+    click.option(
+        "--since",
+        metavar="TIME",
+        type=TimeType(),
+        help="Select records from TIME on: ISO 8601, epoch milliseconds, or an age such as 2h.",
+    ),
+    click.option("--until", metavar="TIME", type=TimeType(), help="Select records before TIME."),
+    click.option("--from-offset", metavar="N", type=_OFFSET, help="Select offsets from N on."),
+    click.option("--to-offset", metavar="N", type=_OFFSET, help="Select offsets below N."),
+    click.option("--key", metavar="TEXT", help="Select records with this key."),
+    click.option("--key-base64", metavar="BASE64", help="Select records with this binary key."),
+    click.option("--limit", metavar="N", type=_OFFSET, help="Stop after N records in total."),
+    click.option(
+        "--isolation",
+        type=click.Choice(("read_committed", "read_uncommitted")),
+        default="read_committed",
+        help="read_uncommitted includes aborted and open transactions. Default: read_committed.",
+    ),
+    click.option(
+        "--max-lateness",
+        metavar="DURATION",
+        type=DurationType(),
+        help="With --until, end each partition at a timestamp this much later, such as 1h.",
+    ),
+)
+
+
+def archive_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add --remote, -c, --data, --state and --set, and pass the open Archive as the first argument."""
+
+    @wraps(command)
+    def wrapper(options: CommandLineOptions, **values: Any) -> int:
+        settings, url = _locate(options)
+        reuse_freed_buffers()
+        with Archive(settings, url) as archive:
+            return command(archive, **values)
+
+    return remote_option(set_option(location_options(wrapper)))
+
+
+def selection_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add the record filters, and pass them as the keyword argument `selection`."""
+
+    @wraps(command)
+    def wrapper(*arguments: Any, **values: Any) -> int:
+        selection = Selection(
+            partitions=tuple(sorted({number for group in values.pop("partitions") for number in group})) or None,
+            since_ms=values.pop("since"),
+            until_ms=values.pop("until"),
+            from_offset=values.pop("from_offset"),
+            to_offset=values.pop("to_offset"),
+            key=_parse_key(values.pop("key"), values.pop("key_base64")),
+            limit=values.pop("limit"),
+            read_committed=values.pop("isolation") == "read_committed",
+            max_lateness_ms=values.pop("max_lateness"),
+        )
+        return command(*arguments, selection=selection, **values)
+
+    decorated: Callable[..., int] = wrapper
+    for option in reversed(_SELECTION_OPTIONS):
+        decorated = option(decorated)
+    return decorated
+
+
+def _parse_key(text: str | None, encoded: str | None) -> bytes | None:
+    if encoded is None:
+        return None if text is None else os.fsencode(text)
+    if text is not None:
+        raise UsageError("--key and --key-base64 cannot be combined")
+    try:
+        return b64decode(encoded.rstrip("=") + "=" * (-len(encoded.rstrip("=")) % 4), altchars=b"-_", validate=True)
+    except (binascii.Error, ValueError):
+        raise UsageError(f"--key-base64 {encoded!r} is not base64; use --key for a key that is text") from None
+
+
+def _locate(options: CommandLineOptions) -> tuple[Settings, str]:
+    """Return the settings and the bucket URL. A state directory that the options name supplies the defaults."""
+    settings = load_for_reading(options)
+    if options.data or options.state or options.config:
+        from tierd.daemon.remote_binding import with_stored_remote  # slow to import
+
+        try:
+            settings = with_stored_remote(settings)
+        except (StartRefused, OSError):
+            if settings.remote.url is None:
+                raise
+    if settings.remote.url is not None:
+        return settings, settings.remote.url
+    if (options.data or options.state) and not settings.state_dir.is_dir():
+        raise NoStateDirectory(settings.state_dir)
+    raise UsageError("no bucket given: pass --remote URL, -c FILE or --data DIR")

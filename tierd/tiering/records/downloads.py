@@ -1,0 +1,148 @@
+"""Downloads the segments of a read ahead of the thread that decodes them, across segments and partitions."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+from tierd.base.errors import CorruptFile
+from tierd.config.topic_settings import MIB
+from tierd.remote.byte_range import ByteRange
+from tierd.remote.segment.chunk_decoder import ChunkDecoder
+from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.task_group import TaskGroup
+from tierd.tiering.inventory.segment_cache import open_segment
+from tierd.tiering.records.plan import SegmentRead
+from tierd.tiering.records.segment_indexes import Seek, find_start
+
+_RANGE_BYTES = 4 * MIB
+_FIRST_WINDOW_BYTES = 2 * MIB
+_MAX_WINDOW_BYTES = 64 * MIB
+_MIN_COST_BYTES = MIB // 4
+"""A smaller segment counts as this size, which bounds the number of segments in the window."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenedDownload:
+    decoder: ChunkDecoder | None
+    """None if the segment is stored unchanged."""
+    seek: Seek | None
+
+
+class SegmentDownload:
+    """The decoded bytes of one segment, in ranges that are downloaded in parallel."""
+
+    def __init__(self, bucket: Bucket, group: TaskGroup, read: SegmentRead, first_bytes: int) -> None:
+        self.read = read
+        self._bucket, self._group, self._segment = bucket, group, read.row.remote
+        self._ranges: deque[tuple[ByteRange, Future[bytes]]] = deque()
+        self._requested_to = 0
+        self._opening = group.submit(self._open, first_bytes)
+
+    def wait_until_open(self) -> OpenedDownload:
+        """Raises CorruptFile, KeyMissing and the store's errors."""
+        return self._opening.result()
+
+    def request_ahead(self, window_bytes: int, range_bytes: int) -> int:
+        """Request further ranges until *window_bytes* are undelivered, and return how many bytes that takes."""
+        if not self._opening.done() or self._opening.exception() is not None:
+            return min(self._segment.size_bytes, 2 * _RANGE_BYTES) + self._segment.indexes_bytes
+        pending_bytes = sum(part.length for part, _ in self._ranges)
+        while pending_bytes < window_bytes and self._requested_to < self._segment.size_bytes:
+            pending_bytes += self._request(self._opening.result().decoder, range_bytes)
+        return pending_bytes
+
+    def next_range(self) -> bytes:
+        """Return the next requested range, or nothing at the end. Raises CorruptFile and the store's errors."""
+        return self._ranges.popleft()[1].result() if self._ranges else b""
+
+    def restart_at(self, position: int) -> None:
+        self._cancel_ranges()
+        self._requested_to = position
+
+    def cancel(self) -> None:
+        if not self._opening.cancel():
+            self._opening.add_done_callback(lambda _: self._cancel_ranges())
+
+    def _cancel_ranges(self) -> None:
+        while self._ranges:
+            self._ranges.pop()[1].cancel()
+
+    def _open(self, first_bytes: int) -> OpenedDownload:
+        """Runs in a task. The other methods use the ranges only after it has finished."""
+        segment = self._segment
+        decoder = None if segment.stored_bytes is None else open_segment(self._bucket, segment).decoder
+        seek = find_start(self._bucket, self.read, decoder)
+        self._requested_to = 0 if seek is None else seek.position
+        self._request(decoder, first_bytes)
+        return OpenedDownload(decoder, seek)
+
+    def _request(self, decoder: ChunkDecoder | None, range_bytes: int) -> int:
+        stop = self._requested_to + range_bytes
+        if decoder is not None:
+            stop += -stop % decoder.chunks.original_chunk_bytes  # so that no chunk is downloaded twice
+        part = ByteRange(self._requested_to, min(stop, self._segment.size_bytes))
+        self._ranges.append((part, self._group.submit(self._download, decoder, part)))
+        self._requested_to = part.stop
+        return part.length
+
+    def _download(self, decoder: ChunkDecoder | None, part: ByteRange) -> bytes:
+        key, stored = self._segment.log_key, part if decoder is None else decoder.stored_range(part)
+        raw = self._bucket.store.get(key, stored.start, stored.stop)
+        if len(raw) != stored.length:
+            raise CorruptFile(key, stored.start + len(raw), f"the object is shorter than {stored.stop} bytes")
+        return raw if decoder is None else bytes(decoder.restore(raw, part, key))
+
+
+class ReadAhead:
+    """Keeps a window of downloads in flight for *reads*. Use it from one thread.
+
+    The window starts small and grows with the bytes that were delivered, so a reader that stops early has downloaded
+    little more than it used. It never exceeds half of the transfer memory budget.
+    """
+
+    def __init__(
+        self, bucket: Bucket, group: TaskGroup, reads: Iterable[SegmentRead], on_bytes: Callable[[int], None]
+    ) -> None:
+        self._bucket, self._group, self._on_bytes = bucket, group, on_bytes
+        self._waiting = iter(reads)
+        self._started: deque[SegmentDownload] = deque()
+        self._max_window_bytes = max(min(_MAX_WINDOW_BYTES, bucket.transfers.memory.limit_bytes // 2), MIB)
+        self._window_bytes = min(_FIRST_WINDOW_BYTES, self._max_window_bytes)
+
+    def advance_to(self, read: SegmentRead) -> SegmentDownload:
+        """Return the download of *read*, and cancel what remains of the earlier ones."""
+        while self._started and self._started[0].read is not read:
+            self._started.popleft().cancel()
+        if not self._started:
+            self._start(next(waiting for waiting in self._waiting if waiting is read))
+        self._fill_window()
+        return self._started[0]
+
+    def ranges(self) -> Iterator[bytes]:
+        """Yield the bytes of the current download, which must be open. Raises CorruptFile and the store's errors."""
+        while True:
+            self._fill_window()
+            if not (data := self._started[0].next_range()):
+                return
+            self._on_bytes(len(data))
+            yield data
+            grown_bytes = self._window_bytes + 2 * max(len(data), _MIN_COST_BYTES)
+            self._window_bytes = min(grown_bytes, self._max_window_bytes)
+
+    @property
+    def _range_bytes(self) -> int:
+        return min(self._window_bytes // 2, _RANGE_BYTES)
+
+    def _fill_window(self) -> None:
+        free_bytes, number = self._window_bytes, 0
+        while free_bytes > 0:
+            if number == len(self._started):
+                if (read := next(self._waiting, None)) is None:
+                    return
+                self._start(read)
+            free_bytes -= max(self._started[number].request_ahead(free_bytes, self._range_bytes), _MIN_COST_BYTES)
+            number += 1
+
+    def _start(self, read: SegmentRead) -> None:
+        self._started.append(SegmentDownload(self._bucket, self._group, read, self._range_bytes))

@@ -1,0 +1,76 @@
+"""What a record reader yields: blocks of records, and the offset ranges that it cannot read."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tierd.base.errors import Archived, CorruptFile, TierdError
+from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
+from tierd.storage.format.record_columns import RecordColumns
+
+UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
+"""The errors that concern one segment. Any other error, such as an outage, ends the read."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordBlock:
+    """Consecutive selected records of one partition, from about 1 MiB of batches. It may have none."""
+
+    partition: int
+    records: RecordColumns
+    next_offset: int
+    """Where to resume: every selected record below this offset has been yielded, or reported as missing."""
+
+
+class MissingCause(StrEnum):
+    """Why records cannot be read. The values appear in JSON output."""
+
+    GAP = "gap"
+    CORRUPT = "corrupt"
+    KEY_MISSING = "key_missing"
+    GLACIER = "glacier"
+    REFUSED = "refused"
+    DELETED = "deleted"
+    TRANSACTION_UNKNOWN = "transaction_unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class MissingRecords:
+    """Offsets [start, stop) of a partition that may have selected records, but cannot be read."""
+
+    topic: str
+    partition: int
+    start: int
+    stop: int | None
+    """None if the end of the partition is unknown."""
+    cause: MissingCause
+    detail: str
+
+    def __str__(self) -> str:
+        if self.stop is None:
+            offsets = f"offsets from {self.start} on"
+        else:
+            offsets = (
+                f"offset {self.start}" if self.stop == self.start + 1 else f"offsets {self.start} to {self.stop - 1}"
+            )
+        return f"{self.topic}-{self.partition}: cannot read {offsets}: {self.detail}"
+
+
+class MissingRecordsError(TierdError):
+    """Some of the selected records cannot be read. `missing` has their partition, offsets and the cause."""
+
+    def __init__(self, missing: MissingRecords) -> None:
+        super().__init__(str(missing))
+        self.missing = missing
+
+
+def explain(error: TierdError) -> tuple[MissingCause, str]:
+    """Return the cause for one of the UNREADABLE errors, and its message with the remedy."""
+    if isinstance(error, KeyMissing):
+        return MissingCause.KEY_MISSING, str(error)
+    if isinstance(error, Archived):
+        return MissingCause.GLACIER, f"{error}; request a readable copy with `tierd restore --thaw`"
+    if isinstance(error, NotFound):
+        return MissingCause.GAP, f"{error}; it was deleted after the bucket was listed"
+    if isinstance(error, RequestRefused):
+        return MissingCause.REFUSED, str(error)
+    return MissingCause.CORRUPT, f"{error}; `tierd verify --deep` checks the whole archive"

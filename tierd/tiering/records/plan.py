@@ -1,0 +1,136 @@
+"""Decides which segments of a partition a selection needs, and which of its offsets no segment has. No I/O."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from tierd.base.offset_ranges import uncovered
+from tierd.storage.log.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, plan_checks
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.records.selection import Selection
+from tierd.tiering.verify.missing_offsets import LossEvidence
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionLog:
+    """What the bucket has of a partition, with offsets [log_start, log_end)."""
+
+    topic: str
+    partition: int
+    log_start: int
+    log_end: int
+    last_stable: int
+    rows: Sequence[CatalogSegment]
+    """The readable segments, ascending. Those of different replicas may overlap with identical records."""
+    lost_segments: Sequence[RemoteSegment] = ()
+    """The segments that the head lists, but whose objects are missing."""
+    evidence: LossEvidence
+    corrupt_head: str | None = None
+    """The key of the head if it does not parse. The partition may then extend past `log_end`."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SegmentRead:
+    """Read offsets [start, stop) from a segment."""
+
+    row: CatalogSegment
+    start: int
+    stop: int
+    seek_ms: int | None = None
+    """Skip the batches that are older than this, according to the time index."""
+
+
+@dataclass(frozen=True, slots=True)
+class GapStep:
+    """Report offsets [start, stop), which no segment has."""
+
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionPlan:
+    """The steps that yield the selected records in offsets [start, stop). Offsets between the steps have none."""
+
+    log: PartitionLog
+    start: int
+    stop: int
+    steps: tuple[SegmentRead | GapStep, ...]
+
+    @property
+    def reads(self) -> list[SegmentRead]:
+        """The steps that download a segment."""
+        return [step for step in self.steps if isinstance(step, SegmentRead) and step.row.remote.size_bytes]
+
+
+def plan_partition(log: PartitionLog, selection: Selection, resume_at: int = 0) -> PartitionPlan:
+    start = max(log.log_start, selection.from_offset or 0, resume_at)
+    stop = log.last_stable if selection.read_committed else log.log_end
+    if selection.to_offset is not None:
+        stop = min(stop, selection.to_offset)
+    return PartitionPlan(log, start, max(start, stop), tuple(_steps(log, selection, start, stop)))
+
+
+def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> Iterator[SegmentRead | GapStep]:
+    hiding, horizon_ms = _hiding_timestamps(log.rows, selection.since_ms), selection.horizon_ms
+    for row in log.rows:
+        segment = row.remote
+        if offset < min(segment.base, stop):
+            if selection.since_ms is None or _latest_possible_ms(segment) >= selection.since_ms:
+                yield from _gaps(log, selection, offset, min(segment.base, stop))
+            offset = segment.base
+        end = min(segment.next_base, stop)
+        if offset >= end:
+            continue
+        if _may_match(segment, selection, is_hiding=segment.base in hiding):
+            yield SegmentRead(row, offset, end, None if segment.base in hiding else selection.since_ms)
+        offset = end
+        if horizon_ms is not None and (segment.largest_timestamp_ms or -1) >= horizon_ms:
+            return
+    if offset < stop:
+        yield from _gaps(log, selection, offset, stop)
+
+
+def _gaps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[GapStep]:
+    """Yield the parts of the gap [start, stop) that are not known to be outside the time range."""
+    outside = (
+        (segment.base, segment.next_base)
+        for segment in log.lost_segments
+        if not _may_match(segment, selection, is_hiding=_is_undated(segment))
+    )
+    return (GapStep(*span) for span in uncovered(outside, start, stop))
+
+
+def _may_match(segment: RemoteSegment, selection: Selection, *, is_hiding: bool) -> bool:
+    """Return False only if all records of the segment are outside the time range."""
+    smallest_ms = segment.smallest_timestamp_ms
+    if selection.until_ms is not None and smallest_ms is not None and smallest_ms >= selection.until_ms:
+        return False
+    if selection.since_ms is None:
+        return True
+    return (_latest_possible_ms(segment) if is_hiding else segment.largest_timestamp_ms or 0) >= selection.since_ms
+
+
+def _latest_possible_ms(segment: RemoteSegment) -> int:
+    """Return a bound for the unknown timestamps in the segment, and in a gap before it."""
+    return max(segment.append_ms + MAX_AHEAD_MS, segment.largest_timestamp_ms or 0)
+
+
+def _is_undated(segment: RemoteSegment) -> bool:
+    """Whether it is known that some batch headers of the segment have no max timestamp."""
+    return not segment.largest_timestamp_ms or (segment.smallest_timestamp_ms or 0) < 0
+
+
+def _hiding_timestamps(rows: Sequence[CatalogSegment], since_ms: int | None) -> set[int]:
+    """Return the base offsets of the segments whose time index and largest timestamp may omit records.
+
+    Kafka always sets the max timestamp of a batch, but early releases of tierd stored what the producer sent. Their
+    segments have a record count and no smallest timestamp, and are checked near the start time, as in a time lookup.
+    """
+    if since_ms is None:
+        return set()
+    segments = [row.remote for row in rows]
+    times = (SegmentTimes(item.base, item.size_bytes, item.largest_timestamp_ms, item.append_ms) for item in segments)
+    nearby = {base for base, check in plan_checks(times, since_ms).items() if check is TimestampCheck.ALL}
+    unscanned = {row.remote.base for row in rows if row.records and row.remote.smallest_timestamp_ms is None}
+    return (nearby & unscanned) | {segment.base for segment in segments if _is_undated(segment)}

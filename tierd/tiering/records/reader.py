@@ -1,0 +1,149 @@
+"""Reads the selected records of a topic, one partition after another, each in offset order. Blocking."""
+
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from tierd.base.text import counted
+from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
+from tierd.remote.transfer.task_group import TaskGroup
+from tierd.storage.format.record_columns import RecordColumns
+from tierd.tiering.records.downloads import ReadAhead
+from tierd.tiering.records.events import MissingCause, MissingRecords, RecordBlock
+from tierd.tiering.records.plan import GapStep, PartitionLog, PartitionPlan, plan_partition
+from tierd.tiering.records.segment_reader import Event, SegmentReader
+from tierd.tiering.records.selection import Selection
+from tierd.tiering.records.transactions import TransactionOutcomes
+
+_GAP = "the bucket has no segment for them; `tierd gaps` and `tierd verify` have details"
+_DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
+_NOTABLE_BYTES = 256 * 1024 * 1024
+
+
+class RecordReader:
+    """A planned read of one topic. The plan is fixed, so records that are archived later are not included."""
+
+    def __init__(
+        self, bucket: Bucket, logs: Sequence[PartitionLog], selection: Selection, resume_at: Mapping[int, int]
+    ) -> None:
+        """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed."""
+        self._bucket, self._resume_at = bucket, resume_at
+        self.selection = selection
+        self.plans = [plan_partition(log, selection, resume_at.get(log.partition, 0)) for log in logs]
+        self.total_bytes = sum(read.row.remote.size_bytes for plan in self.plans for read in plan.reads)
+        """The size of the segments to read."""
+        self.done_bytes = 0
+
+    def events(self, *, skip_missing: bool = False) -> Generator[Event, None, None]:
+        """Yield the records and the missing ranges, in order. Close the generator to stop early.
+
+        A missing range ends its partition unless *skip_missing* is set, so that a later run can resume there. The last
+        block of a complete partition has the end of the plan as its `next_offset`. Raises RemoteUnavailable.
+        """
+        remaining = self.selection.limit
+        if remaining == 0:
+            return
+        group = self._bucket.transfers.group(Priority.BULK)
+        reads = (read for plan in self.plans for read in plan.reads)
+        downloads = ReadAhead(self._bucket, group, reads, self._count_bytes)
+        try:
+            for plan in self.plans:
+                for event in _merge_missing(self._read_partition(plan, group, downloads)):
+                    if isinstance(event, RecordBlock) and remaining is not None:
+                        if len(event.records) >= remaining:
+                            records = event.records.first(remaining)
+                            yield RecordBlock(event.partition, records, records.offsets[-1] + 1)
+                            return
+                        remaining -= len(event.records)
+                    yield event
+                    if isinstance(event, MissingRecords) and not skip_missing:
+                        break
+        finally:
+            group.shutdown(wait=False, cancel_futures=True)
+
+    def notices(self) -> Iterator[str]:
+        """Yield messages about what the read leaves out by design, or reads in vain."""
+        for plan in self.plans:
+            yield from _bound_notices(plan, self.selection)
+        if self.selection.until_ms is not None and self.selection.max_lateness_ms is None:
+            segments = [size for plan in self.plans for size in _unbounded_sizes(plan, self.selection.until_ms)]
+            if sum(segments) >= _NOTABLE_BYTES:
+                yield (
+                    f"reading {counted(len(segments), 'segment')} ({sum(segments) >> 20} MiB) after the end time, "
+                    "because their smallest timestamps are not recorded; --max-lateness DURATION skips them"
+                )
+
+    def _count_bytes(self, size_bytes: int) -> None:
+        self.done_bytes += size_bytes
+
+    def _read_partition(self, plan: PartitionPlan, group: TaskGroup, downloads: ReadAhead) -> Iterator[Event]:
+        log = plan.log
+        if (resumed := self._resume_at.get(log.partition)) is not None:
+            stop = log.log_start if self.selection.to_offset is None else min(log.log_start, self.selection.to_offset)
+            if resumed < stop:
+                yield MissingRecords(log.topic, log.partition, resumed, stop, MissingCause.DELETED, _DELETED)
+        transactions = TransactionOutcomes(self._bucket, group, log)
+        for step in plan.steps:
+            if isinstance(step, GapStep):
+                yield RecordBlock(log.partition, RecordColumns(), step.start)
+                yield MissingRecords(log.topic, log.partition, step.start, step.stop, MissingCause.GAP, _GAP)
+                continue
+            reader = SegmentReader(self._bucket, log, step, self.selection, transactions)
+            done_bytes = self.done_bytes + step.row.remote.size_bytes
+            for event in reader.events(downloads):
+                self.done_bytes = min(self.done_bytes, done_bytes)
+                yield event
+            self.done_bytes = done_bytes
+            if reader.is_past_horizon:
+                break
+        yield RecordBlock(log.partition, RecordColumns(), plan.stop)
+        if log.corrupt_head is not None and plan.stop != self.selection.to_offset:
+            detail = (
+                f"{log.corrupt_head} is corrupt, so the partition's bounds and gaps are unknown; run `tierd verify`"
+            )
+            yield MissingRecords(log.topic, log.partition, log.log_end, None, MissingCause.CORRUPT, detail)
+
+
+def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:
+    """Join adjacent missing ranges that have the same cause. The result has the detail of the first."""
+    pending: MissingRecords | None = None
+    empty: RecordBlock | None = None
+    for event in events:
+        if pending is not None:
+            if isinstance(event, RecordBlock) and not event.records and event.next_offset == pending.stop:
+                empty = event
+                continue
+            if isinstance(event, MissingRecords) and (event.start, event.cause) == (pending.stop, pending.cause):
+                pending, empty = replace(pending, stop=event.stop), None
+                continue
+            yield from filter(None, (pending, empty))
+            pending = empty = None
+        if isinstance(event, MissingRecords):
+            pending = event
+        else:
+            yield event
+    yield from filter(None, (pending, empty))
+
+
+def _bound_notices(plan: PartitionPlan, selection: Selection) -> Iterator[str]:
+    log = plan.log
+    name = f"{log.topic}-{log.partition}"
+    if selection.from_offset is not None and selection.from_offset < log.log_start:
+        yield f"{name}: the archive starts at offset {log.log_start}, not {selection.from_offset}"
+    if max(selection.to_offset or 0, selection.from_offset or 0) > log.log_end:
+        yield f"{name}: the archive ends before offset {log.log_end}"
+    if selection.read_committed and log.last_stable < min(log.log_end, selection.to_offset or log.log_end):
+        yield (
+            f"{name}: offsets {log.last_stable} to {log.log_end - 1} are left out, because the transaction at offset "
+            f"{log.last_stable} has no end marker in the archive yet; --isolation read_uncommitted returns them"
+        )
+
+
+def _unbounded_sizes(plan: PartitionPlan, until_ms: int) -> Iterator[int]:
+    """Yield the sizes of the segments after the end time that are read only because they might have late records."""
+    is_past = False
+    for read in plan.reads:
+        segment = read.row.remote
+        if is_past and segment.smallest_timestamp_ms is None:
+            yield segment.size_bytes
+        is_past |= (segment.largest_timestamp_ms or 0) >= until_ms

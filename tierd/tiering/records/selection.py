@@ -1,0 +1,47 @@
+"""The filters that select records of a topic. No I/O."""
+
+from dataclasses import dataclass
+
+from tierd.base.errors import UsageError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """A record is selected if it passes every filter. Ranges are half-open, and None means no bound."""
+
+    partitions: tuple[int, ...] | None = None
+    since_ms: int | None = None
+    until_ms: int | None = None
+    from_offset: int | None = None
+    to_offset: int | None = None
+    key: bytes | None = None
+    limit: int | None = None
+    """The number of records in all partitions together."""
+    read_committed: bool = True
+    max_lateness_ms: int | None = None
+    """Ends a partition after the first batch with a timestamp this far past `until_ms`."""
+
+    def __post_init__(self) -> None:
+        """Raise UsageError for a negative or reversed range."""
+        numbers = {
+            "partition": min(self.partitions or (0,)),
+            "start offset": self.from_offset,
+            "end offset": self.to_offset,
+            "limit": self.limit,
+            "maximum lateness": self.max_lateness_ms,
+        }
+        for name, number in numbers.items():
+            if number is not None and number < 0:
+                raise UsageError(f"the {name} must not be negative, got {number}")
+        for name, start, stop in (("time", self.since_ms, self.until_ms), ("offset", self.from_offset, self.to_offset)):
+            if start is not None and stop is not None and stop < start:
+                raise UsageError(f"the {name} range ends at {stop}, before its start at {start}: swap the bounds")
+        if self.max_lateness_ms is not None and self.until_ms is None:
+            raise UsageError("a maximum lateness requires an end time (--until)")
+
+    @property
+    def horizon_ms(self) -> int | None:
+        """The timestamp after whose first occurrence a partition has no selected record, or None if there is none."""
+        if self.until_ms is None or self.max_lateness_ms is None:
+            return None
+        return self.until_ms + self.max_lateness_ms

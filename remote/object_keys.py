@@ -149,6 +149,10 @@ class Keys:
     def topic_folder(self, topic: str, topic_id: Uuid) -> str:
         return f"{self.prefix}{topic}-{topic_id}/"
 
+    def name_prefix(self, folder: str, topic: str) -> str:
+        """Return the key prefix, in *folder*, of all topics named *topic*. Longer names may share it."""
+        return f"{folder}{topic}-"
+
     def partition_folder(self, topic: str, topic_id: Uuid, partition: int) -> str:
         return f"{self.topic_folder(topic, topic_id)}{partition}/"
 

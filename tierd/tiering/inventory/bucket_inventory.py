@@ -2,7 +2,7 @@
 
 import logging
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import RemoteUnavailable
@@ -14,7 +14,7 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import CLAIM, OwnerClaim
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
-from tierd.remote.object_keys import HeadKey, ObjectKind, OwnerKey, TopicFileKey
+from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -128,19 +128,23 @@ class BucketInventory:
         found, self._changes = self._changes, InventoryChanges()
         return found
 
-    def scan(self, *, incremental: bool = False) -> dict[Uuid, ArchivedTopic]:
-        """Scan the bucket and return all topics.
+    def scan(self, *, incremental: bool = False, names: Collection[str] | None = None) -> dict[Uuid, ArchivedTopic]:
+        """Scan the bucket and return all topics, or only those whose keys have one of the *names*.
 
+        The inventory forgets the topics that a scan leaves out.
         With *incremental*, partitions with an unchanged head are not listed again, and those whose head has only grown
         are listed from their previous end, provided that every partition has a head.
         Raises WrongBucket, RemoteUnavailable, DiskFull, OSError; the previous results then remain valid.
         """
         with stoppable_group(self.bucket) as (bucket, group):
-            return self._scan(bucket, group, incremental=incremental)
+            return self._scan(bucket, group, names, incremental=incremental)
 
-    def _scan(self, bucket: Bucket, group: TaskGroup, *, incremental: bool) -> dict[Uuid, ArchivedTopic]:
+    def _scan(
+        self, bucket: Bucket, group: TaskGroup, names: Collection[str] | None, *, incremental: bool
+    ) -> dict[Uuid, ArchivedTopic]:
         keys = bucket.keys
-        files, heads = self._read_metadata(group)
+        folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
+        files, heads = self._read_metadata(group, names)
         by_head = {
             PartitionId(head.topic_id, head.partition): head
             for key, head in heads.items()
@@ -150,13 +154,18 @@ class BucketInventory:
         tails = self._plan_tail_scans(by_head, unchanged) if incremental else {}
         changed = [head for part, head in by_head.items() if part not in unchanged and part not in tails]
         # Objects are listed after the heads, which must not be newer.
-        by_part = self._list_objects(group, changed if unchanged or tails else None)
+        if unchanged or tails:
+            by_part = self._lister.list_folders(group, (_folder_of(keys, head) for head in changed))
+        elif folders is not None:  # a head may be newer than the search for folders
+            by_part = self._lister.list_folders(group, {*folders.result(), *(_folder_of(keys, h) for h in changed)})
+        else:
+            by_part = self._lister.list_bucket(group)
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         self.deleted = tuple(file for file in own if file.deleted_ms is not None)
         deleted_ids = {file.topic_id for file in self.deleted}
         self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
         topics = _topics(own, by_head.values(), by_part)
-        if not topics and self.catalog.partitions():
+        if not topics and names is None and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
         outdated: list[_ScanInputs] = []
@@ -216,13 +225,15 @@ class BucketInventory:
             return f"cannot parse {objects} (first: {keys[0]}); deleted records may be served"
         return None
 
-    def _read_metadata(self, group: TaskGroup) -> tuple[dict[str, TopicFile], dict[str, HeadSummary]]:
+    def _read_metadata(
+        self, group: TaskGroup, names: Collection[str] | None
+    ) -> tuple[dict[str, TopicFile], dict[str, HeadSummary]]:
         """Check the archive id and refresh the claims. Return the topic files and the heads, by key."""
         keys = self.bucket.keys
         archive = group.submit(read_archive, self.bucket.store, keys)
         claims = group.submit(self._listed, keys.owner_folder, OwnerKey, self._claims)
-        files = group.submit(self._listed, keys.topics_folder, TopicFileKey, self._files)
-        heads = group.submit(self._listed, keys.partitions_folder, HeadKey, self._heads)
+        files = group.submit(self._listed, keys.topics_folder, TopicFileKey, self._files, names)
+        heads = group.submit(self._listed, keys.partitions_folder, HeadKey, self._heads, names)
         self._check_archive(archive.result())
         read_claims = group.submit(self._claims.refresh, claims.result(), group)
         read_files = group.submit(self._files.refresh, files.result(), group)
@@ -238,9 +249,18 @@ class BucketInventory:
         if found is not None and known is None:
             self.catalog.put(ARCHIVE_ID, str(found.archive_id))
 
-    def _listed(self, folder: str, kind: type, known: Container[str]) -> list[ObjectInfo]:
+    def _listed(
+        self, folder: str, kind: type, known: Container[str], names: Collection[str] | None = None
+    ) -> list[ObjectInfo]:
         store, keys = self.bucket.store, self.bucket.keys
-        return [info for info in store.list(folder) if info.key in known or isinstance(keys.parse(info.key), kind)]
+        if names is None:
+            return [info for info in store.list(folder) if info.key in known or isinstance(keys.parse(info.key), kind)]
+        return [
+            info
+            for name in names
+            for info in store.list(keys.name_prefix(folder, name))
+            if isinstance(key := keys.parse(info.key), TopicFileKey | HeadKey) and key.topic == name
+        ]
 
     def _unchanged(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, PartitionInventory]:
         if self._partitions.keys() - heads.keys():
@@ -263,15 +283,6 @@ class BucketInventory:
             and scanned.claims is self._known_claims
             and (tail := plan_tail_scan(scanned.inventory, heads[part])) is not None
         }
-
-    def _list_objects(
-        self, group: TaskGroup, only: Iterable[HeadSummary] | None
-    ) -> dict[PartitionId, PartitionListing]:
-        """List the segment objects of all topics, or *only* of the given partitions."""
-        if only is None:
-            return self._lister.list_bucket(group)
-        folders = [self.bucket.keys.partition_folder(head.topic, head.topic_id, head.partition) for head in only]
-        return self._lister.list_folders(group, folders)
 
     def _current(
         self, part: PartitionId, listed: PartitionListing | None, head: HeadSummary | None
@@ -342,6 +353,10 @@ class BucketInventory:
             self._partitions.pop(part, None)
             self._changes.removed += [row.remote.segment_id for row in rows]
             self._changes.rearranged.add(part)
+
+
+def _folder_of(keys: Keys, head: HeadSummary) -> str:
+    return keys.partition_folder(head.topic, head.topic_id, head.partition)
 
 
 def _group_by_size(inputs: Iterable[_ScanInputs]) -> Iterator[tuple[list[_ScanInputs], int]]:

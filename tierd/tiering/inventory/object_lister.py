@@ -71,6 +71,17 @@ class ObjectLister:
         self._known = {chunk.fingerprint: chunk for listing in by_part.values() for chunk in listing.chunks}
         return by_part
 
+    def find_partition_folders(self, group: TaskGroup, names: Iterable[str]) -> list[str]:
+        """Return the partition folders of the topics with these names, which can be listed in parallel."""
+        store, keys = self._bucket.store, self._bucket.keys
+        topics = [
+            folder
+            for name in names
+            for folder in store.list_folders(keys.name_prefix(keys.prefix, name))
+            if (parsed := keys.parse_topic_folder(folder)) is not None and parsed[0] == name
+        ]
+        return [item for found in group.imap(lambda folder: list(store.list_folders(folder)), topics) for item in found]
+
     def list_folders(self, group: TaskGroup, folders: Iterable[str]) -> dict[PartitionId, PartitionListing]:
         """List the given topic or partition folders in parallel. Raises RemoteUnavailable."""
         by_part: dict[PartitionId, PartitionListing] = {}

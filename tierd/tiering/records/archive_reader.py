@@ -13,6 +13,7 @@ from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import row_from_head
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.topic_names import list_topic_names, stored_names
 from tierd.tiering.records.plan import PartitionLog
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
@@ -20,28 +21,46 @@ from tierd.tiering.verify.missing_offsets import LossEvidence
 
 
 class ArchiveReader:
-    """Reads the topics of a bucket as they were when it was first scanned. Use it from one thread."""
+    """Finds topics and plans reads. It keeps its last scan, and scans again only for a topic that this did not cover.
+
+    Use it from one thread.
+    """
 
     def __init__(self, inventory: BucketInventory) -> None:
         self.inventory = inventory
         self._topics: dict[str, ArchivedTopic] | None = None
+        self._names: frozenset[str] | None = None
+        """The names to which the last scan was limited."""
 
     def topics(self) -> Mapping[str, ArchivedTopic]:
         """Return all topics by name. Raises StartRefused if the bucket has no archive, and RemoteUnavailable."""
-        if self._topics is None:
-            self._topics = {topic.name: topic for topic in self.inventory.scan().values()}
-        if not self._topics and not self.inventory.has_owner:
-            raise StartRefused(f"{self.inventory.bucket.url} contains no archive; check the URL and its prefix")
-        return self._topics
+        topics = self._scan(None)
+        if not topics:
+            self._require_archive()
+        return topics
 
     def topic(self, name: str) -> ArchivedTopic:
-        """Raises UsageError for an unknown topic, and otherwise like `topics`."""
-        topics = self.topics()
-        if name not in topics:
-            close = get_close_matches(name, topics, n=1)
-            hint = f"did you mean {close[0]}?" if close else "`tierd ls` lists its topics"
-            raise UsageError(f"{self.inventory.bucket.url} has no topic {name!r}; {hint}")
-        return topics[name]
+        """Scan only the topics that *name* can refer to. Raises UsageError if there is none, or like `topics`."""
+        if (topic := self._scan(stored_names(name)).get(name)) is not None:
+            return topic
+        others = {*list_topic_names(self.inventory.bucket), *(self._topics or ())}
+        if not others:
+            self._require_archive()
+        close = get_close_matches(name, others - {name}, n=1)
+        hint = f"did you mean {close[0]}?" if close else "`tierd ls` lists its topics"
+        raise UsageError(f"{self.inventory.bucket.url} has no topic {name!r}; {hint}")
+
+    def _scan(self, names: frozenset[str] | None) -> dict[str, ArchivedTopic]:
+        is_covered = self._names is None or (names is not None and names <= self._names)
+        if self._topics is None or not is_covered:
+            self._topics = None  # a failed scan has changed the inventory
+            self._topics = {topic.name: topic for topic in self.inventory.scan(names=names).values()}
+            self._names = names
+        return self._topics
+
+    def _require_archive(self) -> None:
+        if not self.inventory.has_owner:
+            raise StartRefused(f"{self.inventory.bucket.url} contains no archive; check the URL and its prefix")
 
     def read(
         self, name: str, selection: Selection, resume_at: Mapping[int, int] = MappingProxyType({})

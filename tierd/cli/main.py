@@ -34,6 +34,8 @@ COMMANDS = {
     "rebuild": "Rebuild the catalog from the bucket.",
     "relocate": "Switch to a complete copy of the archive at another URL.",
     "archive": "Serve a bucket read-only.",
+    "cat": "Print the records of an archived topic.",
+    "export": "Write the records of an archived topic to JSON Lines or Parquet files.",
     "restore": "Restore partition directories from a bucket.",
     "import": "Copy Kafka log directories into a bucket, without a broker.",
     "assign-ids": "Give topic ids to partition directories that have none.",
@@ -55,6 +57,8 @@ EXIT_CODES = {
 }
 _MODULES = {"pause": "pause_resume", "resume": "pause_resume", "restore": "restore.command", "demo": "demo.command"}
 """The commands whose module is not named after them."""
+_WITHOUT_JSON_ERRORS = ("cat", "dump", "serve")
+"""The commands that print one JSON object per line, or have no --json."""
 
 
 class LazyCommandGroup(click.Group):
@@ -130,7 +134,7 @@ def run(arguments: Sequence[str]) -> int:
 
 def _print_error(text: str, code: int, arguments: Sequence[str]) -> int:
     click.echo(text, err=True)
-    if "--json" in arguments and arguments[0] not in ("dump", "serve"):  # dump prints JSON lines; serve has no --json
+    if "--json" in arguments and arguments[0] not in _WITHOUT_JSON_ERRORS:
         click.echo(json.dumps({"error": text.removeprefix("tierd: "), "exit": int(code)}, indent=2))
     return code
 

@@ -100,6 +100,12 @@ class DurationType(click.ParamType[int]):
         return duration_ms
 
 
+class GivenTime(int):
+    """Epoch milliseconds with the text that the user wrote, by which a repeated command recognizes a relative time."""
+
+    text = ""
+
+
 class TimeType(click.ParamType[int]):
     """A time in ISO 8601 or epoch milliseconds, or an age such as `2h`. It is converted to epoch milliseconds."""
 
@@ -107,9 +113,11 @@ class TimeType(click.ParamType[int]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         try:
-            return parse_time_ms(str(value), SystemClock().now_ms())
+            time = GivenTime(parse_time_ms(str(value), SystemClock().now_ms()))
         except ValueError as error:
             self.fail(f"{value!r}: {error}", param, ctx)
+        time.text = str(value).strip()
+        return time
 
 
 class MonthType(click.ParamType[str]):

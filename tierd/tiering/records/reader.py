@@ -61,6 +61,14 @@ class RecordReader:
         finally:
             group.shutdown(wait=False, cancel_futures=True)
 
+    def gaps(self) -> Iterator[MissingRecords]:
+        """Yield the missing ranges that are known without a download."""
+        for plan in self.plans if self.selection.limit != 0 else ():
+            log = plan.log
+            for step in plan.steps:
+                if isinstance(step, GapStep):
+                    yield MissingRecords(log.topic, log.partition, step.start, step.stop, MissingCause.GAP, _GAP)
+
     def notices(self) -> Iterator[str]:
         """Yield messages about what the read leaves out by design, or reads in vain."""
         for plan in self.plans:

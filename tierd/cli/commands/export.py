@@ -1,0 +1,202 @@
+"""`tierd export`: writes the selected records of an archived topic to JSON Lines or Parquet files."""
+
+from base64 import b64encode
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import click
+
+from tierd.api import Archive
+from tierd.base.clock import SystemClock, format_utc
+from tierd.base.errors import DiskFull
+from tierd.base.exit_codes import Exit
+from tierd.base.text import counted
+from tierd.cli.common.options import PATH, dry_run_option, json_option
+from tierd.cli.common.output import print_document, progress_bars, size
+from tierd.cli.common.parameter_types import GivenTime, SizeType
+from tierd.cli.common.record_options import archive_options, selection_options
+from tierd.cli.common.record_output import encoding_option, print_message
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.tiering.catalog.catalog import ARCHIVE_ID
+from tierd.tiering.exporting.export_directory import ExportDirectory, open_export_directory
+from tierd.tiering.exporting.exporter import Exporter, plan_remaining
+from tierd.tiering.exporting.file_encoders import FileFormat, load_encoder
+from tierd.tiering.exporting.line_formats import Encoding
+from tierd.tiering.exporting.progress import Commit, ExportJob
+from tierd.tiering.records.events import MissingRecords, RecordBlock
+from tierd.tiering.records.reader import RecordReader
+from tierd.tiering.records.selection import Selection
+
+
+@click.command(epilog="Example: tierd export orders --remote s3://my-bucket/logs/ --format parquet --to orders")
+@click.argument("topic")
+@click.option("--format", "file_format", type=click.Choice([item.value for item in FileFormat]), required=True,
+              callback=lambda _context, _option, value: value and FileFormat(value),
+              help="JSON Lines, or Parquet (needs pyarrow).")  # fmt: skip
+@click.option("--to", metavar="DIR", type=PATH, required=True, help="An empty directory, or that of an earlier run.")
+@selection_options
+@encoding_option
+@click.option("--file-size", "file_bytes", metavar="SIZE", type=SizeType(1), default="128MiB",
+              help="Start a new file at about this size before compression. Default: 128MiB.")  # fmt: skip
+@click.option("--skip-missing", is_flag=True, help="Continue a partition after offsets that cannot be read.")
+@dry_run_option
+@json_option
+@archive_options
+def export(
+    archive: Archive,
+    topic: str,
+    file_format: FileFormat,
+    to: Path,
+    selection: Selection,
+    encoding: Encoding,
+    file_bytes: int,
+    skip_missing: bool,
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Write the records of TOPIC from the bucket to files in DIR.
+
+    Repeat the command to resume after an interruption, or to add the records that were archived since. The exit code
+    is 1 as long as DIR lacks offsets that could not be read.
+    """
+    new_encoder = load_encoder(file_format, topic, encoding)
+    if file_format is FileFormat.PARQUET and encoding is not Encoding.UTF8:
+        print_message("note", "--encoding has no effect on Parquet files, which have binary columns")
+    job = _describe_job(archive, topic, selection, file_format, encoding)
+    archive.reader.read(topic, selection)  # an invalid selection must not create the directory
+    with open_export_directory(PosixDisk(), to, job, dry_run=dry_run) as directory:
+        reader = plan_remaining(archive.reader, directory, selection)
+        for notice in (*_resume_notices(directory, job, reader), *reader.notices()):
+            print_message("note", notice)
+        is_resumed, files_before = directory.is_resumed, len(directory.committed.files)
+        if not dry_run:
+            exporter = Exporter(
+                directory, file_format, new_encoder, SystemClock(), file_bytes=file_bytes, skip_missing=skip_missing
+            )
+            _run(exporter, reader, topic, skip_missing=skip_missing)
+    missing = _list_missing(directory.committed, reader.gaps() if dry_run else ())
+    added, total = Commit(directory.committed.files[files_before:]), directory.committed
+    summary = {
+        "url": archive.reader.inventory.bucket.url,
+        "topic": topic,
+        "topic_id": job.topic_id,
+        "directory": str(to),
+        "format": file_format,
+        "dry_run": dry_run,
+        "resumed": is_resumed,
+        "since_ms": directory.job.since_ms,
+        "until_ms": directory.job.until_ms,
+        "source_bytes": 0 if reader.selection.limit == 0 else reader.total_bytes,
+        **_count(added),
+        "total": _count(total),
+        "complete": not missing,
+        "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
+    }
+    print_document(summary, as_json, _print_summary)
+    _print_missing(missing)
+    return Exit.FAILED if missing else Exit.DONE
+
+
+def _describe_job(
+    archive: Archive, topic: str, selection: Selection, file_format: FileFormat, encoding: Encoding
+) -> ExportJob:
+    topic_id = archive.reader.topic(topic).topic_id
+    options = {
+        "--format": file_format,
+        "--encoding": encoding if file_format is FileFormat.JSONL else None,
+        "--partition": selection.partitions and ",".join(map(str, selection.partitions)),
+        "--since": selection.since_ms,
+        "--until": selection.until_ms,
+        "--from-offset": selection.from_offset,
+        "--to-offset": selection.to_offset,
+        "--key-base64": None if selection.key is None else b64encode(selection.key).decode(),
+        "--limit": selection.limit,
+        "--isolation": "read_committed" if selection.read_committed else "read_uncommitted",
+        "--max-lateness": None if selection.max_lateness_ms is None else f"{selection.max_lateness_ms}ms",
+    }
+    return ExportJob(
+        archive_id=archive.reader.inventory.catalog.get(ARCHIVE_ID),
+        topic=topic,
+        topic_id=str(topic_id),
+        options={name: _option_text(value) for name, value in options.items()},
+        since_ms=selection.since_ms,
+        until_ms=selection.until_ms,
+    )
+
+
+def _option_text(value: object) -> str | None:
+    return None if value is None else value.text if isinstance(value, GivenTime) else str(value)
+
+
+def _resume_notices(directory: ExportDirectory, requested: ExportJob, reader: RecordReader) -> Iterator[str]:
+    stored = directory.job
+    for name, first_ms, now_ms in (
+        ("--since", stored.since_ms, requested.since_ms),
+        ("--until", stored.until_ms, requested.until_ms),
+    ):
+        if first_ms is not None and first_ms != now_ms:
+            yield f"{name} {stored.options[name]} means {format_utc(first_ms)}, as in the first run"
+    for plan in reader.plans:
+        log, position = plan.log, directory.committed.positions.get(plan.log.partition)
+        if position is not None and position.next_offset > max(log.log_end, reader.selection.from_offset or 0):
+            yield (
+                f"{log.topic}-{log.partition}: the archive now ends before offset {log.log_end}, but an earlier run "
+                f"reached offset {position.next_offset}; records that replace those offsets are not exported"
+            )
+
+
+def _run(exporter: Exporter, reader: RecordReader, topic: str, *, skip_missing: bool) -> None:
+    with progress_bars() as bars, closing(reader.events(skip_missing=skip_missing)) as events:
+        task = bars.add_task(topic, total=reader.total_bytes, detail="")
+
+        def track() -> Iterator[RecordBlock | MissingRecords]:
+            records = 0
+            for event in events:
+                yield event
+                records += len(event.records) if isinstance(event, RecordBlock) else 0
+                bars.update(task, completed=reader.done_bytes, detail=counted(records, "record"))
+
+        try:
+            exporter.run(track())
+        except DiskFull as error:
+            raise DiskFull(f"cannot write {error}, and repeat the command to resume") from error
+
+
+def _list_missing(committed: Commit, planned_gaps: Iterable[MissingRecords]) -> list[tuple[MissingRecords, bool]]:
+    """Return the missing ranges in order, and whether each one was skipped for good."""
+    pending = {(item.partition, item.start): item for item in (*committed.blocking, *planned_gaps)}
+    missing = [*((item, True) for item in committed.skipped), *((item, False) for item in pending.values())]
+    return sorted(missing, key=lambda pair: (pair[0].partition, pair[0].start))
+
+
+def _count(commit: Commit) -> dict[str, int]:
+    return {"records": commit.records, "files": len(commit.files), "bytes": commit.size_bytes}
+
+
+def _print_summary(summary: Mapping[str, Any]) -> None:
+    if summary["dry_run"]:
+        click.echo(f"would read up to {size(summary['source_bytes'])} of segments into {summary['directory']}")
+    else:
+        click.echo(f"exported to {summary['directory']}: {_format_counts(summary)}")
+    if summary["resumed"]:
+        click.echo(f"total in the directory: {_format_counts(summary['total'])}")
+    if not summary["complete"]:
+        click.echo(f"incomplete: {counted(len(summary['missing']), 'offset range is', 'offset ranges are')} missing")
+
+
+def _format_counts(counts: Mapping[str, Any]) -> str:
+    return f"{counted(counts['records'], 'record')}, {counted(counts['files'], 'file')}, {size(counts['bytes'])}"
+
+
+def _print_missing(missing: list[tuple[MissingRecords, bool]]) -> None:
+    for item, is_skipped in missing:
+        print_message("skipped" if is_skipped else "tierd", item)
+    if any(not is_skipped and item.stop is not None for item, is_skipped in missing):
+        print_message(
+            "note",
+            "a partition ends at its first missing range; repeat the command when the range is readable, "
+            "or add --skip-missing to leave it out permanently",
+        )

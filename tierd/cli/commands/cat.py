@@ -16,7 +16,7 @@ from tierd.tiering.records.events import MissingRecords
 from tierd.tiering.records.selection import Selection
 
 
-@click.command(epilog="Example: tierd cat orders --remote s3://my-bucket/logs/ --since 2h --limit 10")
+@click.command(epilog="Example: tierd cat orders --remote s3://my-bucket/ --since 2h --limit 10")
 @click.argument("topic")
 @selection_options
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per record.")

@@ -31,7 +31,7 @@ from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
 
 
-@click.command(epilog="Example: tierd export orders --remote s3://my-bucket/logs/ --format parquet --to orders")
+@click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --to orders")
 @click.argument("topic")
 @click.option("--format", "file_format", type=click.Choice([item.value for item in FileFormat]), required=True,
               callback=lambda _context, _option, value: value and FileFormat(value),

@@ -44,6 +44,7 @@ chaos: $(DEV)
 bench: $(DEV)
 	$(RUN) -m bench.archive
 	$(RUN) -m bench
+	$(RUN) -m bench.timestamp_scan
 	$(RUN) -m bench.catalog_scale
 	$(RUN) -m bench.watch_mode
 

@@ -78,6 +78,15 @@ class RemoteSettings(Section):
             "Chunk size for compression and encryption. Reads download whole chunks.",
         ),
     ] = MIB
+    scan_timestamps: Annotated[
+        bool,
+        Setting(
+            "remote.timestamp.scan.enable",
+            Boolean(),
+            "Record the smallest timestamp of each uploaded segment, so that reads with `--until` skip later segments. "
+            "It costs CPU, mostly for compressed batches.",
+        ),
+    ] = True
     read_threads: Annotated[
         int,
         Setting(

@@ -114,6 +114,17 @@ def _encode_templates(payload: Payload) -> list[bytes]:
     ]
 
 
+def make_events(rng: random.Random, count: int, value_bytes: int) -> list[Record]:
+    """Return records with a key, a header and a JSON value of *value_bytes*, give or take a tenth. Their timestamps
+    rise from 0 by one millisecond per 16 records."""
+    records = []
+    for number in range(count):
+        key = b"user-%06d" % rng.randrange(10**6)
+        value = _make_text(rng, rng.randint(value_bytes * 9 // 10, value_bytes * 11 // 10))
+        records.append(Record(number, number // 16, key, value, (("source", b"web"),)))
+    return records
+
+
 def _make_text(rng: random.Random, size_bytes: int) -> bytes:
     events = [
         {

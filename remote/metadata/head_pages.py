@@ -47,6 +47,8 @@ class HeadEntry:
     """The size of the `.log` object if it is compressed or encrypted. Reading it then requires the manifest."""
     key_id: str | None = None
     """The id of the key that encrypts the segment."""
+    smallest_timestamp_ms: int | None = None
+    """The smallest timestamp of a data record, or -1 if some timestamps are missing (LAYOUT.md, "Time bounds")."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +69,8 @@ class _Content:
 
 
 _CONTENT = DocumentCodec(_Content)
+_UNKNOWN_SMALLEST = b',"smallest_timestamp_ms":null'
+"""Omitted from pages, so that those of releases without the field keep their digests and are not rewritten."""
 
 
 def paginate(
@@ -83,7 +87,7 @@ def paginate(
         while position < end:
             page_entries = tuple(entries[position : min(end, position + MAX_PAGE_ENTRIES)])
             position += len(page_entries)
-            plain = _CONTENT.encode(_Content(page_entries))
+            plain = _CONTENT.encode(_Content(page_entries)).replace(_UNKNOWN_SMALLEST, b"")
             digest = hashlib.sha256(plain).hexdigest()
             if digest in old_by_digest:
                 yield old_by_digest[digest], None

@@ -28,6 +28,8 @@ class SegmentExtras:
     """The leader epoch of the run that uploaded the segment."""
     incarnation: Uuid | None = None
     """The id of that run."""
+    smallest_timestamp_ms: int | None = None
+    """The smallest timestamp of a data record, or -1 if some timestamps are missing (LAYOUT.md, "Time bounds")."""
 
 
 _NUMBERS = {
@@ -37,6 +39,7 @@ _NUMBERS = {
     "largest_timestamp_offset": "largest-timestamp-offset",
     "records": "records",
     "epoch": "epoch",
+    "smallest_timestamp_ms": "smallest-timestamp-ms",
 }
 
 
@@ -53,6 +56,8 @@ def from_metadata(metadata: Mapping[str, str] | None) -> SegmentExtras:
     """Parse user metadata. Missing and invalid values become None."""
     values = metadata or {}
     numbers = {field: _parse_number(values.get(_PREFIX + name)) for field, name in _NUMBERS.items()}
+    if values.get(_PREFIX + _NUMBERS["smallest_timestamp_ms"]) == "-1":
+        numbers["smallest_timestamp_ms"] = -1
     return SegmentExtras(**numbers, incarnation=_parse_id(values.get(_PREFIX + "incarnation")))
 
 

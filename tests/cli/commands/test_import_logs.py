@@ -86,6 +86,7 @@ def test_imported_segments_verify_and_restore_unchanged(importer: ImportCommand,
     assert (done["outcome"], done["segments"], done["bytes"]) == ("pinned", planned["segments"], planned["bytes"])
     assert [(row["topic"], "transaction of producer" in row["reason"]) for row in done["left"]] == [("txn", True)]
     assert tree(importer.source) == before
+    assert all(entry["smallest_timestamp_ms"] > 0 for entry in head(importer.bucket, "txn")["entries"])
     assert importer.verified() == [
         "codec-none-0: OK: offsets 0 to 349",
         "delrec-0: OK: offsets 137 to 224",

@@ -188,3 +188,13 @@ def test_rebuild_is_refused_while_locked_or_without_an_archive(
     result = rebuild(capsys, state_dir)
     assert (result.code, "holds no archive" in result.err) == (4, True)
     assert not list(old_catalogs(state_dir))
+
+
+def test_smallest_timestamps_are_rebuilt_and_are_no_difference(
+    capsys: pytest.CaptureFixture[str], state_dir: Path
+) -> None:
+    query = "SELECT smallest_timestamp_ms FROM segments WHERE smallest_timestamp_ms > 0 ORDER BY base"
+    before = rows(state_dir, query)
+    rows(state_dir, "UPDATE segments SET smallest_timestamp_ms = NULL")
+    assert rebuilt(capsys, state_dir)["differences"] == []
+    assert rows(state_dir, query) == before != []

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.head_pages import HeadEntry, Page, paginate, parse_page
 from tierd.remote.metadata.heads import Head, load_head, update_head
 from tierd.remote.metadata.json_document import OnCorrupt
 from tierd.remote.object_keys import Keys
@@ -114,3 +115,18 @@ def test_no_write_lowers_the_erased_offset() -> None:
         stored = update_head(store, KEYS, lambda _, new=head: new, topic="t", topic_id=ID, partition=0).head
         assert (stored.erased_to, stored.log_start, stored.released_to, stored.begun_at) == (7, 7, 7, None)
     assert load_head(store, KEYS, KEY)[0] == stored
+
+
+def test_pages_of_releases_without_the_smallest_timestamp_are_reused() -> None:
+    entry = HeadEntry(base=0, next_base=1, segment_id=ID, size_bytes=1, index_sizes=())
+    stored = (
+        b'{"version":1,"entries":[{"base":0,"next_base":1,"segment_id":"aWlpaWlpaWlpaWlpaWlpaQ","size_bytes":1,'
+        b'"index_sizes":[],"largest_timestamp_ms":null,"largest_timestamp_offset":null,"append_ms":null,"records":null,'
+        b'"log_crc":null,"indexes_crc":null,"epochs":[],"stored_bytes":null,"key_id":null}]}'
+    )
+    old = Page(start=0, stop=1, entries=1, page_id=ID, sha256=sha256(stored).hexdigest())
+    assert list(paginate([entry], [old], lambda: ID)) == [(old, None)]
+    scanned = replace(entry, smallest_timestamp_ms=-1)
+    [(page, raw)] = paginate([scanned], [old], lambda: ID)
+    assert raw is not None
+    assert parse_page(raw, page, "page") == (scanned,)

@@ -122,6 +122,7 @@ def test_rotation_changes_only_the_data_keys_in_manifests(installation: Installa
         head = read_head(installation.store, KEYS, view.name.topic, view.id.topic_id, 0)
         assert head is not None
         assert {entry.key_id for entry in head.head.entries} == {"new"}
+        assert None not in {entry.smallest_timestamp_ms for entry in head.head.entries}
 
     installation.run(ring(*BOTH, active="new"), work)
     assert progress[-1].segments_done == progress[-1].segments > 3

@@ -368,3 +368,12 @@ async def test_multipart_slice_in_the_middle_of_a_file(watched, compression):
     if compression == "zstd":
         raw = zstandard.ZstdDecompressor().stream_reader(raw, read_across_frames=True).readall()
     assert raw == watched.replica.log
+
+
+@with_watched_replica()
+async def test_each_slice_has_its_own_smallest_timestamp(watched):
+    for times_ms in ((5000, 1000), (7000, 6000)):
+        for time_ms in times_ms:
+            watched.replica.append(timestamp_ms=time_ms, records=2)
+        await watched.commit(MAX_AGE_MS)
+    assert [segment.smallest_timestamp_ms for segment in watched.segments] == [1000, 6000]

@@ -31,6 +31,7 @@ from tierd.tiering.catalog.schema import (
     ADOPTED,
     COLUMNS,
     SCHEMA,
+    SMALLEST_TIMESTAMP,
     TRANSFORMS,
     CatalogPartition,
     CatalogSegment,
@@ -94,7 +95,7 @@ class Catalog:
     @classmethod
     def open(cls, path: Path) -> Self:
         """Open or create the catalog. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
-        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog"), path)
+        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED, SMALLEST_TIMESTAMP), "catalog"), path)
 
     @property
     def directory(self) -> Path | None:

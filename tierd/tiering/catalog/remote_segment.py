@@ -44,8 +44,9 @@ class RemoteSegment:
     """The size of the `.log` object if it is compressed or encrypted. None if it is identical to the local file."""
     key_id: str | None = None
     smallest_timestamp_ms: int | None = None
-    """The smallest timestamp of any record, or None if it is unknown. It is -1 if a record has no timestamp or a batch
-    header lacks its max timestamp; any other value also confirms `largest_timestamp_ms` and the time index."""
+    """The smallest timestamp of any data record, or None if it is unknown. It is -1 if a record has no timestamp or a
+    batch header lacks its max timestamp, so with any other value `largest_timestamp_ms` and the time index cover all
+    batches. A segment without data records has its largest timestamp here."""
 
     @property
     def log_bytes(self) -> int:

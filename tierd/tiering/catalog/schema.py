@@ -52,10 +52,14 @@ ADOPTED = """
 ALTER TABLE topics ADD COLUMN adopted INTEGER;
 """
 
+SMALLEST_TIMESTAMP = """
+ALTER TABLE segments ADD COLUMN smallest_timestamp_ms INTEGER;
+"""
+
 COLUMNS = (
     "topic_id, partition, base, segment_id, state, next_base, topic, stem, size_bytes, indexes_bytes, manifest_bytes,"
     " log_etag, indexes_etag, log_crc, indexes_crc, layout, largest_timestamp_ms, largest_timestamp_offset,"
-    " append_ms, epochs, records, owner_epoch, released_ms, due_ms, stored_bytes, key_id"
+    " append_ms, epochs, records, owner_epoch, released_ms, due_ms, stored_bytes, key_id, smallest_timestamp_ms"
 )
 
 _EMPTY = ByteRange(0, 0)
@@ -132,6 +136,7 @@ def to_row(segment: CatalogSegment) -> tuple[Any, ...]:
         segment.due_ms,
         remote.stored_bytes,
         remote.key_id,
+        remote.smallest_timestamp_ms,
     )
 
 
@@ -156,6 +161,7 @@ def from_row(row: tuple[Any, ...]) -> CatalogSegment:
         epochs=parse_epochs(row[19]),
         stored_bytes=row[24],
         key_id=row[25],
+        smallest_timestamp_ms=row[26],
     )
     return CatalogSegment(
         remote=remote,

@@ -129,6 +129,7 @@ def _from_manifest(
         epochs=manifest.epochs,
         stored_bytes=manifest.stored_bytes,
         key_id=None if manifest.encryption is None else manifest.encryption.key_id,
+        smallest_timestamp_ms=extras.smallest_timestamp_ms,
     )
     row = _from_entry(name, stem, entry, log_info, indexes, len(raw))
     return replace(row, owner_epoch=extras.epoch, remote=replace(row.remote, layout=manifest.layout))
@@ -174,6 +175,7 @@ def _from_entry(
             epochs=entry.epochs,
             stored_bytes=entry.stored_bytes,
             key_id=entry.key_id,
+            smallest_timestamp_ms=entry.smallest_timestamp_ms,
         ),
         state=CopyState.COPY_FINISHED,
         manifest_bytes=manifest_bytes,
@@ -199,4 +201,5 @@ def to_head_entry(segment: CatalogSegment) -> HeadEntry:
         epochs=remote.epochs,
         stored_bytes=remote.stored_bytes,
         key_id=remote.key_id,
+        smallest_timestamp_ms=remote.smallest_timestamp_ms,
     )

@@ -104,7 +104,7 @@ def _gaps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Ite
 def _may_match(segment: RemoteSegment, selection: Selection, *, is_hiding: bool) -> bool:
     """Return False only if all records of the segment are outside the time range."""
     smallest_ms = segment.smallest_timestamp_ms
-    if selection.until_ms is not None and smallest_ms is not None and smallest_ms >= selection.until_ms:
+    if selection.until_ms is not None and smallest_ms is not None and smallest_ms >= max(selection.until_ms, 0):
         return False
     if selection.since_ms is None:
         return True

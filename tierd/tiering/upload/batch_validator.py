@@ -1,7 +1,8 @@
 """Validates a segment's batches as it is streamed in pieces of any size, so that a corrupt one is never committed.
 
 It checks headers, CRCs, and that offsets increase within [base, next_base). It buffers at most one header or one
-compressed v0 or v1 message. A batch within one piece is checked without creating a header object.
+compressed v0 or v1 message, and for a timestamp scan one batch. A batch within one piece is checked without creating a
+header object.
 """
 
 import os
@@ -24,9 +25,10 @@ from tierd.storage.format.batch_header import (
     parse_header,
 )
 from tierd.storage.format.batch_stream import BatchStream
+from tierd.storage.format.smallest_timestamp import MAX_BATCH_BYTES, SmallestTimestampScan
 
-_FIELDS = struct.Struct(">qiibIhi8xq14xi")
-"""Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, largest timestamp, count."""
+_FIELDS = struct.Struct(">qiibIhiqq14xi")
+"""Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, first and largest timestamp, count."""
 assert _FIELDS.size == HEADER_BYTES
 _MIN_LENGTH = HEADER_BYTES - LENGTH_END
 _BELOW_ANY_MS = -(2**63) - 1
@@ -45,8 +47,17 @@ class BatchValidator:
     """
 
     def __init__(
-        self, base: int, next_base: int, where: str, on_batch: Callable[[PositionedBatch], None] | None = None
+        self,
+        base: int,
+        next_base: int,
+        where: str,
+        on_batch: Callable[[PositionedBatch], None] | None = None,
+        *,
+        scan_timestamps: bool = False,
     ) -> None:
+        self._scan = SmallestTimestampScan() if scan_timestamps else None
+        self._split_batch = bytearray()
+        """For the scan, the bytes so far of a batch that spans pieces."""
         self._on_batch = on_batch
         self._next = base
         self._end = next_base
@@ -70,12 +81,19 @@ class BatchValidator:
         """The offset after the last batch so far."""
         return self._next
 
+    @property
+    def smallest_ms(self) -> int | None:
+        """The value for `RemoteSegment.smallest_timestamp_ms`. It is None without *scan_timestamps*."""
+        return None if self._scan is None else self._scan.result(self.largest_ms)
+
     def feed(self, part: memoryview) -> None:
         at = 0
         while at < len(part):
             if not self._stream.in_batch:
                 at = self._complete_batches(part, at)
             taken, header = self._stream.feed(part[at:], self._position, self._next)
+            if self._scan is not None:
+                self._scan_split_batch(self._scan, part[at : at + taken], header)
             at += taken
             if header is not None:
                 self._add(header)
@@ -84,15 +102,23 @@ class BatchValidator:
         if self._stream.in_batch:
             raise CorruptFile(self._where, self._position, "the last batch is truncated")
 
-    def _complete_batches(self, part: memoryview, at: int) -> int:
+    def _scan_split_batch(self, scan: SmallestTimestampScan, piece: memoryview, header: BatchHeader | None) -> None:
+        """Collect the next *piece* of a batch. *header* is set if it is the last."""
+        if len(self._split_batch) < MAX_BATCH_BYTES:
+            self._split_batch += piece[: MAX_BATCH_BYTES - len(self._split_batch)]
+        if header is not None:
+            batch, self._split_batch = self._split_batch, bytearray()
+            scan.add_batch(header, memoryview(batch), self._position)
+
+    def _complete_batches(self, part: memoryview, at: int) -> int:  # noqa: C901 - a call per batch is too slow
         """Fast path: check the complete v2 batches in *part* from *at* on, and return where they end."""
         unpack, end, start = _FIELDS.unpack_from, len(part), self._position - at
-        next_offset, end_offset, on_batch = self._next, self._end, self._on_batch
+        next_offset, end_offset, on_batch, scan = self._next, self._end, self._on_batch, self._scan
         known_epoch = self.epochs[-1].epoch if self.epochs else -1
         known_ms = _BELOW_ANY_MS if self.largest_ms is None else self.largest_ms
         largest_at, records, batches = self.largest_at, 0, 0
         while end - at >= HEADER_BYTES:
-            base, length, epoch, magic, crc, attributes, delta, largest_ms, count = unpack(part, at)
+            base, length, epoch, magic, crc, attributes, delta, first_ms, largest_ms, count = unpack(part, at)
             stop = at + length + LENGTH_END
             if stop > end or magic != MAGIC or length < _MIN_LENGTH:
                 break
@@ -109,6 +135,8 @@ class BatchValidator:
                 self.controls.extend((base, start + at))
             if on_batch is not None:
                 on_batch(PositionedBatch(start + at, parse_header(part, at, self._where)))
+            if scan is not None and not (count == 1 and scan.smallest_ms <= first_ms == largest_ms):
+                scan.add_batch(parse_header(part, at, self._where), part[at:stop], start + at)
             records += count
             batches += 1
             at = stop

@@ -104,4 +104,5 @@ class UploadRunner:
             compress=context.options.remote.compression == "zstd",
             chunk_bytes=context.options.remote.chunk_bytes,
             ring=context.bucket.ring,
+            scan_timestamps=context.options.remote.scan_timestamps,
         )

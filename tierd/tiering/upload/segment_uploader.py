@@ -79,6 +79,8 @@ class UploadResources:
     """The unit of compression and encryption."""
     ring: KeyRing = NO_KEYS
     """If it has an active key, every segment is encrypted."""
+    scan_timestamps: bool = True
+    """Whether to read the records of each segment to find its smallest timestamp."""
 
 
 class SegmentUploader:
@@ -236,11 +238,14 @@ class SegmentUploader:
     def _create_validator(self) -> tuple[BatchValidator, Callable[[], index_files.SegmentIndexes]]:
         """Return the validator, and a function that returns the indexes once the validator has seen all batches."""
         view, segment, where = self._view, self._segment, str(self._path)
+        create = partial(
+            BatchValidator, segment.base, segment.next_base, scan_timestamps=self._resources.scan_timestamps
+        )
         if not isinstance(segment, SegmentSlice):
-            validator = BatchValidator(segment.base, segment.next_base, where)
+            validator = create(where)
             return validator, partial(index_files.load_indexes, view, segment, validator)
         entries = index_files.IndexEntryBuilder(segment.base, view.settings.index_interval_bytes)
-        validator = BatchValidator(segment.base, segment.next_base, f"{where} from byte {self._position}", entries.add)
+        validator = create(f"{where} from byte {self._position}", entries.add)
         return validator, partial(index_files.build_slice_indexes, view, segment, validator, entries)
 
     def _choose_encoding(self) -> StorageEncoding:
@@ -279,6 +284,7 @@ class SegmentUploader:
             layout=layout,
             largest_timestamp_ms=_largest_ms(validator),
             largest_timestamp_offset=largest_offset,
+            smallest_timestamp_ms=validator.smallest_ms,
             epochs=indexes.epochs,
         )
         ready = replace(row, remote=remote, records=validator.records)
@@ -362,6 +368,7 @@ def build_object_metadata(row: CatalogSegment, owner: WriterIdentity) -> Mapping
         indexes_crc=row.remote.indexes_crc,
         append_ms=row.remote.append_ms,
         largest_timestamp_offset=row.remote.largest_timestamp_offset,
+        smallest_timestamp_ms=row.remote.smallest_timestamp_ms,
         records=row.records,
         epoch=owner.epoch,
         incarnation=owner.incarnation,

@@ -283,4 +283,5 @@ def entry_of_manifest(manifest: Manifest, extras: SegmentExtras) -> HeadEntry:
         log_crc=extras.log_crc,
         indexes_crc=extras.indexes_crc,
         epochs=manifest.epochs,
+        smallest_timestamp_ms=extras.smallest_timestamp_ms,
     )

@@ -1,0 +1,154 @@
+"""Finds the smallest record timestamp of a segment. Batch headers have only the first and the largest one. No I/O.
+
+Records are skipped by their length. A timestamp delta is decoded only if it is negative, which the low bit of its first
+byte shows.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from typing_extensions import Buffer
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.format import varint
+from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader
+from tierd.storage.format.compression import decompress_chunks
+from tierd.storage.format.records import iter_records
+
+MAX_BATCH_BYTES = 8 * 1024 * 1024
+"""The records of a larger batch are not read, so a caller need not buffer it."""
+
+# Work is counted in units of one decompressed byte, which takes roughly a nanosecond.
+_WORK_PER_STORED_BYTE = 32
+_INITIAL_WORK = 64 * 1024 * 1024
+_RECORD_WORK = 128
+_LEGACY_RECORD_WORK = 1024
+_COMPRESSED_BATCH_WORK = 16_384
+
+_ABOVE_ANY_MS = 2**63
+_INVALID_STEP = 2**62
+"""Skipping this far moves past the end of any batch."""
+_ONE_BYTE_STEPS = [_INVALID_STEP if low & 1 else 1 + (low >> 1) for low in range(0x80)]
+_LOW_BYTE_STEPS = [_INVALID_STEP if low & 1 else 2 + ((low & 0x7F) >> 1) for low in range(0x100)]
+"""The size of a record by the first byte of its length. A second byte adds 64 times its value."""
+
+
+class _WorkLimitError(Exception):
+    """The batches need more work than their stored size allows."""
+
+
+class SmallestTimestampScan:
+    """Accumulates the smallest timestamp of a segment's data records. Bad records never raise.
+
+    The work is limited in proportion to the stored bytes, so the result depends only on the segment's content.
+    """
+
+    def __init__(self) -> None:
+        self.smallest_ms = _ABOVE_ANY_MS
+        """The minimum so far. A caller may omit a batch with one record that is not older than this."""
+        self._is_complete = True
+        self._work = 0
+        self._work_limit = 0
+
+    def result(self, largest_ms: int | None) -> int | None:
+        """Return the smallest timestamp, or *largest_ms* if there are no data records.
+
+        It is -1 if a record has no timestamp or a header lacks its max timestamp. Otherwise it is None if a batch does
+        not decode or the work limit was reached.
+        """
+        if self.smallest_ms < 0:
+            return NO_TIMESTAMP
+        if not self._is_complete:
+            return None
+        return largest_ms if self.smallest_ms == _ABOVE_ANY_MS else self.smallest_ms
+
+    def add_batch(self, header: BatchHeader, batch: memoryview, position: int) -> None:
+        """Include the batch at byte *position* of the segment. *batch* may be cut off after MAX_BATCH_BYTES."""
+        if header.control or not header.count or self.smallest_ms < 0:
+            return
+        max_ms = header.max_timestamp_ms
+        if max_ms < 0 or header.lacks_max_timestamp:
+            self.smallest_ms = NO_TIMESTAMP
+        elif header.log_append_time or (
+            header.count == 1 and header.base_timestamp_ms == max_ms and not header.is_wrapper
+        ):
+            self.smallest_ms = min(self.smallest_ms, max_ms)
+        elif header.size_bytes > MAX_BATCH_BYTES or header.count < 0:
+            self._is_complete = False
+        elif self._is_complete:
+            self._work_limit = _INITIAL_WORK + _WORK_PER_STORED_BYTE * (position + header.size_bytes)
+            try:
+                found_ms = self._read_wrapper(header, batch) if header.is_legacy else self._read_batch(header, batch)
+                self.smallest_ms = min(self.smallest_ms, found_ms)
+            except (CorruptFile, ValueError, _WorkLimitError):
+                self._is_complete = False
+
+    def _read_batch(self, header: BatchHeader, batch: memoryview) -> int:
+        self._add_work(_RECORD_WORK * header.count)
+        payload = batch[HEADER_BYTES:]
+        chunks = self._decompress(header.codec, payload) if header.codec else (payload,)
+        return header.base_timestamp_ms + _find_smallest_delta(chunks, header.count)
+
+    def _decompress(self, codec: int, payload: memoryview) -> Iterator[Buffer]:
+        self._add_work(_COMPRESSED_BATCH_WORK)
+        for chunk in decompress_chunks(codec, payload):
+            self._add_work(memoryview(chunk).nbytes)
+            yield chunk
+
+    def _read_wrapper(self, header: BatchHeader, batch: memoryview) -> int:
+        smallest_ms = _ABOVE_ANY_MS
+        for record in iter_records(batch, header, limit_bytes=MAX_BATCH_BYTES):
+            self._add_work(_LEGACY_RECORD_WORK + len(record.key or b"") + len(record.value or b""))
+            if record.timestamp_ms > header.max_timestamp_ms:
+                return NO_TIMESTAMP
+            smallest_ms = min(smallest_ms, record.timestamp_ms)
+        return smallest_ms
+
+    def _add_work(self, work: int) -> None:
+        self._work += work
+        if self._work > self._work_limit:
+            raise _WorkLimitError
+
+
+def _find_smallest_delta(chunks: Iterable[Buffer], count: int) -> int:
+    """Return the smallest timestamp delta of *count* records. Raise ValueError unless they fill *chunks* exactly."""
+    data, at, smallest = b"", 0, _ABOVE_ANY_MS
+    for chunk in chunks:
+        data, at = data[at:] + chunk, max(at - len(data), 0)
+        at, count, smallest = _skip_records(data, at, count, smallest)
+        if not count and at < len(data):
+            break
+    if count or at != len(data):
+        raise ValueError("the records do not match the size of their batch")
+    return smallest
+
+
+def _skip_records(data: bytes, at: int, count: int, smallest: int) -> tuple[int, int, int]:
+    """Skip up to *count* records from *at*, until one has its timestamp outside *data*.
+
+    Return the position and count of the remaining records, and the new smallest delta. Raises ValueError.
+    """
+    decode, one_byte_steps, low_byte_steps = varint.decode, _ONE_BYTE_STEPS, _LOW_BYTE_STEPS
+    left = count
+    try:
+        # The first delta is 0, except after compaction. Until one is at most 0, positive ones matter too.
+        while left and smallest > 0:
+            length, start = decode(data, at, varint.INT_BYTES)
+            smallest = min(smallest, decode(data, start + 1)[0])
+            at, left = start + length if length >= 0 else _INVALID_STEP, left - 1
+        for left in range(left, 0, -1):  # noqa: B007, B020 - the handler needs it
+            if (low := data[at]) < 0x80:
+                if data[at + 2] & 1 and (delta := decode(data, at + 2)[0]) < smallest:
+                    smallest = delta
+                at += one_byte_steps[low]
+            elif (high := data[at + 1]) < 0x80:
+                if data[at + 3] & 1 and (delta := decode(data, at + 3)[0]) < smallest:
+                    smallest = delta
+                at += low_byte_steps[low] + 64 * high
+            else:
+                length, start = decode(data, at, varint.INT_BYTES)
+                if data[start + 1] & 1 and (delta := decode(data, start + 1)[0]) < smallest:
+                    smallest = delta
+                at = start + length if length >= 0 else _INVALID_STEP
+    except IndexError:
+        return at, left, smallest
+    return at, 0, smallest

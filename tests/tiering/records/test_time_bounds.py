@@ -1,0 +1,101 @@
+"""Uploads record each segment's smallest timestamp, and reads by time use it to skip segments."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from kit.builders import legacy
+from kit.builders.small_partitions import RequestLog
+from kit.fakes.clock import FakeClock
+from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity
+from kit.harnesses.records import T0_MS, open_reader, read_all
+from tierd.base.ids import Uuid
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.compression import Codec
+from tierd.storage.format.records import Record
+
+TOPIC_ID = Uuid(b"t" * 16)
+SEGMENTS, RECORDS = 20, 10
+
+
+def time_of(offset):
+    return T0_MS - 1000 * (SEGMENTS * RECORDS - offset)
+
+
+def upload(root, *, times=(), undated=(), remote=REMOTE):
+    """Upload segments of two batches, with one record per second unless *times* has another timestamp for an offset.
+
+    The batches whose base offsets are in *undated* lack their max timestamp.
+    """
+    times = dict(times)
+
+    def encode(base):
+        records = [Record(n, times.get(n, time_of(n)), None, b"v", ()) for n in range(base, base + RECORDS // 2)]
+        raw = encode_batch(records, codec=Codec.ZSTD, leader_epoch=2)
+        return legacy.with_max_timestamp(raw) if base in undated else raw
+
+    end = SEGMENTS * RECORDS
+    segments = {base: encode(base) + encode(base + RECORDS // 2) for base in range(0, end, RECORDS)}
+    legacy.write_partition(root / "source" / "t-0", segments | {end: b""}, TOPIC_ID)
+
+    async def run():
+        harness = TiererHarness(root, store, clock, remote=remote)
+        try:
+            harness.local.adopt(root / "source" / "t-0", root / "data", replace(SETTINGS, retention_ms=None))
+            await harness.open(run_identity())
+            await harness.copy()
+        finally:
+            await harness.close()
+
+    clock = FakeClock()
+    store = MemoryStore(clock)
+    asyncio.run(run())
+    return Bucket(store, KEYS, "memory:")
+
+
+def read(bucket, root, start, stop):
+    """Read the times of offsets [start, stop). Return the offsets, the missing ranges and the requested segments."""
+    requests = RequestLog(bucket.store)
+    with open_reader(bucket, root) as archive:
+        records, missing = read_all(archive, "t", since_ms=time_of(start), until_ms=time_of(stop))
+    bases = {KEYS.parse(key).name.base for key in requests.gets if key.endswith((".log", ".indexes"))}
+    return [record.offset for record in records], missing, bases - {(SEGMENTS - 1) * RECORDS}  # read by every scan
+
+
+@pytest.mark.parametrize("has_head", [True, False])
+def test_ordered_topic_requests_only_the_segments_in_range(tmp_path, has_head):
+    bucket = upload(tmp_path)
+    if not has_head:
+        bucket.store.delete([KEYS.head("t", TOPIC_ID, 0)])
+    assert read(bucket, tmp_path, 53, 70) == (list(range(53, 70)), [], {50, 60})
+
+
+def test_without_the_scan_all_later_segments_are_read(tmp_path):
+    bucket = upload(tmp_path, remote=REMOTE.model_copy(update={"scan_timestamps": False}))
+    offsets, missing, bases = read(bucket, tmp_path, 53, 70)
+    assert (offsets, missing) == (list(range(53, 70)), [])
+    assert bases >= set(range(50, 190, RECORDS))
+
+
+def test_late_record_inside_a_batch_of_a_late_segment_is_found(tmp_path):
+    bucket = upload(tmp_path, times={157: time_of(55)})
+    assert read(bucket, tmp_path, 53, 70) == ([*range(53, 70), 157], [], {50, 60, 150})
+
+
+@pytest.mark.parametrize("has_head", [True, False])
+def test_batches_without_a_max_timestamp_are_read_exactly(tmp_path, has_head):
+    bucket = upload(tmp_path, times={7: time_of(160), 182: time_of(161)}, undated={5, 180})
+    if not has_head:
+        bucket.store.delete([KEYS.head("t", TOPIC_ID, 0)])
+    assert read(bucket, tmp_path, 160, 163) == ([7, 160, 161, 162, 182], [], {0, 160, 180})
+
+
+def test_lost_segment_is_reported_only_inside_the_time_range(tmp_path):
+    bucket = upload(tmp_path)
+    lost = (f"/{20:020d}-", f"/{120:020d}-")
+    bucket.store.delete([info.key for info in bucket.store.list("") if any(name in info.key for name in lost)])
+    assert read(bucket, tmp_path, 53, 70)[:2] == (list(range(53, 70)), [])
+    assert read(bucket, tmp_path, 118, 121)[:2] == ([118, 119], [(120, 130, "gap")])

@@ -36,6 +36,7 @@ COMMANDS = {
     "archive": "Serve a bucket read-only.",
     "cat": "Print the records of an archived topic.",
     "export": "Write the records of an archived topic to JSON Lines or Parquet files.",
+    "replay": "Produce archived records into a running cluster.",
     "restore": "Restore partition directories from a bucket.",
     "import": "Copy Kafka log directories into a bucket, without a broker.",
     "assign-ids": "Give topic ids to partition directories that have none.",

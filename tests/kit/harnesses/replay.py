@@ -1,0 +1,134 @@
+"""Builds small archives for `tierd replay`, and reads what a target has received."""
+
+from collections import defaultdict
+from contextlib import closing
+from pathlib import Path
+
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
+
+from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.own_tierer import KEYS
+from kit.harnesses.records import T0_MS
+from tierd.remote.crc import crc32c
+from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.object_keys import Series
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+
+WAIT_S = 60
+
+
+class SourceTopic:
+    """A topic named `t` in a `file:` bucket."""
+
+    def __init__(self, folder: Path, partitions: int = 1) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.store = in_folder(folder).bucket.store
+        self.url = f"file:{folder}/{KEYS.prefix}"
+        self.logs = [PartitionBuilder("t")]
+        self.topic_id = self.logs[0].topic_id
+        self.logs += [PartitionBuilder("t", number, self.topic_id) for number in range(1, partitions)]
+        self.records = defaultdict(list)
+        """The committed records by partition."""
+        self._backups = 0
+
+    def add(self, records, partition=0, *, upload=True):
+        """Add a segment with one batch, and return its range."""
+        log = self.logs[partition]
+        base = log.end
+        log.batches.append(encode_batch(records, leader_epoch=EPOCH))
+        self.records[partition] += records
+        if upload:
+            log.upload(self.store, (base, log.end))
+        return base, log.end
+
+    def fill(self, count, partition=0, *, start_ms=T0_MS, value_bytes=0, upload=True):
+        """Add a segment of numbered records, one per millisecond."""
+        offsets = range(self.logs[partition].end, self.logs[partition].end + count)
+        records = [Record(n, start_ms + n, b"k%d" % n, (b"%d-%d" % (partition, n)).ljust(value_bytes)) for n in offsets]
+        return self.add(records, partition, upload=upload)
+
+    def configure(self, config):
+        fields = {"topic_id": self.topic_id, "partitions": len(self.logs), "created_ms": 1, "epoch": EPOCH}
+        put_topic(self.store, KEYS, TopicFile(topic="t", config=config, **fields))
+
+    def commit(self, groups):
+        """Write a backup of group offsets, given as {group: {partition: offset}}."""
+        rows = [
+            GroupOffsets(group, tuple(GroupOffset("t", self.topic_id, *item, None, "m", 1) for item in found.items()))
+            for group, found in sorted(groups.items())
+        ]
+        self._backups += 1
+        raw = encode_groups(self._backups, rows)
+        self.store.put(KEYS.numbered(Series.GROUPS, EPOCH, self._backups), raw, crc32c=crc32c(raw))
+
+
+class Target:
+    """Clients of a cluster."""
+
+    def __init__(self, address: str, properties=None) -> None:
+        self.address = address
+        self.properties = {"bootstrap.servers": address, "log_level": 0, **(properties or {})}
+        self.admin = AdminClient(self.properties)
+
+    def topics(self):
+        return self.admin.list_topics(timeout=WAIT_S).topics
+
+    def create(self, topic, partitions=1, config=None):
+        self.admin.create_topics([NewTopic(topic, partitions, config=config or {})])[topic].result(WAIT_S)
+
+    def delete(self, topic):
+        self.admin.delete_topics([topic])[topic].result(WAIT_S)
+
+    def settings(self, topic):
+        resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
+        return {name: entry.value for name, entry in self.admin.describe_configs([resource])[resource].result().items()}
+
+    def consumer(self, group="reader", **more):
+        fast = {"fetch.wait.max.ms": 10, "enable.auto.commit": False, "enable.partition.eof": True}
+        return closing(Consumer({**self.properties, "group.id": group, **fast, **more}))
+
+    def read(self, topic, isolation="read_committed"):
+        """Return the records by partition, up to the end."""
+        found, pending = defaultdict(list), set(self.topics()[topic].partitions)
+        with self.consumer(**{"isolation.level": isolation}) as consumer:
+            consumer.list_topics(topic, WAIT_S)
+            consumer.assign([TopicPartition(topic, number, OFFSET_BEGINNING) for number in pending])
+            while pending:
+                message = consumer.poll(WAIT_S)
+                if message.error() is None:
+                    fields = message.timestamp()[1], message.key(), message.value(), tuple(message.headers() or ())
+                    found[message.partition()].append(Record(message.offset(), *fields))
+                else:
+                    assert message.error().code() == KafkaError._PARTITION_EOF, message.error()
+                    pending.discard(message.partition())
+        return dict(found)
+
+    def committed(self, group, topic):
+        """Return the group's offsets by partition."""
+        partitions = [TopicPartition(topic, number) for number in self.topics()[topic].partitions]
+        with self.consumer(group) as consumer:
+            consumer.list_topics(topic, WAIT_S)
+            return {item.partition: item.offset for item in consumer.committed(partitions, WAIT_S) if item.offset >= 0}
+
+
+def contents(records_by_partition):
+    """Return the records without their offsets, and without empty partitions."""
+    return {
+        partition: [(record.timestamp_ms, record.key, record.value, record.headers) for record in records]
+        for partition, records in records_by_partition.items()
+        if records
+    }
+
+
+def unread(records_by_partition, offsets):
+    """Return the contents that a group with these offsets would still read."""
+    return contents(
+        {
+            number: [item for item in records_by_partition.get(number, ()) if item.offset >= at]
+            for number, at in offsets.items()
+        }
+    )

@@ -14,13 +14,27 @@ from tierd.config.load import CommandLineOptions, load_for_reading
 from tierd.config.model import Settings
 from tierd.config.times import parse_time_ms
 from tierd.storage.format.record_columns import Headers
+from tierd.tiering.inventory.deleted_records import Deadline, DeletedRange
 from tierd.tiering.inventory.temporary_inventory import open_inventory
 from tierd.tiering.records.archive_reader import ArchiveReader
 from tierd.tiering.records.events import MissingCause, MissingRecords, MissingRecordsError
+from tierd.tiering.records.listing import OffsetGap, PartitionInfo, TopicInfo
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
 
-__all__ = ["Archive", "MissingCause", "MissingRecords", "MissingRecordsError", "Record", "open_archive"]
+__all__ = [
+    "Archive",
+    "Deadline",
+    "DeletedRange",
+    "MissingCause",
+    "MissingRecords",
+    "MissingRecordsError",
+    "OffsetGap",
+    "PartitionInfo",
+    "Record",
+    "TopicInfo",
+    "open_archive",
+]
 
 Time = datetime | int | str
 """A datetime with a time zone, epoch milliseconds, or text as `--since` takes it."""
@@ -40,11 +54,19 @@ class Record(NamedTuple):
 class Archive:
     """A bucket that is open for reading. Use it from one thread, and close it or use it in a `with` block."""
 
-    def __init__(self, settings: Settings, url: str) -> None:
+    def __init__(self, settings: Settings, url: str, *, include_deleted: bool = False) -> None:
         """Use `open_archive` instead."""
         self._resources = ExitStack()
-        self.reader = ArchiveReader(self._resources.enter_context(open_inventory(settings, url)))
+        inventory = self._resources.enter_context(open_inventory(settings, url))
+        self.reader = ArchiveReader(inventory, include_deleted=include_deleted)
         """The column-oriented reader that the commands use. It is not part of the stable API."""
+
+    def topics(self) -> list[TopicInfo]:
+        """Scan the bucket and return its topics by name, including deleted ones that are still recoverable.
+
+        Raises StartRefused if the bucket has no archive, and RemoteUnavailable.
+        """
+        return list(self.reader.listing().topics)
 
     def read(
         self,
@@ -97,11 +119,12 @@ def open_archive(
     *,
     config: str | os.PathLike[str] | None = None,
     settings: Mapping[str, object] | None = None,
+    include_deleted: bool = False,
 ) -> Archive:
     """Open the archive at *url*, such as `s3://BUCKET/PREFIX/` or `file:DIR`. It is only read.
 
     *config* is a tierd.toml, which may have the URL, and *settings* overrides its values like `--set`.
-    Raises UsageError.
+    With *include_deleted*, deleted topics and records are read while their objects exist. Raises UsageError.
     """
     sets = tuple(f"{name}={_setting_text(value)}" for name, value in (settings or {}).items())
     loaded = load_for_reading(
@@ -109,7 +132,7 @@ def open_archive(
     )
     if loaded.remote.url is None:
         raise UsageError("no bucket given: pass its URL, or a configuration file that sets remote.url")
-    return Archive(loaded, loaded.remote.url)
+    return Archive(loaded, loaded.remote.url, include_deleted=include_deleted)
 
 
 def _setting_text(value: object) -> str:

@@ -40,6 +40,14 @@ class Gap:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PendingDelete:
+    """The objects of the segments that end at or below *stop*, and that no earlier item covers, stay until *due_ms*."""
+
+    stop: int
+    due_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HeadFields:
     """The fields of a `Head` other than its entries."""
 
@@ -63,6 +71,8 @@ class HeadFields:
     gaps: tuple[Gap, ...] = ()
     lost: tuple[tuple[int, int], ...] = ()
     """Ranges [start, stop) that the local log lost before they were uploaded. A segment may still span them."""
+    pending_deletes: tuple[PendingDelete, ...] = ()
+    """The deadlines of the segments below the log start offset, ascending. They only affect messages."""
     compacted_below: int | None = None
     """Compaction may have removed records below this offset, and none at or above it. None: unknown."""
     erased_to: int = 0

@@ -32,6 +32,10 @@ class TopicFile:
     """Leader epoch of the writer."""
     adopted: bool | None = None
     """Whether the topic was found in a Kafka log directory, so its default retention is unlimited. None if unknown."""
+    delete_due_ms: int | None = None
+    """In a tombstone, the time until which the topic's objects stay. None if unknown."""
+    deleted_offsets: Mapping[int, tuple[int, int]] | None = None
+    """In a tombstone, the archived offsets [start, stop) of each partition that had any. None if unknown."""
 
 
 TOPIC = DocumentCodec(TopicFile)

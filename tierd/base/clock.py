@@ -24,3 +24,11 @@ class SystemClock:
 def format_utc(at_ms: int) -> str:
     """Format a wall clock time. Raise OverflowError, ValueError or OSError if it is outside the calendar's range."""
     return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def format_timestamp(at_ms: int) -> str:
+    """Like `format_utc`, for any value that a client or a bucket may supply."""
+    try:
+        return format_utc(at_ms)
+    except (OverflowError, ValueError, OSError):
+        return f"{at_ms} ms"

@@ -34,6 +34,7 @@ COMMANDS = {
     "rebuild": "Rebuild the catalog from the bucket.",
     "relocate": "Switch to a complete copy of the archive at another URL.",
     "archive": "Serve a bucket read-only.",
+    "ls": "List the topics or partitions in a bucket.",
     "cat": "Print the records of an archived topic.",
     "export": "Write the records of an archived topic to JSON Lines or Parquet files.",
     "replay": "Produce archived records into a running cluster.",

@@ -59,10 +59,10 @@ def fill_randomly(log, random, batches, **record_options):
 
 
 @contextmanager
-def open_reader(bucket, directory):
+def open_reader(bucket, directory, **options):
     catalog = Catalog.open(directory / "inventory.sqlite")
     try:
-        yield ArchiveReader(BucketInventory(bucket, catalog))
+        yield ArchiveReader(BucketInventory(bucket, catalog), **options)
     finally:
         catalog.close()
         (directory / "inventory.sqlite").unlink()

@@ -55,7 +55,7 @@ class RestoreHarness:
     def plan(self, *topics: str, until_ms: int | None = None, ends: dict[str, int] | None = None) -> RestorePlan:
         """Plan the restore. *ends* has the end offsets by partition name."""
         with self.open_inventory() as inventory:
-            plan = make_plan(inventory, topics)
+            plan = make_plan(inventory, replace(self.journal.asked, wanted=topics), self.journal.planned)
         if until_ms is None and ends is None:
             return plan
         bounds = {

@@ -13,7 +13,7 @@ from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.options import has_files, json_option, location_options, remote_option, set_option
-from tierd.cli.common.output import age, format_reason, format_refused_delete, print_document, size
+from tierd.cli.common.output import age, format_reason, format_refused_delete, plain_table, print_document, size
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.daemon.offline.status import offline_status
@@ -32,7 +32,7 @@ COLUMNS = (
     "waiting",
 )
 _NUMERIC_COLUMNS = range(1, 7)
-_MAX_COLUMN_WIDTH, _MIN_TEXT_WIDTH = 40, 12
+_MIN_TEXT_WIDTH = 12
 
 
 @click.command("status", epilog="Example: tierd status --data data")
@@ -85,7 +85,7 @@ def _print_status(document: Mapping[str, Any]) -> None:
     if console.is_terminal:
         console.print(terminal_table(rows))
     else:
-        for line in _plain_table(rows):
+        for line in plain_table(COLUMNS, rows, _NUMERIC_COLUMNS):
             click.echo(line)
     for line in _notes(document):
         click.echo(line)
@@ -106,15 +106,6 @@ def terminal_table(rows: Sequence[Sequence[str]]) -> Table:
     for row in rows:
         table.add_row(*map(escape, row))
     return table
-
-
-def _plain_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Format the table for a pipe. Nothing is truncated, and one long name does not widen the other rows."""
-    table = [COLUMNS, *rows]
-    widths = [min(max(map(len, column)), _MAX_COLUMN_WIDTH) for column in zip(*table, strict=True)]
-    for row in table:
-        cells = enumerate(zip(row, widths, strict=True))
-        yield "  ".join(f"{text:{'>' if i in _NUMERIC_COLUMNS else '<'}{width}}" for i, (text, width) in cells).rstrip()
 
 
 def _notes(document: Mapping[str, Any]) -> Iterator[str]:

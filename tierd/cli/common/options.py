@@ -28,6 +28,9 @@ listen_option = click.option("--listen", metavar="HOST:PORT", help="Address for 
 advertise_option = click.option("--advertise", metavar="HOST:PORT", help="Address advertised to clients, if different.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
+include_deleted_option = click.option(
+    "--include-deleted", is_flag=True, help="Include deleted topics and records whose objects still exist."
+)
 
 
 def pass_options(command: Callable[..., int]) -> Callable[..., int]:

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
@@ -14,6 +14,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeE
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
 
+_MAX_COLUMN_WIDTH = 40
 _UNPRINTED_REASONS = ("pinned", "active", "passed")
 """Wait reasons whose JSON value would mislead in a command's result. Their details explain them."""
 
@@ -27,6 +28,15 @@ def print_document(document: Any, as_json: bool, print_text: Callable[[Any], Non
         print_json(document)
     else:
         print_text(document)
+
+
+def plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]], numeric: Container[int]) -> Iterator[str]:
+    """Format a table as lines. Nothing is truncated, and one long name does not widen the other rows."""
+    table = [columns, *rows]
+    widths = [min(max(map(len, column)), _MAX_COLUMN_WIDTH) for column in zip(*table, strict=True)]
+    for row in table:
+        cells = enumerate(zip(row, widths, strict=True))
+        yield "  ".join(f"{text:{'>' if i in numeric else '<'}{width}}" for i, (text, width) in cells).rstrip()
 
 
 def stderr_console() -> Console:

@@ -13,7 +13,7 @@ from tierd.api import Archive
 from tierd.base.errors import StartRefused, UsageError
 from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.cli.common.control_client import NoStateDirectory
-from tierd.cli.common.options import location_options, remote_option, set_option
+from tierd.cli.common.options import include_deleted_option, location_options, remote_option, set_option
 from tierd.cli.common.parameter_types import DurationType, PartitionListType, TimeType
 from tierd.config.load import CommandLineOptions, load_for_reading
 from tierd.config.model import Settings
@@ -57,16 +57,16 @@ _SELECTION_OPTIONS = (
 
 
 def archive_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Add --remote, -c, --data, --state and --set, and pass the open Archive as the first argument."""
+    """Add the bucket's location, --set and --include-deleted, and pass the open Archive as the first argument."""
 
     @wraps(command)
-    def wrapper(options: CommandLineOptions, **values: Any) -> int:
+    def wrapper(options: CommandLineOptions, include_deleted: bool, **values: Any) -> int:
         settings, url = _locate(options)
         reuse_freed_buffers()
-        with Archive(settings, url) as archive:
+        with Archive(settings, url, include_deleted=include_deleted) as archive:
             return command(archive, **values)
 
-    return remote_option(set_option(location_options(wrapper)))
+    return include_deleted_option(remote_option(set_option(location_options(wrapper))))
 
 
 def selection_options(command: Callable[..., int]) -> Callable[..., int]:

@@ -329,6 +329,12 @@ class Catalog:
         where = _OF + _READABLE + "AND base <= ? AND next_base <= ? AND released_ms IS NULL"
         return self._update("segments", "released_ms = ?", (now_ms,), where, (*_key(part), log_start, log_start))
 
+    def release_times(self, part: PartitionId, log_start: int) -> list[tuple[int, int]]:
+        """Return the end offset and the time of each release below *log_start* that still has segments, ascending."""
+        where = _OF + _READABLE + "AND base < ? AND released_ms IS NOT NULL"
+        query = f"SELECT max(next_base), released_ms FROM segments {where} GROUP BY released_ms ORDER BY 1"  # noqa: S608
+        return [(stop, released_ms) for stop, released_ms in self._rows(query, (*_key(part), log_start))]
+
     def partitions_due_for_deletion(self, now_ms: int, default_delay_ms: int) -> list[PartitionId]:
         """Return the partitions that have a released segment whose delete delay has elapsed."""
         query = (

@@ -21,6 +21,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.tiering.catalog.overlap_resolution import RunStart
+from tierd.tiering.catalog.segment_loader import ListedSegment
 from tierd.tiering.inventory.document_cache import DocumentCache
 from tierd.tiering.inventory.head_summary import HeadSummary, load_summary
 from tierd.tiering.inventory.holder_index import HolderIndex
@@ -99,6 +100,12 @@ class BucketInventory:
     catalog: Catalog
     segment_cache: SegmentCache = NO_CACHE
     """Receives what a scan reads of segments."""
+    reads_history: bool = True
+    """If False, a scan saves a request for most partitions, but finds no leader epochs or open transactions."""
+    scans_deleted: bool = False
+    """Whether a scan also loads the segments of deleted topics into the catalog, and sets `deleted_topics`."""
+    deleted_topics: Mapping[Uuid, ArchivedTopic] = field(default_factory=dict)
+    """Their names are not unique. A partition is empty once its head has been deleted."""
     deleted: tuple[TopicFile, ...] = ()
     """The topic tombstones found by the last scan."""
     deleted_with_objects: frozenset[PartitionId] = frozenset()
@@ -165,12 +172,15 @@ class BucketInventory:
         deleted_ids = {file.topic_id for file in self.deleted}
         self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
         topics = _topics(own, by_head.values(), by_part)
+        deleted = {topic_id: topics.pop(topic_id) for topic_id in deleted_ids}
+        # Without its head, the leftovers of a deleted partition may be superseded or erased.
+        recoverable = {part for part in by_head if part.topic_id in deleted} if self.scans_deleted else set()
         if not topics and names is None and self.catalog.partitions():
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
         outdated: list[_ScanInputs] = []
         for part in (by_part.keys() | by_head.keys()) - unchanged.keys() - tails.keys():
-            if part.topic_id not in topics:
+            if part.topic_id not in topics and part not in recoverable:
                 continue
             inputs = part, by_part.get(part), by_head.get(part)
             if (current := self._current(*inputs)) is None:
@@ -188,6 +198,7 @@ class BucketInventory:
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
         self.heads = by_head
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
+        self.deleted_topics = _build_topics(deleted, scanned) if self.scans_deleted else {}
         return _build_topics(topics, scanned)
 
     def durable_ranges(self, part: PartitionId) -> tuple[HeadSummary | None, tuple[Span, ...]]:
@@ -311,7 +322,9 @@ class BucketInventory:
         self, bucket: Bucket, part: PartitionId, listed: PartitionListing | None, head: HeadSummary | None
     ) -> PartitionInventory:
         runs, segments = self._runs(part), [] if listed is None else listed.read_segments(bucket.keys)
-        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache)
+        if head is not None and part in self.deleted_with_objects:
+            segments = _without_replaced(segments, head)
+        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self.reads_history)
         inventory = replace(scanner.scan(part, segments, None if head is None else head.read_head(), runs), head=head)
         topic = listed.topic if listed else head.topic if head else ""
         return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._known_claims, runs))
@@ -359,6 +372,12 @@ def _folder_of(keys: Keys, head: HeadSummary) -> str:
     return keys.partition_folder(head.topic, head.topic_id, head.partition)
 
 
+def _without_replaced(segments: Iterable[ListedSegment], head: HeadSummary) -> list[ListedSegment]:
+    """Drop the segments that the head has passed over. They would win once their replacements have been deleted."""
+    named = {entry.segment_id for entry in head.read_newest_first()}
+    return [item for item in segments if item.name.segment_id in named or item.name.base >= (head.copied_to or 0)]
+
+
 def _group_by_size(inputs: Iterable[_ScanInputs]) -> Iterator[tuple[list[_ScanInputs], int]]:
     """Yield partitions of similar size, and how many of them may be scanned at a time."""
     by_size: dict[int, list[_ScanInputs]] = defaultdict(list)
@@ -378,7 +397,7 @@ def _with_holders(part: PartitionId, item: PartitionInventory, index: HolderInde
 def _topics(
     files: Iterable[TopicFile], heads: Iterable[HeadSummary], parts: Mapping[PartitionId, PartitionListing]
 ) -> dict[Uuid, _Topic]:
-    """Return the topics that are not deleted. The partition count is the highest that any source implies."""
+    """Return all topics, including deleted ones. The partition count is the highest that any source implies."""
     found: dict[Uuid, _Topic] = {}
     for head in heads:
         topic = found.setdefault(head.topic_id, _Topic(head.topic))
@@ -387,9 +406,6 @@ def _topics(
         topic = found.setdefault(part.topic_id, _Topic(listed.topic))
         topic.partitions = max(topic.partitions, part.partition + 1)
     for file in files:
-        if file.deleted_ms is not None:
-            found.pop(file.topic_id, None)
-            continue
         topic = found.setdefault(file.topic_id, _Topic(file.topic))
         topic.file, topic.partitions = file, max(topic.partitions, min(file.partitions, MAX_PARTITIONS))
     return found

@@ -79,6 +79,7 @@ class PartitionScanner:
     bucket: Bucket
     catalog: Catalog
     cache: SegmentCache = NO_CACHE
+    reads_history: bool = True
 
     def scan(
         self,
@@ -179,6 +180,8 @@ class PartitionScanner:
         criteria = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
         chosen = resolve_overlaps(without_accepted_losses([*rows.values(), *missing], head), criteria).authoritative
         authoritative = [row for row in chosen if row.remote.segment_id in rows]
+        if not self.reads_history:
+            return authoritative, LogHistory(is_provisional=True)
         last = newest_segment(row for row in authoritative if row.remote.size_bytes)
         return authoritative, LogHistory() if last is None else self._history(part, authoritative, last)
 

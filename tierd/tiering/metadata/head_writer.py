@@ -19,6 +19,7 @@ from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.metadata.delete_deadlines import pending_deletes
 from tierd.tiering.metadata.written_pages import PageDigests, digest_pages, find_unchanged_pages
 from tierd.tiering.model.options import TopicState
 from tierd.tiering.startup.log_divergence import local_epochs
@@ -160,6 +161,7 @@ class HeadWriter:
             copied_to=row.copied_to if row else None,
             gaps=merge_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
             lost=compute_lost(old, view, log_start, rows),
+            pending_deletes=pending_deletes(context.catalog, row),
             compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
             entries=tuple(to_head_entry(segment) for segment in rows),
         )

@@ -18,6 +18,7 @@ from tierd.tiering.catalog.catalog import HEADS_MS
 from tierd.tiering.catalog.schema import CatalogPartition
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
+from tierd.tiering.metadata.delete_deadlines import with_deadline
 from tierd.tiering.metadata.head_writer import HeadWriter, is_obsolete, known_gaps
 from tierd.tiering.model.options import TopicState
 
@@ -235,7 +236,7 @@ class MetadataPublisher:
         )
         on_corrupt = partial(self._quarantine_once, TopicPartition(topic.topic, 0), "topic.json")
         try:
-            put_topic(bucket.store, bucket.keys, file, on_corrupt)
+            put_topic(bucket.store, bucket.keys, with_deadline(file, self._context.catalog), on_corrupt)
         except RequestRefused as error:
             if not is_obsolete(self._context.catalog, topic.topic_id, error):
                 raise

@@ -1,93 +1,122 @@
 """The entry point for reading records from a bucket: finds topics and plans reads. Blocking."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
+from functools import partial
 from types import MappingProxyType
 
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.text import counted
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.object_keys import HeadKey, SegmentName
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import row_from_head
+from tierd.tiering.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.inventory.deleted_records import DeletedRange, describe_deleted_records, describe_deleted_topic
 from tierd.tiering.inventory.topic_names import list_topic_names, stored_names
-from tierd.tiering.records.plan import PartitionLog
+from tierd.tiering.records.listing import ArchiveListing, list_topics
+from tierd.tiering.records.plan import PartitionLog, may_match
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
-from tierd.tiering.verify.missing_offsets import LossEvidence
+from tierd.tiering.verify.stoppable_group import stoppable_group
 
 
 class ArchiveReader:
     """Finds topics and plans reads. It keeps its last scan, and scans again only for a topic that this did not cover.
 
-    Use it from one thread.
+    With *include_deleted*, it also reads deleted topics and records whose objects exist. Use it from one thread.
     """
 
-    def __init__(self, inventory: BucketInventory) -> None:
-        self.inventory = inventory
-        self._topics: dict[str, ArchivedTopic] | None = None
+    def __init__(self, inventory: BucketInventory, *, include_deleted: bool = False) -> None:
+        self.inventory, self.include_deleted = inventory, include_deleted
+        self._contents: ArchiveContents | None = None
         self._names: frozenset[str] | None = None
         """The names to which the last scan was limited."""
 
     def topics(self) -> Mapping[str, ArchivedTopic]:
         """Return all topics by name. Raises StartRefused if the bucket has no archive, and RemoteUnavailable."""
-        topics = self._scan(None)
-        if not topics:
+        contents = self._scan(None)
+        if not contents.live:
             self._require_archive()
-        return topics
+        return contents.readable
 
     def topic(self, name: str) -> ArchivedTopic:
         """Scan only the topics that *name* can refer to. Raises UsageError if there is none, or like `topics`."""
-        if (topic := self._scan(stored_names(name)).get(name)) is not None:
+        contents = self._scan(stored_names(name))
+        return self._find(contents, contents.readable, name)
+
+    def listing(self, name: str | None = None) -> ArchiveListing:
+        """Scan again, and describe the live and the recoverable topics, or one of them. Raises like `topic`."""
+        self._contents, self.inventory.reads_history = None, False
+        with stoppable_group(self.inventory.bucket) as (bucket, group):
+            kafka_topics = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
+            try:
+                contents = self._scan(None if name is None else stored_names(name))
+            finally:
+                self._contents, self.inventory.reads_history = None, True
+            topics = contents.recoverable | contents.live
+            if name is not None:
+                found = self._find(contents, topics, name)
+                topics = {item.name: item for item in (found, *_deleted_namesakes(contents, found))}
+            elif not topics:
+                self._require_archive()
+            return list_topics(contents, [topics[key] for key in sorted(topics)], kafka_topics.result(), group)
+
+    def read(
+        self, name: str, selection: Selection, resume_at: Mapping[int, int] = MappingProxyType({})
+    ) -> RecordReader:
+        """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`."""
+        topic, contents = self.topic(name), self._scan(stored_names(name))
+        count = len(topic.partitions)
+        numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
+        if numbers and numbers[-1] >= count:
+            partitions = f"{counted(count, 'partition')}, numbered from 0"
+            raise UsageError(f"topic {name!r} has no partition {numbers[-1]}: the archive has {partitions}")
+        logs = [self._partition_log(contents, topic, number) for number in numbers]
+        deletions = list(_deletion_notices(contents, topic, selection, resume_at))
+        return RecordReader(self.inventory.bucket, logs, selection, resume_at, deletions)
+
+    def _scan(self, names: frozenset[str] | None) -> ArchiveContents:
+        is_covered = self._names is None or (names is not None and names <= self._names)
+        if self._contents is None or not is_covered:
+            self._contents = None  # a failed scan has changed the inventory
+            self._contents = ArchiveContents(self.inventory, names, include_deleted=self.include_deleted)
+            self._names = names
+        return self._contents
+
+    def _find(self, contents: ArchiveContents, topics: Mapping[str, ArchivedTopic], name: str) -> ArchivedTopic:
+        if (topic := find_topic(topics, name)) is not None:
             return topic
-        others = {*list_topic_names(self.inventory.bucket), *(self._topics or ())}
+        if (deleted := contents.explain_deleted(name)) is not None:
+            raise UsageError(deleted)
+        others = {*list_topic_names(self.inventory.bucket), *topics}
         if not others:
             self._require_archive()
         close = get_close_matches(name, others - {name}, n=1)
         hint = f"did you mean {close[0]}?" if close else "`tierd ls` lists its topics"
         raise UsageError(f"{self.inventory.bucket.url} has no topic {name!r}; {hint}")
 
-    def _scan(self, names: frozenset[str] | None) -> dict[str, ArchivedTopic]:
-        is_covered = self._names is None or (names is not None and names <= self._names)
-        if self._topics is None or not is_covered:
-            self._topics = None  # a failed scan has changed the inventory
-            self._topics = {topic.name: topic for topic in self.inventory.scan(names=names).values()}
-            self._names = names
-        return self._topics
-
     def _require_archive(self) -> None:
         if not self.inventory.has_owner:
             raise StartRefused(f"{self.inventory.bucket.url} contains no archive; check the URL and its prefix")
 
-    def read(
-        self, name: str, selection: Selection, resume_at: Mapping[int, int] = MappingProxyType({})
-    ) -> RecordReader:
-        """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`."""
-        topic = self.topic(name)
-        count = len(topic.partitions)
-        numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
-        if numbers and numbers[-1] >= count:
-            partitions = f"{counted(count, 'partition')}, numbered from 0"
-            raise UsageError(f"topic {name!r} has no partition {numbers[-1]}: the archive has {partitions}")
-        logs = [self._partition_log(topic, number) for number in numbers]
-        return RecordReader(self.inventory.bucket, logs, selection, resume_at)
-
-    def _partition_log(self, topic: ArchivedTopic, number: int) -> PartitionLog:
-        inventory, view, part = self.inventory, topic.partitions[number], PartitionId(topic.topic_id, number)
-        rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
+    def _partition_log(self, contents: ArchiveContents, topic: ArchivedTopic, number: int) -> PartitionLog:
+        part, found = PartitionId(topic.topic_id, number), contents.partition(topic, number)
+        view = found.view
         return PartitionLog(
             topic=topic.name,
             partition=number,
             log_start=view.log_start,
             log_end=view.log_end,
-            last_stable=view.last_stable,
-            rows=[row for row in rows if row.remote.next_base > view.log_start],
+            # If the last segments are missing, an open transaction must not end the read before their gap.
+            last_stable=view.last_stable if view.readable_to >= view.log_end else view.log_end,
+            rows=found.rows,
             lost_segments=self._lost_segments(part, view.remote.lost),
-            evidence=LossEvidence.of(inventory.heads.get(part), topic.config),
-            corrupt_head=next((key for key in inventory.unreadable if self._is_head_of(key, part)), None),
+            evidence=found.evidence,
+            corrupt_head=next((key for key in self.inventory.unreadable if self._is_head_of(key, part)), None),
         )
 
     def _lost_segments(self, part: PartitionId, lost: tuple[tuple[int, int], ...]) -> list[RemoteSegment]:
@@ -106,3 +135,39 @@ class ArchiveReader:
     def _is_head_of(self, key: str, part: PartitionId) -> bool:
         parsed = self.inventory.bucket.keys.parse(key)
         return isinstance(parsed, HeadKey) and PartitionId(parsed.topic_id, parsed.partition) == part
+
+
+def _deleted_namesakes(contents: ArchiveContents, topic: ArchivedTopic) -> list[ArchivedTopic]:
+    """Return the recoverable topics that had the name of *topic* before it."""
+    return [item for name, item in contents.recoverable.items() if name == f"{topic.name}.{item.topic_id}"]
+
+
+def _deletion_notices(
+    contents: ArchiveContents, topic: ArchivedTopic, selection: Selection, resume_at: Mapping[int, int]
+) -> Iterator[str]:
+    """Name the deleted records that the read leaves out, if the selection could include them."""
+    if contents.include_deleted:
+        yield from contents.describe_unknown_loss(topic)
+    else:
+        ranges = _selected_ranges(contents, topic, selection, resume_at)
+        for sentence in describe_deleted_records(topic.name, ranges, contents.now_ms):
+            yield f"{sentence}; left out without --include-deleted"
+    for other in _deleted_namesakes(contents, topic):
+        if ranges := _selected_ranges(contents, other, selection, {}):
+            state = describe_deleted_topic(contents.tombstones[other.topic_id], ranges, contents.now_ms)
+            yield f"an earlier topic named {topic.name} {state}; read it as {other.name} with --include-deleted"
+
+
+def _selected_ranges(
+    contents: ArchiveContents, topic: ArchivedTopic, selection: Selection, resume_at: Mapping[int, int]
+) -> Sequence[DeletedRange]:
+    found = (
+        contents.deleted_segments(topic, number).select(
+            partial(may_match, selection=selection),
+            max(selection.from_offset or 0, resume_at.get(number, 0)),
+            selection.to_offset,
+        )
+        for number in range(len(topic.partitions))
+        if selection.partitions is None or number in selection.partitions
+    )
+    return [item for item in found if item is not None]

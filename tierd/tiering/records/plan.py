@@ -93,12 +93,13 @@ def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> I
 
 def _gaps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[GapStep]:
     """Yield the parts of the gap [start, stop) that are not known to be outside the time range."""
-    outside = (
-        (segment.base, segment.next_base)
-        for segment in log.lost_segments
-        if not _may_match(segment, selection, is_hiding=_is_undated(segment))
-    )
+    outside = ((segment.base, segment.next_base) for segment in log.lost_segments if not may_match(segment, selection))
     return (GapStep(*span) for span in uncovered(outside, start, stop))
+
+
+def may_match(segment: RemoteSegment, selection: Selection) -> bool:
+    """Return whether a segment that is not read may have records in the time range."""
+    return _may_match(segment, selection, is_hiding=_is_undated(segment))
 
 
 def _may_match(segment: RemoteSegment, selection: Selection, *, is_hiding: bool) -> bool:

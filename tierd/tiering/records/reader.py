@@ -24,11 +24,16 @@ class RecordReader:
     """A planned read of one topic. The plan is fixed, so records that are archived later are not included."""
 
     def __init__(
-        self, bucket: Bucket, logs: Sequence[PartitionLog], selection: Selection, resume_at: Mapping[int, int]
+        self,
+        bucket: Bucket,
+        logs: Sequence[PartitionLog],
+        selection: Selection,
+        resume_at: Mapping[int, int],
+        deletion_notices: Sequence[str] = (),
     ) -> None:
         """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed."""
         self._bucket, self._resume_at = bucket, resume_at
-        self.selection = selection
+        self.selection, self._deletion_notices = selection, deletion_notices
         self.plans = [plan_partition(log, selection, resume_at.get(log.partition, 0)) for log in logs]
         self.total_bytes = sum(read.row.remote.size_bytes for plan in self.plans for read in plan.reads)
         """The size of the segments to read."""
@@ -71,6 +76,7 @@ class RecordReader:
 
     def notices(self) -> Iterator[str]:
         """Yield messages about what the read leaves out by design, or reads in vain."""
+        yield from self._deletion_notices
         for plan in self.plans:
             yield from _bound_notices(plan, self.selection)
         if self.selection.until_ms is not None and self.selection.max_lateness_ms is None:

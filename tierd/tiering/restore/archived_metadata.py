@@ -1,16 +1,19 @@
 """Reads the group offsets and Kafka topic settings that a restore brings back. Blocking."""
 
 import logging
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.group_offset_files import GroupFile, parse_groups
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
 from tierd.remote.metadata.kafka_snapshots import list_snapshots
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafka_topic_settings
+from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.metadata.group_and_acl_backups import list_files
@@ -45,6 +48,41 @@ def read_metadata(bucket: Bucket, until_ms: int | None) -> ArchivedMetadata:
         are_offsets_unreadable=own_lost.result() or kafka_lost.result(),
         are_settings_unreadable=settings_lost,
     )
+
+
+def add_deleted_offsets(
+    bucket: Bucket, metadata: ArchivedMetadata, tombstones: Sequence[TopicFile], until_ms: int | None
+) -> ArchivedMetadata:
+    """Add the offsets of deleted topics from the last backup before each deletion, because later ones omit them.
+
+    Raises NewerFormat, RemoteUnavailable.
+    """
+    if (newest := metadata.offsets) is None:
+        return metadata
+    pending = [topic for topic in tombstones if (topic.deleted_ms or 0) <= newest.taken_ms]
+    offsets: dict[str, list[GroupOffset]] = defaultdict(list)
+    for group in newest.groups:
+        offsets[group.group] += group.offsets
+    known = {(group, entry.topic_id, entry.partition) for group, entries in offsets.items() for entry in entries}
+    for file in _files(bucket) if pending else ():
+        if until_ms is not None and file.taken_ms > until_ms:
+            continue
+        reached = (topic for topic in pending if topic.created_ms <= file.taken_ms < (topic.deleted_ms or 0))
+        for name, entry in _offsets_in(file, {topic.topic: topic.topic_id for topic in reached}):
+            if (name, entry.topic_id, entry.partition) not in known:
+                offsets[name].append(entry)
+        if not (pending := [topic for topic in pending if (topic.deleted_ms or 0) <= file.taken_ms]):
+            break
+    groups = tuple(GroupOffsets(group, tuple(entries)) for group, entries in sorted(offsets.items()) if entries)
+    return replace(metadata, offsets=GroupFile(newest.taken_ms, groups))
+
+
+def _offsets_in(file: GroupFile, ids: Mapping[str, Uuid]) -> Iterator[tuple[str, GroupOffset]]:
+    """Yield the group and offset of each commit to the topics *ids*. A commit by name alone gets the id."""
+    for group in file.groups:
+        for entry in group.offsets:
+            if entry.topic in ids and entry.topic_id in (None, ids[entry.topic]):
+                yield group.group, replace(entry, topic_id=ids[entry.topic])
 
 
 def find_offsets_backup(bucket: Bucket, until_ms: int | None) -> GroupFile | None:

@@ -26,6 +26,14 @@ class EndOffset:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PlannedTopic:
+    source: Id
+    name: str
+    starts: tuple[int, ...]
+    """The log start offset of each partition."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreRequest:
     """The parameters of a restore. A resumed run must have the same ones."""
 
@@ -46,6 +54,7 @@ class RestoreRequest:
     assumed_archived: tuple[str, ...] = ()
     """The topics that a consistent restore treats as archived completely."""
     apply_retention: bool = False
+    include_deleted: bool = False
 
     @property
     def is_for_kafka(self) -> bool:
@@ -66,6 +75,7 @@ class RestoreRequest:
             *(f"--assume-archived {topic}" for topic in self.assumed_archived),
             *([] if self.zookeeper_broker is None else [f"--zookeeper-broker {self.zookeeper_broker}"]),
             *(["--apply-retention"] if self.apply_retention else []),
+            *(["--include-deleted"] if self.include_deleted else []),
         ]
         return ", ".join([f"{self.url}, {what}{until}{ends}{how}", *flags])
 
@@ -101,6 +111,8 @@ class RestoreJournal:
     """The end offsets of all partitions, if they are cut or get markers appended. They must not move if the bucket has
     grown by the next run."""
     consistent: ConsistentTime | None = None
+    planned: tuple[PlannedTopic, ...] = ()
+    """The topics, if deletions are included. The next run must notice if objects have expired or a name was reused."""
 
     @property
     def cut_ms(self) -> int | None:

@@ -217,8 +217,13 @@ class PartitionDirectory:
         found, at = [], self.plan.log_start
         restored = [prefix for prefix in self.plan.prefixes if prefix.base in sizes]
         restored += filter(None, [self.plan.emptied])
+        present = {prefix.base: prefix.stop for prefix in restored}
+        if self.plan.is_resumed_recovery:
+            present |= {
+                base: _end(self.final, base) for base in sizes.keys() - present.keys() if base < end and sizes[base]
+            }
         spans = [(gap.start, gap.stop) for gap in accepted]
-        for base, next_base in [*((prefix.base, prefix.stop) for prefix in restored), (end, end)]:
+        for base, next_base in [*sorted(present.items()), (end, end)]:
             if at < base:
                 reasons = [error for where, error in sorted(self.failed.items()) if at <= where < base]
                 is_accepted = not uncovered(spans, at, base)

@@ -2,22 +2,21 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from difflib import get_close_matches
 from itertools import pairwise
 
-from tierd.base.errors import CorruptFile, StartRefused, UsageError
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
+from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format.file_names import is_topic
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.inventory.archive_contents import ArchiveContents
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
-from tierd.tiering.restore.journal import EndOffset
+from tierd.tiering.restore.journal import EndOffset, PlannedTopic, RestoreRequest
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, prefix_below, whole_segment
+from tierd.tiering.restore.topic_selection import LeftOut, select_topics
 from tierd.tiering.verify.missing_offsets import LossEvidence
 
 
@@ -36,6 +35,10 @@ class PartitionPlan:
     """In offset order. Empty ones have no objects."""
     source_end: int
     """The remote end offset."""
+    source_start: int = 0
+    """The log start offset in the bucket. The records below it are deleted ones."""
+    is_resumed_recovery: bool = False
+    """Whether an earlier run may have restored deleted segments that have left the bucket since."""
     is_end_lowered: bool = False
     """Whether the end was moved back from the requested point because a transaction is open there."""
     open_from: int | None = None
@@ -51,6 +54,12 @@ class PartitionPlan:
         return self.log_end < self.source_end
 
     @property
+    def undeleted(self) -> tuple[int, int] | None:
+        """The offsets [start, stop) that are restored although they are below the bucket's log start offset."""
+        stop = min(self.source_start, self.log_end)
+        return (self.log_start, stop) if self.log_start < stop else None
+
+    @property
     def segments(self) -> tuple[RemoteSegment, ...]:
         return tuple(prefix.segment for prefix in self.prefixes)
 
@@ -63,7 +72,8 @@ class PartitionPlan:
     def missing(self) -> tuple[tuple[int, int], ...]:
         ends = (self.log_start, *(prefix.stop for prefix in self.prefixes))
         holes = ((end, prefix.base) for end, prefix in zip(ends, self.prefixes, strict=False) if end < prefix.base)
-        return (*holes, *self.lost_end)
+        removed = [(ends[-1], self.log_end)] if ends[-1] < self.log_end and self.emptied is None else []
+        return (*holes, *removed, *self.lost_end)
 
     @property
     def lost_end(self) -> tuple[tuple[int, int], ...]:
@@ -93,6 +103,7 @@ class PartitionPlan:
 class TopicPlan:
     topic: ArchivedTopic
     partitions: tuple[PartitionPlan, ...]
+    tombstone: TopicFile | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +117,9 @@ class RestorePlan:
     without_topic_file: tuple[str, ...] = ()
     """The topics of a bucket written by tierd whose topic file is missing."""
     excluded_ids: frozenset[Uuid] = frozenset()
+    left_out: tuple[LeftOut, ...] = ()
+    notes: tuple[str, ...] = ()
+    """Remarks on the deleted topics that are restored."""
 
     @property
     def partitions(self) -> Iterator[PartitionPlan]:
@@ -122,6 +136,17 @@ class RestorePlan:
             for plan in self.partitions
         )
 
+    @property
+    def planned_topics(self) -> tuple[PlannedTopic, ...]:
+        return tuple(
+            PlannedTopic(
+                source=item.topic.topic_id,
+                name=item.topic.name,
+                starts=tuple(partition.log_start for partition in item.partitions),
+            )
+            for item in self.topics
+        )
+
     def with_partitions(self, partitions: Iterable[PartitionPlan]) -> "RestorePlan":
         """Return the plan with each partition replaced by the one in *partitions* that has the same source."""
         by_source = {plan.source: plan for plan in partitions}
@@ -131,59 +156,58 @@ class RestorePlan:
         return replace(self, topics=tuple(topics))
 
 
-def make_plan(inventory: BucketInventory, wanted: Sequence[str], excluded: Sequence[str] = ()) -> RestorePlan:
-    """Plan the restore of the *wanted* topics, or of all topics if *wanted* is empty, without the *excluded* ones.
+def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequence[PlannedTopic] = ()) -> RestorePlan:
+    """Plan the restore of the requested topics up to their remote end offsets. *planned* comes from the journal.
+
     Raises UsageError for an unknown topic, StartRefused for an empty bucket, WrongBucket, RemoteUnavailable,
-    KeyMissing, DiskFull."""
-    found = {topic.name: topic for topic in inventory.scan().values()}
-    url = inventory.bucket.url
-    if not found:
-        raise StartRefused(f"{url} contains no topic to restore; check --remote")
-    for name in (*wanted, *excluded):
-        if name not in found:
-            raise UsageError(_explain_missing_topic(inventory.bucket, name, found))
-    chosen = [found[name] for name in sorted(set(wanted or found) - set(excluded))]
-    if not chosen:
-        raise UsageError("--exclude-topic leaves no topic to restore")
-    for topic in chosen:
-        if not is_topic(topic.name):
-            raise UsageError(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
-    topics = (TopicPlan(topic=source, partitions=tuple(_partitions(inventory, source))) for source in chosen)
-    listed = inventory.topics_with_file
-    without_file = tuple(source.name for source in chosen if inventory.has_owner and source.topic_id not in listed)
-    excluded_ids = frozenset(found[name].topic_id for name in excluded)
-    return RestorePlan(url, inventory.has_owner, tuple(topics), inventory.unreadable, without_file, excluded_ids)
-
-
-def _explain_missing_topic(bucket: Bucket, name: str, found: Mapping[str, ArchivedTopic]) -> str:
-    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
-    if settings is not None and any(topic.topic == name and topic.deleted_ms is None for topic in settings.topics):
-        return (
-            f"the records of topic {name!r} were not archived: {bucket.url} has only its settings, which a --dry-run "
-            "without --topic prints"
+    KeyMissing, DiskFull.
+    """
+    contents = ArchiveContents(inventory, include_deleted=request.include_deleted)
+    selection = select_topics(contents, request, planned)
+    starts = {PartitionId(item.source, number): start for item in planned for number, start in enumerate(item.starts)}
+    topics = (
+        TopicPlan(
+            topic=source,
+            partitions=tuple(_partitions(contents, source, starts)),
+            tombstone=contents.tombstones.get(source.topic_id),
         )
-    close = get_close_matches(name, found, n=1)
-    return f"{bucket.url} has no topic {name!r}" + (f": did you mean {close[0]}?" if close else "")
+        for source in selection.topics
+    )
+    listed = inventory.topics_with_file
+    return RestorePlan(
+        inventory.bucket.url,
+        inventory.has_owner,
+        tuple(topics),
+        inventory.unreadable,
+        tuple(source.name for source in selection.topics if inventory.has_owner and source.topic_id not in listed),
+        selection.excluded_ids,
+        selection.left_out,
+        selection.notes,
+    )
 
 
-def _partitions(inventory: BucketInventory, topic: ArchivedTopic) -> Iterator[PartitionPlan]:
-    for number, view in enumerate(topic.partitions):
-        part = PartitionId(topic.topic_id, number)
-        rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
-        segments = tuple(row.remote for row in rows if row.remote.next_base > view.log_start)
-        complete = (row.remote for row in rows if row.has_all_records)
+def _partitions(
+    contents: ArchiveContents, topic: ArchivedTopic, starts: Mapping[PartitionId, int]
+) -> Iterator[PartitionPlan]:
+    for number in range(len(topic.partitions)):
+        part, found = PartitionId(topic.topic_id, number), contents.partition(topic, number)
+        view, segments = found.view, tuple(row.remote for row in found.rows)
+        head = contents.inventory.heads.get(part)
+        log_start = min(view.log_start, max(starts.get(part, view.log_start), head.erased_to if head else 0))
         yield PartitionPlan(
             source=part,
             source_topic=segments[0].topic if segments else topic.name,
             name=TopicPartition(topic.name, number),
-            log_start=view.log_start,
+            log_start=log_start,
             log_end=view.log_end,
             epochs=view.epochs,
-            prefixes=tuple(_prefixes(inventory.bucket, segments)),
+            prefixes=tuple(_prefixes(contents.inventory.bucket, segments)),
+            source_start=topic.partitions[number].log_start,
             source_end=view.log_end,
             open_from=view.open_from,
-            evidence=LossEvidence.of(inventory.heads.get(part), topic.config),
-            complete=frozenset(segment.segment_id for segment in complete),
+            evidence=found.evidence,
+            complete=frozenset(row.remote.segment_id for row in found.rows if row.has_all_records),
+            is_resumed_recovery=part in starts,
         )
 
 

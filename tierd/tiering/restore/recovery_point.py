@@ -100,7 +100,7 @@ def _find_deleted(
         name, topic_id = planned.topic.name, planned.topic.topic_id
         original = name.removesuffix(f".{topic_id}")
         is_replaced = original != name and current.get(original, topic_id) != topic_id
-        if is_replaced or (topic_id in described and described[topic_id].deleted_ms is not None):
+        if is_replaced or planned.tombstone or (topic_id in described and described[topic_id].deleted_ms is not None):
             yield planned
 
 

@@ -6,10 +6,9 @@ from dataclasses import dataclass
 from tierd.config.topic_definitions import TopicConfigError, check_overrides
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
-from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported, split_settings
 from tierd.tiering.restore.journal import RestoreRequest
-from tierd.tiering.restore.plan import RestorePlan
+from tierd.tiering.restore.plan import RestorePlan, TopicPlan
 
 _NO_RETENTION = {"retention.ms": "-1", "retention.bytes": "-1"}
 _DELETES_RECORDS = "it would delete restored records; --apply-retention applies it"
@@ -32,7 +31,9 @@ class RestoredSettings:
     is_known: bool
     """Whether the bucket has the topic's own settings."""
     is_deleted: bool
-    """Whether Kafka has reported the topic as deleted, or a newer topic has its name."""
+    """Whether the topic has a tombstone, Kafka has reported it as deleted, or a newer topic has its name."""
+    deleted_ms: int | None = None
+    """The time of its tombstone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,17 +50,19 @@ def plan_settings(plan: RestorePlan, file: KafkaTopicFile | None, request: Resto
     archived = {topic.topic_id for topic in topics} | plan.excluded_ids
     others = () if file is None or request.wanted else file.topics
     return SettingsPlan(
-        {topic.name: _choose_settings(topic, by_id.get(topic.topic_id), request) for topic in topics},
+        {item.topic.name: _choose_settings(item, by_id.get(item.topic.topic_id), request) for item in plan.topics},
         tuple(topic for topic in others if topic.topic_id not in archived and topic.deleted_ms is None),
     )
 
 
 def _choose_settings(
-    topic: ArchivedTopic, source: KafkaTopicSettings | None, request: RestoreRequest
+    planned: TopicPlan, source: KafkaTopicSettings | None, request: RestoreRequest
 ) -> RestoredSettings:
     """Settings in the topic file take precedence, because tierd took the topic over after Kafka."""
-    applied, skipped = dict(_NO_RETENTION) if request.is_for_kafka else {}, list[SkippedSetting]()
-    own = topic.config
+    topic, own = planned.topic, planned.topic.config
+    # Retention may be what deleted the records, and would delete them again.
+    keeps_all = not request.apply_retention and any(partition.undeleted for partition in planned.partitions)
+    applied, skipped = dict(_NO_RETENTION) if request.is_for_kafka or keeps_all else {}, list[SkippedSetting]()
     if source is not None:
         split = split_settings(source, topic.config)
         applied |= split.applied
@@ -73,7 +76,10 @@ def _choose_settings(
             own = {}
     skipped = [item for item in skipped if item.name not in own]
     for name, value in own.items():
-        if request.is_for_kafka and (reason := explain_unsupported(name, value)) is not None:
+        reason = explain_unsupported(name, value) if request.is_for_kafka else None
+        if keeps_all and value != _NO_RETENTION.get(name, value):
+            reason = _DELETES_RECORDS
+        if reason is not None:
             skipped.append(SkippedSetting(name, value, reason))
             continue
         try:
@@ -83,7 +89,12 @@ def _choose_settings(
     is_known = bool(own.keys() - _WATCHED_COMPACTED.keys()) if source is None else source.overrides is not None
     original_name = topic.name.removesuffix(f".{topic.topic_id}")
     is_replaced = original_name != topic.name and not is_internal(original_name)
-    is_deleted = is_replaced or (source is not None and source.deleted_ms is not None)
+    is_deleted = is_replaced or planned.tombstone is not None or (source is not None and source.deleted_ms is not None)
     return RestoredSettings(
-        applied=applied, skipped=tuple(skipped), source=source, is_known=is_known, is_deleted=is_deleted
+        applied=applied,
+        skipped=tuple(skipped),
+        source=source,
+        is_known=is_known,
+        is_deleted=is_deleted,
+        deleted_ms=None if planned.tombstone is None else planned.tombstone.deleted_ms,
     )

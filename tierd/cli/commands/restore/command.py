@@ -36,6 +36,7 @@ from tierd.cli.common.options import (
     READABLE_PATH,
     config_option,
     dry_run_option,
+    include_deleted_option,
     json_option,
     pass_options,
     remote_option,
@@ -57,7 +58,7 @@ from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.segment_cache import SegmentCache
 from tierd.tiering.restore import journal
-from tierd.tiering.restore.archived_metadata import read_metadata
+from tierd.tiering.restore.archived_metadata import add_deleted_offsets, read_metadata
 from tierd.tiering.restore.consistent_cut import cut_plan
 from tierd.tiering.restore.dropped_transactions import predict_dropped
 from tierd.tiering.restore.encryption_keys import check_keys
@@ -92,6 +93,7 @@ _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
     multiple=True,
     help="With --consistent, ignore this topic's recovery point; may be repeated.",
 )
+@include_deleted_option
 @click.option("--keep-ids", is_flag=True, help="Keep the topic ids; refused if the bucket has later offsets.")
 @click.option("--kafka", is_flag=True, help="Restore into a freshly formatted Kafka log directory.")
 @click.option(
@@ -119,6 +121,7 @@ def restore(
     offsets: Path | None,
     consistent: bool,
     assume_archived: tuple[str, ...],
+    include_deleted: bool,
     keep_ids: bool,
     kafka: bool,
     zookeeper_broker: int | None,
@@ -142,6 +145,8 @@ def restore(
     With --kafka, the topics are added to the bootstrap.checkpoint of a directory that kafka-storage.sh has formatted
     for a combined broker and controller that has never started. Topics without their own retention keep everything.
     With --zookeeper-broker, commands for zookeeper-shell.sh are written to the state directory instead.
+
+    Deleted topics and records are named while their objects exist, and restored with --include-deleted.
 
     With --thaw, nothing is restored. Objects in Glacier are requested from S3, and the expected wait is printed.
 
@@ -169,6 +174,7 @@ def restore(
         consistent=consistent,
         assumed_archived=tuple(sorted(set(assume_archived))),
         apply_retention=apply_retention,
+        include_deleted=include_deleted,
     )
     check_request(request)
     job = _open_journal(settings, settings.data_dirs[0], request)
@@ -195,10 +201,12 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
             # In a running cluster, a report that is read after the listing may cover segments that the listing lacks.
             reports = list(read_nodes(bucket.store, bucket.keys))
             described = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
-            plan = make_plan(inventory, request.wanted, request.excluded)
+            plan = make_plan(inventory, request, job.planned)
             job = replace(job, consistent=choose_time(plan, reports, described.result(), request))
         else:
-            plan = make_plan(inventory, request.wanted, request.excluded)
+            plan = make_plan(inventory, request, job.planned)
+        if request.include_deleted:
+            job = replace(job, planned=plan.planned_topics)
         plan, job = _apply_bounds(plan, inventory.bucket, job)
         reading = reading or group.submit(read_metadata, bucket, job.cut_ms)
         check_ids(plan, job)
@@ -207,7 +215,9 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
             click.echo(line, err=True)
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
         dropped = dict(predicted) if dry_run else {}
-    job, metadata = job.with_ids(planned.topic.topic_id for planned in plan.topics), reading.result()
+    job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
+    tombstones = [planned.tombstone for planned in plan.topics if planned.tombstone is not None]
+    metadata = add_deleted_offsets(inventory.bucket, reading.result(), tombstones, job.cut_ms)
     return RestoreSummary(
         plan=plan,
         job=job,

@@ -20,6 +20,8 @@ def check_request(request: RestoreRequest) -> None:
         raise UsageError(f"{'--consistent' if request.consistent else '--until'} and --offsets cannot be combined")
     if request.kafka and request.zookeeper_broker is not None:
         raise UsageError("--kafka and --zookeeper-broker cannot be combined: --kafka is for KRaft clusters")
+    if request.include_deleted and request.keep_ids:
+        raise UsageError("--include-deleted and --keep-ids cannot be combined: the deletion applies to the old ids")
     if request.assumed_archived and not request.consistent:
         raise UsageError("--assume-archived requires --consistent")
 

@@ -20,6 +20,7 @@ from tierd.tiering.restore.journal import RestoreJournal
 from tierd.tiering.restore.partition_directory import RestoredPartition
 from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
 from tierd.tiering.restore.recovery_point import list_names
+from tierd.tiering.restore.topic_selection import LeftOut
 from tierd.tiering.restore.topic_settings import SettingsPlan
 from tierd.tiering.verify.missing_offsets import COMPACTED
 
@@ -55,7 +56,8 @@ class RestoreSummary:
             ],
             "consistent": consistent and asdict(consistent) | {"guaranteed": not limits, "limits": limits},
             **settings_document(self.settings),
-            "notes": list(self._metadata_notes()),
+            "left_out": list(map(_left_out_row, self.plan.left_out)),
+            "notes": [*self._metadata_notes(), *self._deletion_notes()],
         }
 
     def print_text(self, to: Path) -> None:
@@ -63,7 +65,13 @@ class RestoreSummary:
             _print_planned_partitions(self.plan)
         else:
             _print_losses(self.restored)
-        lines = (describe_settings(self.settings), self._metadata_notes(), self._dropped_lines(), self._cut_lines())
+        lines = (
+            describe_settings(self.settings),
+            self._metadata_notes(),
+            self._deletion_notes(),
+            self._dropped_lines(),
+            self._cut_lines(),
+        )
         for line in (line for part in lines for line in part):
             click.echo(line)
         if self.restored is None:
@@ -75,6 +83,13 @@ class RestoreSummary:
         click.echo(f"restored to {to}: {total}{losses}")
         if not self.job.asked.keep_ids:
             click.echo("the restored topics have new ids: they are separate logs from those in the bucket")
+
+    def _deletion_notes(self) -> Iterator[str]:
+        yield from self.plan.notes
+        for partition in self.plan.partitions:
+            if (span := partition.undeleted) is not None:
+                yield f"{partition.name}: includes the deleted offsets {span[0]} to {span[1] - 1}"
+        yield from (message for item in self.plan.left_out for message in item.messages)
 
     def _dropped_lines(self) -> Iterator[str]:
         outcome = "it is aborted" if self.job.asked.is_for_kafka else "tierd aborts it at startup"
@@ -134,6 +149,15 @@ class RestoreSummary:
         return f"{topics}, {counted(len(list(self.plan.partitions)), 'partition')}, {size(size_bytes)}{offsets}"
 
 
+def _left_out_row(item: LeftOut) -> dict[str, Any]:
+    return {
+        "topic": item.name,
+        "source_id": str(item.topic_id),
+        "deleted_ms": item.tombstone and item.tombstone.deleted_ms,
+        "partitions": list(map(asdict, item.ranges)),
+    }
+
+
 def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
     return {
         "topic": partition.name.topic,
@@ -141,6 +165,7 @@ def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
         "partition": partition.name.partition,
         "log_start": partition.log_start,
         "log_end": partition.log_end,
+        "source_start": partition.source_start,
         "source_end": partition.source_end,
         "torn": partition.is_end_lowered,
         "segments": len(partition.segments),

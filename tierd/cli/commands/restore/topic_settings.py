@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from typing import Any
 
+from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
 from tierd.tiering.restore.topic_settings import SettingsPlan
 
@@ -12,7 +13,8 @@ from tierd.tiering.restore.topic_settings import SettingsPlan
 def describe_settings(settings: SettingsPlan) -> Iterator[str]:
     for name, topic in settings.topics.items():
         if topic.is_deleted:
-            yield f"topic {name}: DELETED in Kafka, but restored as a live topic; --exclude-topic omits it"
+            when = "in Kafka" if topic.deleted_ms is None else f"at {format_timestamp(topic.deleted_ms)}"
+            yield f"topic {name}: DELETED {when}, but restored as a live topic; --exclude-topic omits it"
         if topic.source is not None:
             applied = _format_settings(topic.applied.items()) or "none"
             yield f"topic {name}: replication factor was {topic.source.replication_factor}; settings: {applied}"

@@ -1,0 +1,106 @@
+"""`tierd ls`: lists the topics of a bucket, or the partitions of one topic. The bucket is only read."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
+
+import click
+
+from tierd.api import Archive
+from tierd.base.clock import format_timestamp
+from tierd.base.exit_codes import Exit
+from tierd.cli.common.options import json_option
+from tierd.cli.common.output import plain_table, print_json, size
+from tierd.cli.common.record_options import archive_options
+from tierd.tiering.inventory.deleted_records import describe_deadline
+from tierd.tiering.records.listing import ArchiveListing, OffsetGap, PartitionInfo, TopicInfo
+
+_TOPIC_COLUMNS = ("TOPIC", "PARTITIONS", "OFFSETS", "SIZE", "GAPS", "OLDEST (UTC)", "NEWEST (UTC)", "")
+_PARTITION_COLUMNS = ("PARTITION", "START", "END", "SIZE", "GAPS", "OLDEST (UTC)", "NEWEST (UTC)", "")
+_NUMERIC_COLUMNS = range(1, 5)
+
+
+@click.command("ls", epilog="Example: tierd ls orders --remote s3://my-bucket/logs/")
+@click.argument("topic", required=False)
+@json_option
+@archive_options
+def ls(archive: Archive, topic: str | None, as_json: bool) -> int:
+    """List the topics in a bucket, or the partitions of TOPIC, with their offsets, size, gaps and time range.
+
+    END is the offset after the last record. OLDEST and NEWEST are record timestamps; ~ marks an estimate. Deleted
+    topics and records are shown while they are recoverable, with their deadline. With --include-deleted, the offsets,
+    sizes and times include the deleted records.
+
+    Exits with 1 if a partition has a gap or metadata is corrupt. Segments are not read; `tierd verify` checks them.
+    """
+    listing = archive.reader.listing(topic)
+    problems = list(_problems(listing))
+    if as_json:
+        url = archive.reader.inventory.bucket.url
+        print_json({"url": url, "topics": list(map(asdict, listing.topics)), "problems": problems})
+    else:
+        lines = _topic_table(listing) if topic is None else _partition_tables(listing)
+        click.echo("\n".join(lines))
+        if not archive.reader.include_deleted and any(p.deleted for item in listing.topics for p in item.partitions):
+            click.echo("--include-deleted lets cat, export, replay and restore read what is recoverable", err=True)
+    for problem in problems:
+        click.echo(problem, err=True)
+    return Exit.FAILED if problems else Exit.DONE
+
+
+def _topic_table(listing: ArchiveListing) -> Iterator[str]:
+    rows = []
+    for topic in listing.topics:
+        parts = topic.partitions
+        offsets, gaps = sum(part.stop - part.start for part in parts), sum(len(part.gaps) for part in parts)
+        remarks = [*_topic_state(topic, listing.now_ms)]
+        if topic.deleted_ms is None and (deleted := [part.deleted for part in parts if part.deleted]):
+            count = sum(item.stop - item.start for item in deleted)
+            remarks.append(f"deleted offsets: {count}, {describe_deadline(deleted, listing.now_ms)}")
+        rows.append([topic.name, str(len(parts)), str(offsets), *_shared_cells(topic, gaps), "; ".join(remarks)])
+    return plain_table(_TOPIC_COLUMNS, rows, _NUMERIC_COLUMNS)
+
+
+def _partition_tables(listing: ArchiveListing) -> Iterator[str]:
+    for number, topic in enumerate(listing.topics):
+        if number:
+            yield ""
+        yield ", ".join([f"topic {topic.name}", f"id {topic.topic_id}", *_topic_state(topic, listing.now_ms)])
+        rows = [_partition_cells(topic, part, listing.now_ms) for part in topic.partitions]
+        yield from plain_table(_PARTITION_COLUMNS, rows, _NUMERIC_COLUMNS)
+
+
+def _partition_cells(topic: TopicInfo, part: PartitionInfo, now_ms: int) -> Sequence[str]:
+    remark, deleted = "", part.deleted
+    if deleted is not None and (topic.deleted_ms is None or deleted.start < part.start):
+        remark = f"deleted offsets {deleted.start} to {deleted.stop - 1}, {describe_deadline([deleted], now_ms)}"
+    return [str(part.partition), str(part.start), str(part.stop), *_shared_cells(part, len(part.gaps)), remark]
+
+
+def _shared_cells(info: TopicInfo | PartitionInfo, gaps: int) -> list[str]:
+    oldest, newest = (
+        "-" if time_ms is None else format_timestamp(time_ms).removesuffix(" UTC")
+        for time_ms in (info.min_timestamp_ms, info.max_timestamp_ms)
+    )
+    is_estimate = info.min_timestamp_ms is not None and not info.is_min_timestamp_exact
+    return [size(info.size_bytes), str(gaps), f"~{oldest}" if is_estimate else oldest, newest]
+
+
+def _topic_state(topic: TopicInfo, now_ms: int) -> Iterable[str]:
+    if topic.deleted_ms is not None:
+        deleted = [part.deleted for part in topic.partitions if part.deleted]
+        yield f"DELETED at {format_timestamp(topic.deleted_ms)}, {describe_deadline(deleted, now_ms)}"
+    elif topic.kafka_deleted_ms is not None:
+        yield f"deleted in Kafka at {format_timestamp(topic.kafka_deleted_ms)}, kept in the archive"
+
+
+def _problems(listing: ArchiveListing) -> Iterator[str]:
+    for topic in listing.topics:
+        for part in topic.partitions:
+            yield from (f"{topic.name}-{part.partition}: {_describe_gap(gap)}" for gap in part.gaps)
+    for key in listing.unreadable:
+        yield f"{key} is corrupt, so offsets, gaps and deletions may be wrong; run `tierd verify`"
+
+
+def _describe_gap(gap: OffsetGap) -> str:
+    offsets = f"offset {gap.start} is" if gap.stop == gap.start + 1 else f"offsets {gap.start} to {gap.stop - 1} are"
+    return f"{offsets} missing from the bucket" + (" (accepted as lost)" if gap.is_accepted else "")

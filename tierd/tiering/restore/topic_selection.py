@@ -1,0 +1,146 @@
+"""Chooses the topics of a restore and their names, and finds the deleted data that it leaves out."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from difflib import get_close_matches
+
+from tierd.base.errors import StartRefused, UsageError
+from tierd.base.ids import Uuid
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
+from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.status.views import ArchivedTopic
+from tierd.storage.format.file_names import is_topic
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.inventory.archive_contents import ArchiveContents
+from tierd.tiering.inventory.deleted_records import DeletedRange, describe_deleted_records, describe_deleted_topic
+from tierd.tiering.restore.journal import PlannedTopic, RestoreRequest
+
+
+@dataclass(frozen=True, slots=True)
+class LeftOut:
+    """Deleted records that the request covers, and that are still recoverable."""
+
+    name: str
+    """The name under which --include-deleted restores them."""
+    topic_id: Uuid
+    tombstone: TopicFile | None
+    """None unless the whole topic is deleted."""
+    ranges: Sequence[DeletedRange]
+    messages: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSelection:
+    topics: Sequence[ArchivedTopic]
+    excluded_ids: frozenset[Uuid]
+    left_out: tuple[LeftOut, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+def select_topics(
+    contents: ArchiveContents, request: RestoreRequest, planned: Sequence[PlannedTopic]
+) -> TopicSelection:
+    """*planned* has the topics of an interrupted run that must be kept. Raises UsageError, StartRefused."""
+    with_deleted = _name_as_of(contents, request.until_ms)
+    found = with_deleted if request.include_deleted else contents.live
+    if planned:
+        chosen = [_find_planned(contents, item) for item in planned]
+    else:
+        _check_names(contents, request, found)
+        chosen = [found[name] for name in sorted(set(request.wanted or found) - set(request.excluded))]
+    if not chosen:
+        raise UsageError("--exclude-topic leaves no topic to restore")
+    for topic in chosen:
+        if not is_topic(topic.name):
+            raise UsageError(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
+    notes = [note for topic in chosen for note in _describe_choice(contents, topic)]
+    excluded_ids = frozenset(found[name].topic_id for name in request.excluded if name in found)
+    return TopicSelection(chosen, excluded_ids, tuple(_left_out(contents, request, chosen, with_deleted)), tuple(notes))
+
+
+def _name_as_of(contents: ArchiveContents, until_ms: int | None) -> dict[str, ArchivedTopic]:
+    """Return the live and the recoverable topics by name.
+
+    With *until_ms*, a name belongs to the last topic that was created under it before then. If that is a deleted one,
+    it displaces the live topic, which did not exist yet.
+    """
+    topics = contents.recoverable | contents.live
+    if until_ms is None:
+        return topics
+    older = (topic for topic in contents.recoverable.values() if topic.created_ms < until_ms)
+    owners = {contents.tombstones[item.topic_id].topic: item for item in sorted(older, key=lambda t: t.created_ms)}
+    for name, owner in owners.items():
+        if (current := topics[name]).created_ms >= until_ms:
+            del topics[owner.name]
+            topics[name] = replace(owner, name=name)
+            if name not in contents.live:
+                topics[f"{name}.{current.topic_id}"] = replace(current, name=f"{name}.{current.topic_id}")
+    return topics
+
+
+def _find_planned(contents: ArchiveContents, planned: PlannedTopic) -> ArchivedTopic:
+    live = (topic for topic in contents.live.values() if topic.topic_id == planned.source)
+    if (topic := contents.inventory.deleted_topics.get(planned.source) or next(live, None)) is None:
+        url = contents.inventory.bucket.url
+        raise StartRefused(f"cannot resume: topic {planned.name!r} is no longer in {url}; restore to another directory")
+    return replace(topic, name=planned.name)
+
+
+def _check_names(contents: ArchiveContents, request: RestoreRequest, found: Mapping[str, ArchivedTopic]) -> None:
+    url = contents.inventory.bucket.url
+    unknown = [name for name in (*request.wanted, *request.excluded) if name not in found]
+    if unknown and (found or contents.tombstones):
+        raise UsageError(_explain_missing_topic(contents, unknown[0], found))
+    if not found and contents.recoverable:
+        first = contents.explain_deleted(min(contents.recoverable))
+        raise StartRefused(f"{url} contains only deleted topics, which `tierd ls` lists: {first}")
+    if not found:
+        raise StartRefused(f"{url} contains no topic to restore; check --remote")
+
+
+def _explain_missing_topic(contents: ArchiveContents, name: str, found: Mapping[str, ArchivedTopic]) -> str:
+    bucket = contents.inventory.bucket
+    renamed = next((item.name for item in found.values() if name == f"{item.name}.{item.topic_id}"), None)
+    if renamed is None and (deleted := contents.explain_deleted(name)) is not None:
+        return deleted
+    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
+    if settings is not None and any(topic.topic == name and topic.deleted_ms is None for topic in settings.topics):
+        return (
+            f"the records of topic {name!r} were not archived: {bucket.url} has only its settings, which a --dry-run "
+            "without --topic prints"
+        )
+    close = [renamed] if renamed else get_close_matches(name, found, n=1)
+    return f"{bucket.url} has no topic {name!r}" + (f": did you mean {close[0]}?" if close else "")
+
+
+def _describe_choice(contents: ArchiveContents, topic: ArchivedTopic) -> Iterator[str]:
+    yield from contents.describe_unknown_loss(topic)
+    if topic.topic_id in contents.tombstones and (newer := contents.live.get(topic.name)) is not None:
+        yield f"topic {topic.name}: the newer topic of this name (id {newer.topic_id}) is not restored"
+
+
+def _left_out(
+    contents: ArchiveContents,
+    request: RestoreRequest,
+    chosen: Sequence[ArchivedTopic],
+    with_deleted: Mapping[str, ArchivedTopic],
+) -> Iterator[LeftOut]:
+    def may_precede_cut(segment: RemoteSegment) -> bool:
+        return request.until_ms is None or (segment.smallest_timestamp_ms or 0) < request.until_ms
+
+    for topic in () if request.include_deleted else chosen:
+        if ranges := contents.deleted_ranges(topic, may_precede_cut):
+            sentences = describe_deleted_records(topic.name, ranges, contents.now_ms)
+            messages = [f"{sentence}; NOT RESTORED without --include-deleted" for sentence in sentences]
+            yield LeftOut(topic.name, topic.topic_id, None, ranges, messages)
+    chosen_ids = {topic.topic_id for topic in chosen}
+    for name, topic in sorted(with_deleted.items()):
+        file = contents.tombstones.get(topic.topic_id)
+        if file is None or topic.topic_id in chosen_ids or {name, file.topic} & set(request.excluded):
+            continue
+        is_covered = not request.wanted or file.topic in request.wanted
+        if is_covered and (ranges := contents.deleted_ranges(topic, may_precede_cut)):
+            flags = "--include-deleted" + (f" --topic {name}" if request.wanted and name != file.topic else "")
+            state = describe_deleted_topic(file, ranges, contents.now_ms)
+            which = f"topic {name}" if file.topic not in contents.live else f"an earlier topic named {file.topic}"
+            yield LeftOut(name, topic.topic_id, file, ranges, [f"{which} {state}; NOT RESTORED without {flags}"])
